@@ -1,4 +1,4 @@
-# Proposes updates of dependencies. Versions in shell scripts, such as deploy/need.sh, are raised by hand. So is Pulsar,
+# Proposes updates of dependencies. Versions in shell scripts, such as scripts/lib/need.sh, are raised by hand. So is Pulsar,
 # whose tested versions are listed in docs/reference/pulsar.md.
 version: 2
 
@@ -37,7 +37,7 @@ updates:
 
   # No release contains the remaining ones: they belong to examples, tests and benchmarks.
   - package-ecosystem: pip
-    directory: /deploy/examples/anomaly
+    directory: /examples/anomaly
     schedule:
       interval: quarterly
     cooldown:

@@ -1,4 +1,4 @@
-"""Compares `tidegate standalone` with a Pulsar standalone, in turns: `deploy/bench.sh broker -- [options]`.
+"""Compares `tidegate standalone` with a Pulsar standalone, in turns: `scripts/bench.sh broker -- [options]`.
 
 benches/README.md describes the method.
 """

@@ -3,12 +3,12 @@
 //! The file sink is compared with Pulsar's official Go client, which only receives the events. The PostgreSQL sink is
 //! compared with a plain client that inserts batches of the same size.
 //!
-//! `deploy/bench.sh cloud -- [--events 1000000] [--bytes 256] [--rows 200000]` builds the client and runs this
+//! `scripts/bench.sh cloud -- [--events 1000000] [--bytes 256] [--rows 200000]` builds the client and runs this
 //! benchmark.
 
 #![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 
-#[path = "../tests/support/mod.rs"]
+#[path = "../tests/support/lib.rs"]
 mod support;
 
 use std::path::Path;
@@ -28,7 +28,7 @@ const REPORTED: [(u64, f64); 3] = [(100, 2_200.0), (500, 4_100.0), (5000, 4_100.
 
 fn main() {
     let client =
-        std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: deploy/bench.sh builds it and sets this");
+        std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: scripts/bench.sh builds it and sets this");
     let (events, bytes, rows) =
         (argument("--events", 1_000_000), argument("--bytes", 256), argument("--rows", 200_000));
     let (broker, dir) = (Broker::pulsar(), tempfile::tempdir().unwrap());

@@ -28,7 +28,7 @@ def field(number, value):
 
 
 def entry(n, samples):
-    """SingleMessageMetadata and data, as src/edge/uplink/wire.rs writes them."""
+    """SingleMessageMetadata and data, as src/edge/uplink/wire/mod.rs writes them."""
     device, ms = f"press-{n % 50}", 1_765_000_000_000 + 7 * n
     reading = {"temperature": round(random.gauss(21, 2), 2), "humidity": round(random.gauss(48, 5), 1)}
     reading["vibration"] = [round(random.gauss(0, 0.1), 4) for _ in range(samples)]

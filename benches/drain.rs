@@ -1,12 +1,12 @@
 //! Compares the uplink's drain rate, latency and CPU time with a plain producer of the official Go client. Both send
 //! the same events to the same broker, in alternating runs.
 //!
-//! `deploy/bench.sh drain -- [--events 1000000] [--bytes 256] [--devices 10000] [--pairs 3]` builds the client and runs
+//! `scripts/bench.sh drain -- [--events 1000000] [--bytes 256] [--devices 10000] [--pairs 3]` builds the client and runs
 //! this benchmark. Each pair also has a run of a gateway that tags its batches, as one that has joined does.
 
 #[path = "compare/builds.rs"]
 mod builds;
-#[path = "../tests/support/mod.rs"]
+#[path = "../tests/support/lib.rs"]
 mod support;
 
 use std::collections::VecDeque;
@@ -56,7 +56,7 @@ fn main() {
         devices: argument("--devices", 10_000),
     };
     let client =
-        std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: deploy/bench.sh builds it and sets this");
+        std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: scripts/bench.sh builds it and sets this");
     let dir = tempfile::tempdir().expect("a temporary directory");
     let broker = Broker::pulsar();
     setup::provision_lanes(&builds::current(), dir.path(), &broker, &["telemetry", "official"], 1);

@@ -1,4 +1,4 @@
-"""How much memory an edge takes and how long it needs to start: `deploy/bench.sh footprint -- [options]`.
+"""How much memory an edge takes and how long it needs to start: `scripts/bench.sh footprint -- [options]`.
 
 Idle: the default configuration, MQTT on, nothing on disk yet. With --backlog a real Pulsar broker is started after so many
 events of 256 bytes have been taken, and the edge is watched until the last of them is confirmed.
@@ -156,7 +156,7 @@ def draining(binary, events, directory):
 
 
 def main():
-    options = argparse.ArgumentParser(prog="deploy/bench.sh footprint --", description=__doc__)
+    options = argparse.ArgumentParser(prog="scripts/bench.sh footprint --", description=__doc__)
     options.add_argument("--binary", default="target/dist/tidegate", help="the program (%(default)s)")
     options.add_argument("--rounds", type=int, default=5, help="starts of an idle edge (%(default)s)")
     options.add_argument("--backlog", type=int, default=0, metavar="EVENTS", help="also drain so many to a real broker")

@@ -43,10 +43,10 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Protocol;
-use tidegate_edge::ingest::Router;
-use tidegate_edge::ingest::http::{HttpContext, HttpServer};
-use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
-use tidegate_edge::ingest::port::Port;
+use tidegate_ingest::Router;
+use tidegate_ingest::http::{HttpContext, HttpServer};
+use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_ingest::port::Port;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore;
@@ -215,7 +215,7 @@ async fn tidegate(dir: PathBuf) {
         links: Links::default(),
         clock,
         metrics,
-        http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
+        http: tidegate_ingest::http_settings::Settings::new(&config.http),
         max_event: config.outbox.max_event,
         bridges: Default::default(),
         modbus: None,

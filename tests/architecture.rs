@@ -17,11 +17,11 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/storage/outbox", &["crate::journal", "crate::state"]),
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),
-    ("src/edge/agents", &["crate::app", "crate::ingest"]),
-    ("src/edge/alerts", &["crate::agents", "crate::app", "crate::ingest", "tidegate_uplink", "tidegate_pulsar"]),
+    ("src/edge/app/agents", &["crate::app", "crate::ingest"]),
+    ("src/edge/analytics/alerts", &["crate::agents", "crate::app", "crate::ingest", "tidegate_uplink", "tidegate_pulsar"]),
     ("src/edge/decode", &["tidegate_identity", "tidegate_storage::outbox::Outbox", "tokio::net"]),
     (
-        "src/edge/inference",
+        "src/edge/analytics/inference",
         &["crate::ingest", "crate::agents", "crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"],
     ),
     ("src/edge/ingest", &["crate::agents", "crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
@@ -62,7 +62,7 @@ const CONFIG: House = House {
 };
 
 const CLOUD_FLEET: House = House {
-    folder: "src/cloud/fleet",
+    folder: "src/cloud/control",
     depth: 1,
     rooms: &["state", "topics", "joining", "rollouts", "requests", "models", "views"],
     single_files: &[],

@@ -229,7 +229,7 @@ fn every_kind_of_state_file_has_a_sample() {
     assert!(kinds > 30, "only {kinds} kinds were found: are they declared otherwise now?");
 }
 
-/// promtool runs these tests: deploy/check-observability.sh.
+/// promtool runs these tests: scripts/checks/observability.sh.
 #[test]
 fn every_alert_is_documented_and_has_a_firing_test() {
     let read = |path: &str| fs::read_to_string(path).unwrap();

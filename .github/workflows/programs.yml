@@ -28,7 +28,7 @@ jobs:
       # The cross compilers and Rust's libraries for ARM are Debian's packages.
       - run: >-
           docker run --rm --volume "$PWD:/tidegate" --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)"
-          debian:12 /tidegate/deploy/build.sh ${{ matrix.target }} ${{ matrix.program.build }} --with packages
+          debian:12 /tidegate/scripts/build.sh ${{ matrix.target }} ${{ matrix.program.build }} --with packages
       - uses: actions/upload-artifact@v7
         with:
           name: program-${{ matrix.program.name }}-${{ matrix.target }}
@@ -56,7 +56,7 @@ jobs:
       - run: >-
           chmod +x dist/* &&
           docker run --rm --init --privileged --volume "$PWD:/tidegate"
-          debian:12 /tidegate/deploy/check-static.sh ${{ matrix.target }} ${{ matrix.program.check }}
+          debian:12 /tidegate/scripts/checks/static.sh ${{ matrix.target }} ${{ matrix.program.check }}
           --binary dist/${{ matrix.program.name }}-${{ matrix.target }} --server dist/tidegate-x86_64
 
   package:
@@ -76,7 +76,7 @@ jobs:
       - run: >-
           chmod +x dist/* &&
           docker run --rm --volume "$PWD:/tidegate" --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)"
-          debian:12 /tidegate/deploy/release.sh --unsigned --programs dist
+          debian:12 /tidegate/scripts/release.sh --unsigned --programs dist
       - uses: actions/upload-artifact@v7
         with:
           name: unsigned

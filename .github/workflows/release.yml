@@ -1,4 +1,4 @@
-# A tag such as v0.3.0 makes a draft release with the files of deploy/release.sh. A maintainer reads and publishes it.
+# A tag such as v0.3.0 makes a draft release with the files of scripts/release.sh. A maintainer reads and publishes it.
 name: Release
 
 on:
@@ -33,7 +33,7 @@ jobs:
           KEY: ${{ secrets.RELEASE_KEY }}
         run: |
           printenv KEY >"$RUNNER_TEMP/key"
-          deploy/release.sh --key "$RUNNER_TEMP/key" --sign dist/release --tag "$GITHUB_REF_NAME"
+          scripts/release.sh --key "$RUNNER_TEMP/key" --sign dist/release --tag "$GITHUB_REF_NAME"
           rm "$RUNNER_TEMP/key"
       - uses: actions/upload-artifact@v7
         with:

@@ -27,7 +27,7 @@ jobs:
           init-shell: none
       - id: pages
         uses: actions/configure-pages@v5
-      - run: deploy/site.sh
+      - run: scripts/site.sh
         env:
           MDBOOK_OUTPUT__HTML__SITE_URL: ${{ steps.pages.outputs.base_path }}/
       - uses: actions/upload-pages-artifact@v5

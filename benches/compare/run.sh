@@ -20,7 +20,7 @@ Measures the servers in turns on one real Pulsar broker, five rounds each, and p
   --debug            with a debug build, to try this script; its figures mean nothing
 
 The first call builds Tidegate and its benchmarks with the dist profile, which adds to that time.
-TIDEGATE_BIN names another program to measure, such as a static one from deploy/build.sh. The tables are also in
+TIDEGATE_BIN names another program to measure, such as a static one from scripts/build.sh. The tables are also in
 .work/compare/result.md, next to the output of each part. Keep the machine idle, because all parts share its cores.
 HELP
 }
@@ -41,7 +41,7 @@ while [ $# -gt 0 ]; do
 done
 [ -z "${TIDEGATE_BIN:-}" ] || TIDEGATE_BIN=$(realpath -e "$TIDEGATE_BIN")
 cd "$(dirname "$0")/../.."
-. deploy/need.sh
+. scripts/lib/need.sh
 
 need_rust
 need protoc=protobuf-compiler cc=build-essential java=openjdk-17-jre-headless mvn=maven curl=curl go=golang-go

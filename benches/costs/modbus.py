@@ -3,7 +3,7 @@
 usage: sudo TIDEGATE=PROGRAM [GATEWAY=PROGRAM] python3 -B benches/costs/modbus.py TELEGRAF [SECONDS]
 
 The gateway writes each poll to its outbox and delivers it to a cloud. Telegraf only appends its lines to a file.
-GATEWAY is a program from `deploy/build.sh --edge`, to poll with instead of TIDEGATE.
+GATEWAY is a program from `scripts/build.sh --edge`, to poll with instead of TIDEGATE.
 """
 
 import asyncio

@@ -247,7 +247,7 @@ def push_and_kill(site, brokers, size):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="deploy/bench.sh fleet", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench.sh fleet", description=__doc__)
     parser.add_argument("gateways", type=int, metavar="N", help="number of gateways, from 200 on")
     parser.add_argument("--events", type=int, default=6, help="events per gateway and minute (default: 6)")
     parser.add_argument("--keep", metavar="DIR", help="keep data and logs in this new directory")

@@ -2,7 +2,7 @@
 # The outbox beside embedded databases, on the disk of BENCH_DIR (/tmp): all against a bare write + fdatasync in turns with them.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-. deploy/need.sh
+. scripts/lib/need.sh
 need_rust
 need protoc=protobuf-compiler cc=build-essential
 cargo build --release --manifest-path benches/stores/Cargo.toml --target-dir target/stores

@@ -1,6 +1,6 @@
 # A minimal, non-root image that contains only the static Tidegate binary. It serves both the edge and the cloud role.
 #
-#   deploy/build.sh aarch64
+#   scripts/build.sh aarch64
 #   docker build -f deploy/docker/Dockerfile --platform linux/arm64 --build-arg BINARY=dist/tidegate-aarch64 -t tidegate:0.3.0 .
 #   docker run --rm -v tidegate:/var/lib/tidegate tidegate:0.3.0 keys server --name gateway.example --dir tls
 #   docker run --rm -v tidegate:/var/lib/tidegate tidegate:0.3.0 devices add sensor-1 --file devices.toml
@@ -15,7 +15,7 @@
 # Docker publishes a port on every address of the host, even past its firewall. For programs on the host only, write
 # -p 127.0.0.1:8843:8843. The image has no HEALTHCHECK because it has no HTTP client; probe GET /healthz and /readyz from outside.
 FROM scratch
-# A static binary, built by deploy/build.sh.
+# A static binary, built by scripts/build.sh.
 ARG BINARY=dist/tidegate-x86_64
 COPY --chmod=0755 ${BINARY} /usr/bin/tidegate
 # Makes the user below the owner of a new volume.

@@ -1,4 +1,4 @@
-# Alerts for Tidegate. docs/reference/observability.md explains how to respond to each one. deploy/check-observability.sh checks every
+# Alerts for Tidegate. docs/reference/observability.md explains how to respond to each one. scripts/checks/observability.sh checks every
 # metric name against running processes. Only the cloud needs to be scraped, with the job name tidegate-cloud.
 groups:
   # Gateways report to the cloud, and every cloud process exports their reports.

@@ -4,7 +4,7 @@
 //! common.js  style.css                 both
 //! edge/      index.html  edge.js  …    GET / on a gateway
 //! cloud/     index.html  cloud.js  …   GET / on a cloud process
-//! *.d.ts     tsconfig*.json            only for deploy/check-console.sh
+//! *.d.ts     tsconfig*.json            only for scripts/checks/console.sh
 //! ```
 //! The files are public and contain no data. The pages load their data from the API with the viewer's permissions.
 //! Device data is rendered as text, never as HTML: no script here assigns markup, and [`POLICY`] makes the browser

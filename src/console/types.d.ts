@@ -1,4 +1,4 @@
-// Types that both consoles use. Only deploy/check-console.sh reads the *.d.ts files; they are not embedded or served.
+// Types that both consoles use. Only scripts/checks/console.sh reads the *.d.ts files; they are not embedded or served.
 // cloud/types.d.ts and edge/types.d.ts each define `Paths`, `Api` and `Elements` for their console.
 
 /** The content of an element. `h` flattens arrays, and skips null, undefined and false. */

@@ -12,7 +12,7 @@ use crate::support::provision::{config_for, provision};
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
-use crate::support::{BINARY, wait_for_count};
+use crate::support::{binary, wait_for_count};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const PRESS: &str = "/v1/gateways/press-7";
@@ -179,7 +179,7 @@ fn tenant_without_the_lane_for_episodes_works_and_asks_for_provisioning() {
 
     // Granting must not create the topic, and revoking must find the end of the other lanes.
     let grant = ["broker", "access", "grant", "press-7", "--config", site.clouds[0].config()].map(str::to_owned);
-    let grant = || run(Path::new(BINARY), &grant.each_ref().map(String::as_str));
+    let grant = || run(binary(), &grant.each_ref().map(String::as_str));
     let (code, granted, error) = grant();
     assert!(code == 0 && !granted.contains("episodes"), "{granted}{error}");
     site.register(&["press-7"]);

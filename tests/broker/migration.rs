@@ -24,6 +24,7 @@ use crate::support::process::{Tidegate, run};
 use crate::support::{topic, wait_for_count};
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_pulsar::names;
+use crate::support::binary;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const TENANT: &str = "plant";
@@ -33,7 +34,7 @@ const EMBEDDED: &str = "service = \"embedded\"";
 const DEVICE: &str = "sensor-";
 
 fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_tidegate"))
+    binary()
 }
 
 /// One test, because a Pulsar is slow to start. Each part has its own tenant.
@@ -130,7 +131,7 @@ struct Server {
 
 impl Server {
     fn new() -> Self {
-        let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(crate::support::scratch_dir()).unwrap();
         for (name, seed) in [("anna.key", ARTIFACT), ("controller.key", CONTROLLER)] {
             fs::write(dir.path().join(name), SecretKey::pem_of_seed(&[seed; 32]).as_bytes()).unwrap();
         }
@@ -323,7 +324,7 @@ fn assert_exact(cloud: &str, sink: &str, dir: &Path, ledger: &Ledger) {
 
 /// Follows docs/how-to/migrate.md: the standalone's gateway runs alone during the migration.
 fn standalone_moves(pulsar: &Broker) {
-    let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(crate::support::scratch_dir()).unwrap();
     let [http, console, broker] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let variables = [("HTTP", http.as_str()), ("CLOUD_HTTP", &console), ("BROKER", &broker), ("MQTT", "off")];
     let here = |mut command: Command| {

@@ -15,8 +15,8 @@ use crate::support::uplink::{InProcessUplink, config};
 use crate::support::{eventually, setup, topic};
 use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(90);
 
 fn post(edge: &Tidegate, numbers: std::ops::Range<u64>) {
@@ -47,7 +47,7 @@ fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
     let (file, toml) = (dir.join("dry-run.toml"), setup::cloud_toml(broker, &["telemetry"], PARTITIONS));
     std::fs::write(&file, toml.replace("[pulsar]\n", &format!("[pulsar]\ntenant = {tenant:?}\n"))).unwrap();
     let (code, out, err) =
-        run(Path::new(BINARY), &["broker", "provision", "--dry-run", "--config", &file.to_string_lossy()]);
+        run(binary(), &["broker", "provision", "--dry-run", "--config", &file.to_string_lossy()]);
     (code, out + &err)
 }
 
@@ -60,7 +60,7 @@ async fn uplink_and_control_link_follow_a_cluster_migration() {
     let (blue, green) = (Broker::pulsar_with(Options { conf, ..Options::default() }), green.join().unwrap());
     let dir = tempfile::tempdir().unwrap();
     for broker in [&blue, &green] {
-        setup::provision(Path::new(BINARY), dir.path(), broker, PARTITIONS);
+        setup::provision(binary(), dir.path(), broker, PARTITIONS);
         broker.create_namespace("restricted/telemetry");
         broker.create_partitioned_topic("restricted/telemetry/telemetry", 2);
     }

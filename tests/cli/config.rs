@@ -9,6 +9,7 @@ use tidegate_fleet::artifact::PublicKey;
 use crate::support::joining::{fake_token_with, join};
 use crate::support::keys::Keys;
 use crate::support::process::run;
+use crate::support::binary;
 
 /// A temporary directory in which CLI commands run.
 struct ConfigWorkspace(tempfile::TempDir);
@@ -36,7 +37,7 @@ impl ConfigWorkspace {
             })
             .collect();
         let words: Vec<&str> = [command].into_iter().chain(words.iter().map(String::as_str)).collect();
-        let (code, out, err) = run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &words);
+        let (code, out, err) = run(binary(), &words);
         let dir = format!("{}/", self.0.path().display());
         (code, out.replace(&dir, ""), err.replace(&dir, ""))
     }

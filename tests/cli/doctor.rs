@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
-use super::{BINARY, DoctorOutput, examined};
+use super::{binary, DoctorOutput, examined};
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 
@@ -34,7 +34,7 @@ fn doctor_passes_healthy_gateway_and_leaves_no_files() {
     assert_eq!(left, ["edge.toml"]);
     // The human-readable output has one line per finding, then a summary.
     let file = dir.path().join("edge.toml");
-    let (code, out, _) = run(Path::new(BINARY), &["doctor", "--config", file.to_str().unwrap()]);
+    let (code, out, _) = run(binary(), &["doctor", "--config", file.to_str().unwrap()]);
     assert_eq!(code, 0);
     assert!(
         out.lines().any(|line| line.starts_with("ok      gateway")) && out.contains("do: run tidegate join"),
@@ -142,7 +142,7 @@ fn doctor_queries_running_gateway_without_disturbing_it() {
     let data = dir.path().join("data");
     // The smallest budget: it is full after some MiB.
     let gateway = format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n[outbox]\nmax_bytes = \"16MiB\"\n");
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &gateway);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &gateway);
     edge.wait_ready(Duration::from_secs(30));
     let text = std::fs::read_to_string(dir.path().join("edge.toml")).unwrap();
     let found = examined(dir.path(), "same", &text);
@@ -177,7 +177,7 @@ fn doctor_recognizes_cloud_waiting_for_pulsar_as_port_owner() {
         "[pulsar]\nservice = \"pulsar://127.0.0.1:{closed}\"\nadmin = \"http://127.0.0.1:{closed}\"\n\
          [[sink]]\nkind = \"files\"\ndir = {events:?}\n[cloud]\ndata_dir = {data_dir:?}\n"
     );
-    let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", dir.path(), &text);
+    let mut cloud = Tidegate::start(binary(), "cloud", dir.path(), &text);
     cloud.wait_for("to answer", Duration::from_secs(30), |cloud| cloud.get("/healthz").is_some());
     let found = examined(dir.path(), "same", &std::fs::read_to_string(dir.path().join("cloud.toml")).unwrap());
     found.has("process", "error", "but not ready: lane telemetry in sink files: ");
@@ -190,7 +190,7 @@ fn edge_and_check_commands_read_config_path_from_environment() {
     let file = dir.path().join("edge.toml");
     std::fs::write(&file, "[uplnk]\n").unwrap();
     for mode in ["edge", "doctor config"] {
-        let ended = Command::new(BINARY).args(mode.split(' ')).env("TIDEGATE_CONFIG", &file).output().unwrap();
+        let ended = Command::new(binary()).args(mode.split(' ')).env("TIDEGATE_CONFIG", &file).output().unwrap();
         let err = String::from_utf8_lossy(&ended.stderr);
         assert!(ended.status.code() == Some(64) && err.contains("did you mean [uplink]?"), "{mode}: {ended:?}");
     }
@@ -212,7 +212,7 @@ fn cli_commands_read_the_service_environment_file() {
     ] {
         let config = file(config);
         let words: Vec<&str> = words.iter().copied().chain(["--config", config.as_str()]).collect();
-        let (code, out, err) = run(Path::new(BINARY), &words);
+        let (code, out, err) = run(binary(), &words);
         assert!(code != 0 && format!("{out}{err}").contains(known), "{words:?}: {out}{err}");
     }
     // An error in the environment file affects every command that uses this configuration.
@@ -224,7 +224,7 @@ fn cli_commands_read_the_service_environment_file() {
         &["config", "diff", press.as_str()],
         &["config", "verify", press.as_str()],
     ] {
-        let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", edge.as_str()]].concat());
+        let (code, out, err) = run(binary(), &[words, &["--config", edge.as_str()]].concat());
         assert!(code == 64 && err.contains("TIDEGATE_HTTP_LISTEN"), "{words:?}: {out}{err}");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::{BINARY, DoctorOutput, examined};
+use super::{binary, DoctorOutput, examined};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::ports::free_port;
@@ -92,7 +92,7 @@ fn nothing_is_provisioned_yet(secured: &SecuredBroker) {
     found.has("provisioned", "error", "create tenant tidegate");
     found.has("clock", "ok", "agrees with");
     let file = dir.path().join("cloud.toml");
-    let (code, out, err) = run(Path::new(BINARY), &["broker", "provision", "--config", file.to_str().unwrap()]);
+    let (code, out, err) = run(binary(), &["broker", "provision", "--config", file.to_str().unwrap()]);
     assert_eq!(code, 0, "{out}{err}");
     let found = examined(dir.path(), "cloud", &cloud);
     found.is_fine();
@@ -126,7 +126,7 @@ fn authority_token_and_rights_are_wrong_in_turn(secured: &SecuredBroker) {
 /// The gateway's connection stays up while the doctor runs.
 fn a_running_gateway_is_not_disturbed(secured: &SecuredBroker) {
     let dir = &secured.dir;
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &secured.gateway());
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &secured.gateway());
     edge.wait_ready(WITHIN);
     let url = edge.url();
     let post = || ureq::post(format!("{url}/v1/devices/a/events")).content_type("application/json").send("7").unwrap();
@@ -154,7 +154,7 @@ fn a_stopped_one_is_known_to_the_broker(secured: &SecuredBroker) {
     let copy = dir.path().join("copy");
     assert!(Command::new("cp").arg("-a").arg(secured.data()).arg(&copy).status().unwrap().success());
     let twin_gateway = secured.gateway().replace(secured.data().to_str().unwrap(), copy.to_str().unwrap());
-    let mut twin = Tidegate::start(Path::new(BINARY), "edge", &dir.path().join("twin"), &twin_gateway);
+    let mut twin = Tidegate::start(binary(), "edge", &dir.path().join("twin"), &twin_gateway);
     twin.wait_ready(WITHIN);
     twin.wait_for("to be connected", WITHIN, |twin| {
         twin.get("/v1/status").is_some_and(|s| s["lanes"][0]["link"]["state"] == "up")

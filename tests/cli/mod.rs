@@ -14,8 +14,8 @@ use std::path::Path;
 
 use crate::support::process::run;
 use serde_json::Value;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Exit code and findings of `tidegate doctor`.
 struct DoctorOutput {
@@ -43,7 +43,7 @@ impl DoctorOutput {
 fn examined(dir: &Path, name: &str, config: &str) -> DoctorOutput {
     let file = dir.join(format!("{name}.toml"));
     std::fs::write(&file, config).unwrap();
-    let (code, out, err) = run(Path::new(BINARY), &["doctor", "--json", "--config", file.to_str().unwrap()]);
+    let (code, out, err) = run(binary(), &["doctor", "--json", "--config", file.to_str().unwrap()]);
     let mut report: Value = serde_json::from_str(&out).unwrap_or_else(|e| panic!("{e}: {out}{err}"));
     assert_eq!(report["healthy"], code == 0, "{report:#}");
     let Value::Array(findings) = report["findings"].take() else { panic!("{report:#}") };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::BINARY;
+use super::binary;
 use crate::support::process::{Tidegate, run};
 
 const LANES: &str = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"telemetry\"\n";
@@ -15,7 +15,7 @@ const LANES: &str = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]
 fn gateway(dir: &Path) -> String {
     let key = dir.join("outbox.key");
     fs::create_dir_all(dir).unwrap();
-    assert_eq!(run(Path::new(BINARY), &["keys", "outbox", key.to_str().unwrap()]).0, 0);
+    assert_eq!(run(binary(), &["keys", "outbox", key.to_str().unwrap()]).0, 0);
     let data = dir.join("data");
     format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n[outbox]\ncompress = true\nkey_file = {key:?}\n{LANES}")
 }
@@ -23,7 +23,7 @@ fn gateway(dir: &Path) -> String {
 /// `tidegate outbox …` with the file of the gateway in `dir`.
 fn outbox(dir: &Path, words: &[&str]) -> (i32, String, String) {
     let config = dir.join("edge.toml");
-    run(Path::new(BINARY), &[&["outbox"], words, &["--config", config.to_str().unwrap()]].concat())
+    run(binary(), &[&["outbox"], words, &["--config", config.to_str().unwrap()]].concat())
 }
 
 fn ok(dir: &Path, words: &[&str]) -> String {
@@ -36,7 +36,7 @@ fn ok(dir: &Path, words: &[&str]) -> String {
 fn outbox_export_and_import_move_events_to_another_gateway_once() {
     let all = tempfile::tempdir().unwrap();
     let (old, new) = (all.path().join("old"), all.path().join("new"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", &old, &gateway(&old));
+    let mut edge = Tidegate::start(binary(), "edge", &old, &gateway(&old));
     edge.wait_ready(Duration::from_secs(30));
     let post = |path: &str, body: &str| {
         let url = format!("{}/v1/devices/{path}", edge.url());
@@ -105,7 +105,7 @@ fn missing_outbox_directory_is_a_usage_error() {
 fn damaged_outbox_export_names_losses_and_exports_the_rest() {
     let all = tempfile::tempdir().unwrap();
     let dir = all.path().join("edge");
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", &dir, &gateway(&dir));
+    let mut edge = Tidegate::start(binary(), "edge", &dir, &gateway(&dir));
     edge.wait_ready(Duration::from_secs(30));
     for n in 0..50 {
         let url = format!("{}/v1/devices/a/events", edge.url());

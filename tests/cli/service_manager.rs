@@ -1,5 +1,5 @@
 //! Tests the binary's systemd notifications: ready, reloading, stopping, and the watchdog while the disk hangs.
-//! deploy/check-systemd.sh tests with systemd itself.
+//! scripts/checks/systemd.sh tests with systemd itself.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::ports::free_port;
+use crate::support::binary;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -28,7 +29,7 @@ impl Manager {
         let text = format!("[gateway]\ndata_dir = {data:?}\n[http]\nlisten = \"{http}\"\n[mqtt]\nlisten = \"off\"\n");
         std::fs::write(&config, text).unwrap();
         let log = crate::support::process::output_file(&dir.join("log"));
-        let service = Command::new(env!("CARGO_BIN_EXE_tidegate"))
+        let service = Command::new(binary())
             .args(["edge", "--config"])
             .arg(&config)
             .env("NOTIFY_SOCKET", &path)
@@ -153,7 +154,7 @@ fn cloud_exits_with_temporary_failure_when_sink_directory_is_unavailable() {
     let (http, events) = (free_port(), disk.join("events"));
     let text = format!("[http]\nlisten = \"127.0.0.1:{http}\"\n[[sink]]\nkind = \"files\"\ndir = {events:?}\n");
     let args = ["cloud", "--config", config.to_str().unwrap()];
-    let start = || crate::support::process::run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &args);
+    let start = || crate::support::process::run(binary(), &args);
     // With 64 systemd would not start it again.
     assert_eq!(start().0, 75, "nor is its configuration there yet");
     std::fs::write(&config, text).unwrap();
@@ -168,7 +169,7 @@ fn gateway_exits_with_temporary_failure_when_config_file_is_missing() {
     let (config, lost) = (dir.path().join("edge.toml"), dir.path().join("ca.pem"));
     let start = || {
         let args = ["edge", "--config", config.to_str().unwrap()];
-        crate::support::process::run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &args)
+        crate::support::process::run(binary(), &args)
     };
     let (code, _, said) = start();
     assert!(code == 75 && said.contains("edge.toml: cannot be read"), "{code}: {said}");

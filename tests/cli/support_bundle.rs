@@ -10,7 +10,7 @@ use tidegate_downlink::agent::ConfigStore;
 use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
 
-use super::BINARY;
+use super::binary;
 use crate::support::process::Tidegate;
 
 /// Marker contained in every planted secret.
@@ -34,7 +34,7 @@ fn bundle(dir: &Path, config: &Path, name: &str) -> (i32, BTreeMap<String, Strin
          token {SECRET}-file refused\n-----BEGIN PRIVATE KEY-----\n{SECRET}\n-----END PRIVATE KEY-----\nlane telemetry is up\n"
     );
     std::fs::write(&log, line).unwrap();
-    let run = Command::new(BINARY)
+    let run = Command::new(binary())
         .args(["doctor", "support-bundle", "--config", config.to_str().unwrap(), "--log", log.to_str().unwrap()])
         .args(["--out", out.to_str().unwrap()])
         .env("TIDEGATE_CLOUD_TOKEN", format!("{SECRET}-variable"))
@@ -84,7 +84,7 @@ fn support_bundle_contains_no_planted_secret() {
         place("token"),
         place("devices.toml")
     );
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &gateway);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &gateway);
     edge.wait_ready(Duration::from_secs(30));
     let secret_event = format!("\"{SECRET}-event\"");
     ureq::post(format!("{}/v1/devices/a/events", edge.url()))

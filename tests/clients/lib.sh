@@ -13,7 +13,7 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(cd "$here/../.." && pwd)
 # shellcheck disable=SC1091
-. "$root/deploy/need.sh"
+. "$root/scripts/lib/need.sh"
 need curl=curl jq=jq python3=python3
 
 fail() {

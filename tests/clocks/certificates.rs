@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::process::run_with_env;
 use crate::support::running_time::RunningTime;
@@ -83,5 +83,5 @@ fn certificate_from_an_old_date_is_replaced_once_the_clock_is_right() {
     time.set_clock(time.true_ms() + 6 * 365 * DAY_MS);
     let list = ["gateways", "list", "--config", server.config()].map(str::to_owned);
     let list = list.each_ref().map(String::as_str);
-    server.wait_for("to serve a command", PATIENCE, |_| run_with_env(Path::new(BINARY), &time.env(), &list).0 == 0);
+    server.wait_for("to serve a command", PATIENCE, |_| run_with_env(binary(), &time.env(), &list).0 == 0);
 }

@@ -20,7 +20,7 @@ use crate::support::process::run_with_env;
 use crate::support::random::Random;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
-use crate::support::{BINARY, setting, size};
+use crate::support::{binary, setting, size};
 use tidegate_common::event::Timestamp;
 
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -233,7 +233,7 @@ impl Plant {
             return Some(format!("the alerts are {}", alerts["items"]));
         }
         let logs = ["gateways", "logs", "press-7", "--config", self.server.config()];
-        let (code, out, err) = run_with_env(Path::new(BINARY), &self.server_time.env(), &logs);
+        let (code, out, err) = run_with_env(binary(), &self.server_time.env(), &logs);
         (code != 0).then(|| format!("a request to the gateway fails: {out}{err}"))
     }
 

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use tidegate_cloud::store::checkpoint::{Checkpoint, Position};
-use tidegate_cloud::store::sinks::{self, LaneLock, LaneSink, OpenOutcome};
-use tidegate_cloud::topics::EntryId;
+use tidegate_store::checkpoint::{Checkpoint, Position};
+use tidegate_store::sinks::{self, LaneLock, LaneSink, OpenOutcome};
+use tidegate_topics::EntryId;
 use tidegate_common::sys::clock::Clock;
 
 use super::contiguity::send_unreadable;

@@ -18,6 +18,7 @@ use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
 use pulsar::producer::Message;
 use serde_json::json;
+use crate::support::binary;
 
 const TELEMETRY: &str = "t/telemetry/telemetry";
 const GOOD: &str = "t/telemetry/good";
@@ -219,7 +220,7 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
 
 fn the_command_names_what_is_missing(cloud: &Cloud) {
     let audit = ["audit", "--cloud", &cloud.url(), "--sink", "postgres", "oven"];
-    let (code, out, _) = run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &audit);
+    let (code, out, _) = run(binary(), &audit);
     assert_eq!((code, out.contains("997,1994,2991,3988,…")), (1, true), "{out}");
 }
 
@@ -449,7 +450,7 @@ async fn audit_accounts_exactly_for_events_evicted_by_full_gateways() {
             }
         }
     }
-    let (code, out, _) = run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &["audit", "--cloud", &cloud.url()]);
+    let (code, out, _) = run(binary(), &["audit", "--cloud", &cloud.url()]);
     assert!(code == 0 && out.contains("thinned"), "{code}: {out}");
 }
 

@@ -2,7 +2,7 @@
 //! be in the database once.
 //!
 //! The long version is
-//! `TIDEGATE_TEST_SHARED_EVENTS=5000000 TIDEGATE_TEST_SHARED_FAULTS=30 deploy/test.sh --all four_cloud_processes`.
+//! `TIDEGATE_TEST_SHARED_EVENTS=5000000 TIDEGATE_TEST_SHARED_FAULTS=30 scripts/test.sh --all four_cloud_processes`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -22,8 +22,8 @@ use crate::support::process::{Running, Tidegate, run};
 use crate::support::random::Random;
 use crate::support::{eventually, setting, setup, size, wait_for_count};
 use tidegate_pulsar::murmur;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Events in one request.
 const BATCH: u64 = 1000;
@@ -53,7 +53,7 @@ fn start_gateways(dir: &Path, broker: &Broker) -> Vec<Tidegate> {
         let name = names.find(|name| murmur::java(name.as_bytes()) % PARTITIONS == partition).unwrap();
         let gateway_dir = dir.join(&name);
         let mut edge = Tidegate::start(
-            Path::new(BINARY),
+            binary(),
             "edge",
             &gateway_dir,
             &setup::edge_toml_in(&gateway_dir.join("data"), &name, broker),
@@ -126,7 +126,7 @@ fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
     let (events, mut random, dir) =
         (4 * portion * (faults + 1), Random::from_environment(), tempfile::tempdir().unwrap());
     let (broker, mut database) = (Broker::start(), Postgres::start());
-    setup::provision(Path::new(BINARY), dir.path(), &broker, PARTITIONS);
+    setup::provision(binary(), dir.path(), &broker, PARTITIONS);
     let sink = database.sink() + NO_HISTORY;
     let mut clouds = ["a", "b", "c", "d"]
         .map(|name| Cloud::start_second(&broker, "tidegate", &["telemetry"], &dir.path().join(name), &sink));
@@ -170,7 +170,7 @@ fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
         let found = ["acknowledged", "missing", "reported_lost", "order_violations"].map(|key| totals[key].as_u64());
         assert_eq!(found, [Some(events), Some(0), Some(0), Some(0)], "{audit:#}");
         cloud.wait_for("/v1/audit", |audit| audit["problems"][0].is_null());
-        assert_eq!(run(Path::new(BINARY), &["audit", "--cloud", &cloud.url()]).0, 0);
+        assert_eq!(run(binary(), &["audit", "--cloud", &cloud.url()]).0, 0);
     }
 }
 
@@ -208,7 +208,7 @@ async fn either_process_has_the_whole_audit_and_live_stream_of_a_stream_in_all_p
     }
     assert_eq!(database.sql("select count(*) from events"), (last - 1).to_string());
     let accept = ["audit", "press-1", "--accept", "--reason", "test", "--config", clouds[1].config()];
-    let (code, out, error) = run(Path::new(BINARY), &accept);
+    let (code, out, error) = run(binary(), &accept);
     assert_eq!(code, 0, "{out}{error}");
     clouds[0].wait_for("/v1/audit", |audit| audit["totals"]["accepted"] == 1);
 }

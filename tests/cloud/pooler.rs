@@ -12,7 +12,7 @@ use crate::support::pgbouncer::PgBouncer;
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::run;
-use crate::support::{BINARY, eventually};
+use crate::support::{binary, eventually};
 
 const WITHIN: Duration = Duration::from_secs(90);
 
@@ -61,7 +61,7 @@ async fn sink_behind_transaction_pooler_stores_each_event_once_across_restarts()
     );
 
     let export = ["export", "--format", "ndjson", "--from", "2026-01-01", "--config", cloud.config()];
-    let (code, out, error) = run(Path::new(BINARY), &export);
+    let (code, out, error) = run(binary(), &export);
     assert_eq!((code, out.lines().count()), (0, 1980), "{error}");
 
     database.sql("update events set received_at = time where seq > 100");
@@ -87,6 +87,6 @@ fn statement_pooler_is_named_as_the_cause() {
     let remedy = "use transaction or session mode";
     cloud.wait_for("/v1/status", |status| status["lanes"][0]["problems"].to_string().contains(remedy));
     cloud.stop();
-    let (_, out, _) = run(Path::new(BINARY), &["doctor", "--config", cloud.config()]);
+    let (_, out, _) = run(binary(), &["doctor", "--config", cloud.config()]);
     assert!(out.split_whitespace().collect::<Vec<_>>().join(" ").contains(remedy), "{out}");
 }

@@ -12,6 +12,7 @@ use crate::support::collector::{Collector, Span};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use crate::support::{eventually, setup, topic};
+use crate::support::binary;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -28,13 +29,13 @@ const EVENTS: [(&str, &str); 4] = [("header", HTTP), ("own", OWN), ("mqtt", MQTT
 #[ignore = "needs Python"]
 async fn event_keeps_one_trace_from_device_to_sink_file() {
     let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
-    setup::provision(Path::new(env!("CARGO_BIN_EXE_tidegate")), dir.path(), &broker, 4);
+    setup::provision(binary(), dir.path(), &broker, 4);
     let collector = cfg!(feature = "otlp").then(|| Collector::start(dir.path()));
     let trace = collector.as_ref().map_or_else(String::new, |c| format!("\n[trace]\notlp = \"{}\"\n", c.url()));
     let mut cloud = Cloud::start_with(&broker, "tidegate", &["telemetry"], &dir.path().join("cloud"), &trace);
     let port = free_port();
     let toml = setup::edge_toml(dir.path(), &broker) + &trace + &format!("\n[mqtt]\nlisten = \"127.0.0.1:{port}\"\n");
-    let mut edge = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &toml);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &toml);
     edge.wait_ready(PATIENCE);
     send(&edge, port);
     cloud.wait_delivered(EVENTS.len());

@@ -10,7 +10,7 @@ use super::oracle::{self, Verdict, require};
 use super::schedule::{GatewayStep, ServerStep, Step};
 use super::truth::{DAY_MS, Device, HOUR_MS, Reading, Rollout, Truth, max_batch_of, name_of, version_of};
 use super::world::{BACKUP_INTERVAL, Machine, RELEASE_VARIABLE, World, copy_dir};
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::process::program;
 
 /// The time that is skipped between two checks. It is well below the timeouts of trials.
@@ -184,7 +184,7 @@ impl Scenario {
         let script = format!(
             "#!/bin/sh\n[ \"$1\" = --version ] && echo tidegate {version} && exit\n\
              export {RELEASE_VARIABLE}={version}\n{before}\nexec {} \"$@\"\n",
-            program(BINARY.as_ref()).display()
+            program(binary()).display()
         );
         let file = self.world.file("release", &script);
         self.world.command(&format!("release publish {version} {}={file}", tidegate_fleet::release::processor()));

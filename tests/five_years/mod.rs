@@ -4,7 +4,7 @@
 //! [`truth`] what they did. After each step, the [`oracle`] compares that truth with the stored events and with all
 //! that Tidegate says.
 //!
-//! `TIDEGATE_TEST_SEED=1 TIDEGATE_TEST_SEEDS=200 TIDEGATE_TEST_DECKS=2 deploy/test.sh --all --profile campaign for_five_years`
+//! `TIDEGATE_TEST_SEED=1 TIDEGATE_TEST_SEEDS=200 TIDEGATE_TEST_DECKS=2 scripts/test.sh --all --profile campaign for_five_years`
 //! is the long version. A seed repeats the steps, but not their timing.
 //!
 //! These faults were planted in the server, and the scenario found them:

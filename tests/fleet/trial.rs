@@ -14,8 +14,8 @@ use crate::support::site::Site;
 use crate::support::trial::Step;
 use tidegate_fleet::artifact::{Command, InboxMessage, TrustBundle};
 use tidegate_fleet::report::{Outcome, ReportBody};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(90);
 
 /// A document with a Pulsar address where nothing listens.
@@ -195,7 +195,7 @@ async fn pushed_document_is_committed_only_if_health_command_succeeds() {
 
     // `check` prints the effective configuration.
     let file = site.gateways[0].config_file().display().to_string();
-    let (code, out, _) = crate::support::process::run(Path::new(BINARY), &["doctor", "config", &file]);
+    let (code, out, _) = crate::support::process::run(binary(), &["doctor", "config", &file]);
     assert_eq!(code, 0, "{out}");
     assert!(out.contains("uplink.batch_events = 12") && out.contains("assignment 2"), "{out}");
     let metrics = site.gateways[0].process.metrics();

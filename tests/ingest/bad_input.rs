@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::process::{Tidegate, run};
 use crate::support::wait_for_count;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 struct Answer {
     status: u16,
@@ -33,7 +33,7 @@ impl Answer {
 
 fn edge(dir: &Path, extra: &str) -> Tidegate {
     let config = format!("[gateway]\nid = \"bad-input\"\ndata_dir = {:?}\n\n{extra}", dir.join("data"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir, &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir, &config);
     edge.wait_ready(Duration::from_secs(30));
     edge
 }
@@ -137,7 +137,7 @@ fn gateway_rejects_bad_http_requests_while_storing_other_devices_events() {
 fn slow_request_headers_and_bodies_time_out() {
     let dir = tempfile::tempdir().unwrap();
     let mut edge = Tidegate::start(
-        Path::new(BINARY),
+        binary(),
         "edge",
         dir.path(),
         &format!(
@@ -204,7 +204,7 @@ fn gateway_start_reports_config_error_with_its_line() {
     std::fs::write(&file, "[gateway]\nid = \"a.b\"\n\n[http]\nlisten = \"nonsense\"\nlissten = 1\n").unwrap();
     let path = file.to_string_lossy().into_owned();
     for args in [vec!["edge", "--config", &path], vec!["doctor", "config", &path]] {
-        let (code, out, err) = run(Path::new(BINARY), &args);
+        let (code, out, err) = run(binary(), &args);
         assert_eq!(code, 64, "{out}{err}");
         let said = format!("{out}{err}");
         for expected in
@@ -224,7 +224,7 @@ fn empty_environment_variable_counts_as_unset() {
         ["TIDEGATE_CLOUD", "TIDEGATE_CLOUD_TOKEN_FILE", "TIDEGATE_CONFIG", "TIDEGATE_EDGE", "TIDEGATE_GATEWAY_ID"];
     for words in [&["doctor", "config"][..], &["devices", "command", "send", "d", "reboot", "--config", edge.config()]]
     {
-        let out = Command::new(BINARY).args(words).envs(names.map(|name| (name, ""))).output().unwrap();
+        let out = Command::new(binary()).args(words).envs(names.map(|name| (name, ""))).output().unwrap();
         assert!(out.status.success(), "{words:?}: {out:?}");
     }
 }

@@ -10,8 +10,8 @@ use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
 use crate::support::{pulsar_client, setup, wait_for_count};
 use serde_json::{Value, json};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(30);
 
 /// An edge without a broker.
@@ -19,7 +19,7 @@ fn edge(dir: &Path, more: &str) -> Tidegate {
     let data = dir.join("data");
     let config =
         format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n\n{more}");
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir, &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir, &config);
     edge.wait_ready(SOON);
     edge
 }
@@ -85,8 +85,8 @@ fn poll(edge: &Tidegate, device: &str, query: &str) -> Vec<String> {
 async fn device_commands_and_their_results_survive_gateway_kills() {
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::start();
-    setup::provision(Path::new(BINARY), dir.path(), &broker, 1);
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), &broker));
+    setup::provision(binary(), dir.path(), &broker, 1);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &setup::edge_toml(dir.path(), &broker));
     edge.wait_ready(SOON);
     for n in 0..20 {
         let sent = send(&edge, "press-7", &json!({ "id": format!("c{n}"), "name": "set", "data": { "n": n } }));
@@ -472,7 +472,7 @@ fn gateway_rejects_excess_command_long_polls_to_keep_http_connections_free() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config = format!("[gateway]\ndata_dir = {data:?}\n\n[[lane]]\nname = \"telemetry\"\n");
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.kill9();
     let file = dir.path().join("edge.toml");
     let text = std::fs::read_to_string(&file).unwrap().replace("[http]\n", "[http]\nmax_connections = 8\n");
@@ -490,7 +490,7 @@ fn gateway_rejects_excess_command_long_polls_to_keep_http_connections_free() {
 fn cli_sends_lists_and_cancels_commands() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
-    let tidegate = |args: &[&str]| run(Path::new(BINARY), &[args, &["--config", edge.config()]].concat());
+    let tidegate = |args: &[&str]| run(binary(), &[args, &["--config", edge.config()]].concat());
     let (code, id, err) =
         tidegate(&["devices", "command", "send", "d", "open", "--data", "{\"valve\":3}", "--expires", "1h"]);
     assert_eq!(code, 0, "{err}");
@@ -518,6 +518,6 @@ fn cli_sends_lists_and_cancels_commands() {
     assert!(code == 64 && err.contains("already finished"), "{code} {err}");
     let (code, _, err) = tidegate(&["devices", "command", "send", "d", "open", "--data", "{"]);
     assert!(code == 64 && err.contains("--data"), "{code} {err}");
-    let (code, _, err) = run(Path::new(BINARY), &["devices", "command", "list", "d", "--url", "http://127.0.0.1:1"]);
+    let (code, _, err) = run(binary(), &["devices", "command", "list", "d", "--url", "http://127.0.0.1:1"]);
     assert!(code == 75 && err.contains("--url"), "{code} {err}");
 }

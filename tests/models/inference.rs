@@ -24,8 +24,8 @@ use tidegate_fleet::hash::Hash;
 use tidegate_fleet::inputs::{Missing, ModelInputs};
 use tidegate_fleet::manifest::{Format, Manifest, ModelName};
 use tidegate_models::store::active::ActiveRecord;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
 
 const SECTIONS: &str = r#"
@@ -229,7 +229,7 @@ fn model_is_signed_only_if_its_self_test_passes() {
     let sign = |model: &str, more: &[&str]| {
         let file = format!("tests/data/models/{model}.onnx");
         let command = ["model", "manifest", "anomaly", &file, "--version", "1", "--sign", key.to_str().unwrap()];
-        run(Path::new(BINARY), &[&command[..], more].concat())
+        run(binary(), &[&command[..], more].concat())
     };
     let tested = |model, test: &str| sign(model, &["--self-test", &format!("tests/data/models/{test}.json")]);
     for (model, test) in [

@@ -16,7 +16,7 @@ use crate::support::process::run;
 use crate::support::python::python;
 use crate::support::random::Random;
 use crate::support::server::Server;
-use crate::support::{BINARY, size};
+use crate::support::{binary, size};
 use tidegate_common::event::Timestamp;
 use tidegate_models::store::active::ActiveRecord;
 
@@ -142,7 +142,7 @@ fn install(server: &Server, data_dir: &Path, link: &str, version: &str, columns:
     fs::copy(MODEL_FILE, dir.join("model")).unwrap();
     let key = path("offline-keys/artifact.key");
     let sign = ["model", "manifest", "pick", MODEL_FILE, "--version", version, "--inputs", &inputs, "--sign", &key];
-    let (code, manifest, error) = run(Path::new(BINARY), &sign);
+    let (code, manifest, error) = run(binary(), &sign);
     assert_eq!(code, 0, "{error}");
     fs::write(dir.join("manifest"), manifest.trim()).unwrap();
     symlink(version, dir.with_file_name(link)).unwrap();

@@ -23,8 +23,8 @@ use crate::support::wait_for_count;
 use crate::support::witness::Witness;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const TOPIC: &str = "persistent://tidegate/telemetry/telemetry";
 const ROUNDS_IN_CI: u64 = 6;
 const PAUSE_MS_IN_CI: u64 = 1200;
@@ -91,7 +91,7 @@ async fn acknowledged_mqtt_messages_survive_kills_and_qos_2_arrives_once() {
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::start();
-    setup::provision(Path::new(BINARY), dir.path(), &broker, 4);
+    setup::provision(binary(), dir.path(), &broker, 4);
     let witness = Witness::start(&broker.service_url(), TOPIC, &dir.path().join("seen.tsv"));
     let mut gateway = start_gateway(&broker);
     gateway.retain_something().await;

@@ -14,8 +14,8 @@ use tidegate_fleet::artifact::Sha256Digest;
 
 use crate::support::ports::{address_in_network, free_port};
 use crate::support::process::{Tidegate, run};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const PATIENCE: Duration = Duration::from_secs(60);
 const PROXIED: &str = "x-forwarded-for: 203.0.113.9\r\n";
 
@@ -47,7 +47,7 @@ impl Server {
 
     fn start(mode: &'static str, dir: TempDir, config: &str) -> Self {
         let config = config.replace("{dir}", dir.path().to_str().unwrap());
-        let mut process = Tidegate::start(Path::new(BINARY), mode, dir.path(), &config);
+        let mut process = Tidegate::start(binary(), mode, dir.path(), &config);
         let port = process.url().rsplit(':').next().unwrap().parse().unwrap();
         process.wait_for("to answer", PATIENCE, |process| process.get("/healthz").is_some());
         process.kill9();
@@ -176,7 +176,7 @@ fn check_warns_about_network_reachable_cloud() {
     ] {
         let file = dir.path().join("cloud.toml");
         fs::write(&file, format!("[http]\nlisten = \"{listen}:8900\"\n{more}\n")).unwrap();
-        let (code, _, err) = run(Path::new(BINARY), &["doctor", "config", "--cloud", file.to_str().unwrap()]);
+        let (code, _, err) = run(binary(), &["doctor", "config", "--cloud", file.to_str().unwrap()]);
         assert_eq!((code, warnings.map(|words| err.contains(words))), (0, expected), "{listen} {more}: {err}");
     }
 }
@@ -273,7 +273,7 @@ fn support_bundle_includes_protected_cloud_status_but_not_its_token() {
         let cloud = Server::cloud(&format!("anonymous_view = false\n{more}"));
         let (out, token_file) = (cloud.dir.path().join("bundle.tar.gz"), cloud.dir.path().join("wall.token"));
         fs::write(&token_file, "wall\n").unwrap();
-        let program = std::env::var_os("TIDEGATE_TEST_BINARY").unwrap_or_else(|| BINARY.into());
+        let program = std::env::var_os("TIDEGATE_TEST_BINARY").unwrap_or_else(|| binary().into());
         let mut command = Command::new(program);
         command.args(["doctor", "support-bundle", "--config", cloud.process.config(), "--out"]).arg(&out);
         assert!(command.env("TIDEGATE_CLOUD_TOKEN_FILE", &token_file).output().unwrap().status.success());
@@ -300,7 +300,7 @@ fn doctor_reports_world_readable_clickhouse_password_file() {
     );
     fs::write(&file, config).unwrap();
     for when in ["before the first start", "after it"] {
-        let (_, out, _) = run(Path::new(BINARY), &["doctor", "--json", "--config", file.to_str().unwrap()]);
+        let (_, out, _) = run(binary(), &["doctor", "--json", "--config", file.to_str().unwrap()]);
         assert!(out.contains("password is readable by all users"), "{when}: {out}");
         fs::create_dir_all(&data_dir).unwrap();
     }

@@ -12,7 +12,7 @@ use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
-use crate::security::identity::harness::{BINARY, Http, SOON, bearer, closed_gateway, device, tidegate, token};
+use crate::security::identity::harness::{binary, Http, SOON, bearer, closed_gateway, device, tidegate, token};
 use crate::support::mqtt::{Client, Options};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
@@ -59,7 +59,7 @@ impl Server {
     fn edge(config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = format!("{config}\n[gateway]\nid = \"gate\"\ndata_dir = {:?}\n", dir.path().join("data"));
-        let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+        let mut process = Tidegate::start(binary(), "edge", dir.path(), &config);
         process.wait_ready(SOON);
         Self { process, dir }
     }
@@ -71,7 +71,7 @@ impl Server {
         let config = format!(
             "anonymous_view = true\n{http}\n[pulsar]\nservice = \"pulsar://127.0.0.1:{port}\"\n[[sink]]\nkind = \"files\"\ndir = {files:?}\n"
         );
-        let mut process = Tidegate::start(Path::new(BINARY), "cloud", dir.path(), &config);
+        let mut process = Tidegate::start(binary(), "cloud", dir.path(), &config);
         process.wait_for("to answer", SOON, |process| process.get("/healthz").is_some());
         Self { process, dir }
     }

@@ -22,8 +22,8 @@ use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::report::Outcome;
 use tidegate_pulsar::wire::frame;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(90);
 const SECRET: &str = "not-for-strangers";
 const POLICY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config/policy.rego");
@@ -67,7 +67,7 @@ impl Server {
 
 /// Runs a command with environment variables. Returns its exit code and standard error.
 fn run_with(variables: &[(&str, &str)], args: &[&str]) -> (Option<i32>, String) {
-    let program = std::env::var_os("TIDEGATE_TEST_BINARY").unwrap_or_else(|| BINARY.into());
+    let program = std::env::var_os("TIDEGATE_TEST_BINARY").unwrap_or_else(|| binary().into());
     let mut command = Command::new(program);
     command.args(args).env_remove("NO_PROXY").env_remove("no_proxy").envs(variables.iter().copied());
     let output = command.output().unwrap();

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::security::identity::harness::{
-    BINARY, SOON, bearer, closed_gateway, device, start_gateway, subscribe, text, tidegate, with_token,
+    binary, SOON, bearer, closed_gateway, device, start_gateway, subscribe, text, tidegate, with_token,
 };
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, Reply};
@@ -34,7 +34,7 @@ fn subjects(mut gateway: Gateway) -> Vec<String> {
 
 /// Returns the warnings of `tidegate doctor config` that mention `verify_subject`.
 fn warnings(gateway: &Gateway) -> Vec<String> {
-    let (code, _, err) = run(Path::new(BINARY), &["doctor", "config", text(&gateway.path("edge.toml"))]);
+    let (code, _, err) = run(binary(), &["doctor", "config", text(&gateway.path("edge.toml"))]);
     assert_eq!(code, 0, "{err}");
     err.lines().filter(|line| line.contains("verify_subject = false")).map(str::to_owned).collect()
 }

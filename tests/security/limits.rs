@@ -7,7 +7,7 @@ use tidegate_fleet::artifact::Sha256Digest;
 use tokio::net::TcpStream;
 
 use crate::security::identity::harness::{
-    BINARY, Http, SOON, bearer, closed_gateway, device, eventually, publish, start_gateway, with_password, with_token,
+    binary, Http, SOON, bearer, closed_gateway, device, eventually, publish, start_gateway, with_password, with_token,
 };
 use crate::support::mqtt::{Client, Options};
 use crate::support::ports::free_port;
@@ -23,7 +23,7 @@ fn lines_about(process: &Tidegate, limit: &str) -> Vec<String> {
 
 /// Returns the warnings of `tidegate doctor` about limits.
 fn doctor(process: &Tidegate) -> Vec<Value> {
-    let (_, out, err) = run(Path::new(BINARY), &["doctor", "--json", "--config", process.config()]);
+    let (_, out, err) = run(binary(), &["doctor", "--json", "--config", process.config()]);
     let report: Value = serde_json::from_str(&out).unwrap_or_else(|e| panic!("{e}: {out}{err}"));
     let is_warning = |finding: &&Value| finding["check"] == "limits" && finding["level"] == "warning";
     report["findings"].as_array().unwrap().iter().filter(is_warning).cloned().collect()
@@ -80,7 +80,7 @@ fn cloud(dir: &Path, http: &str) -> Tidegate {
         "{http}\nanonymous_view = false\n[pulsar]\nservice = \"pulsar://127.0.0.1:{port}\"\nadmin = \"http://127.0.0.1:{port}\"\n\
          [control]\noperators_file = {operators:?}\n[[sink]]\nkind = \"files\"\ndir = {events:?}\n"
     );
-    let mut process = Tidegate::start(Path::new(BINARY), "cloud", dir, &config);
+    let mut process = Tidegate::start(binary(), "cloud", dir, &config);
     process.wait_for("to listen", SOON, |process| process.get("/healthz").is_some());
     process
 }
@@ -119,7 +119,7 @@ async fn gateway_reports_each_exceeded_http_limit_with_the_client_address() {
          max_bytes = \"64KiB\"\n[commands]\nmax_waiting = 1\n[identity]\nmode = \"open\"\n",
         dir.path().join("data")
     );
-    let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut process = Tidegate::start(binary(), "edge", dir.path(), &config);
     process.wait_ready(SOON);
     let (large, padding) = (format!("\"{}\"", "x".repeat(5000)), "x-padding: x\r\n".repeat(200));
     // Each key counts as more than 256 bytes, so the store holds these once but not twice.
@@ -151,7 +151,7 @@ async fn gateway_reports_each_exceeded_mqtt_limit_with_the_affected_client() {
          max_retained_bytes = 400\n",
         dir.path().join("data")
     );
-    let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut process = Tidegate::start(binary(), "edge", dir.path(), &config);
     process.wait_ready(SOON);
     let connect = |options| Client::connect(mqtt, options);
     let mut sleeper = connect(Options::v311("sleeper").stays()).await;
@@ -203,7 +203,7 @@ async fn doctor_reports_exhausted_http_connection_limit_although_it_cannot_conne
     let data = dir.path().join("data");
     let config =
         format!("max_connections = 16\nheader_timeout = \"5min\"\n[gateway]\nid = \"gate\"\ndata_dir = {data:?}\n");
-    let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut process = Tidegate::start(binary(), "edge", dir.path(), &config);
     process.wait_ready(SOON);
     let _held: Vec<_> = (0..17).map(|_| std::net::TcpStream::connect(address(&process)).unwrap()).collect();
     wait_for_file(&mut process, &data, &["http.max_connections"]);

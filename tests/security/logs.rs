@@ -8,7 +8,7 @@ use serde_json::Value;
 use tidegate_common::sys::text::is_unprintable;
 
 use crate::security::identity::harness::{
-    BINARY, SOON, bearer, closed_gateway, device, publish, start_gateway, text, tidegate, token,
+    binary, SOON, bearer, closed_gateway, device, publish, start_gateway, text, tidegate, token,
 };
 use crate::security::identity::harness::{with_password, with_token};
 use crate::security::identity::http::{gateway_with_jwt, jwt};
@@ -95,7 +95,7 @@ fn unauthenticated_client_cannot_cause_a_cloud_log_line_per_request() {
     let (events, port) = (dir.path().join("events"), free_port());
     let config =
         format!("[pulsar]\nservice = \"pulsar://127.0.0.1:{port}\"\n[[sink]]\nkind = \"files\"\ndir = {events:?}\n");
-    let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", dir.path(), &config);
+    let mut cloud = Tidegate::start(binary(), "cloud", dir.path(), &config);
     let url = cloud.url();
     cloud.wait_for("to listen", SOON, |_| ureq::get(format!("{url}/healthz")).call().is_ok());
     for n in 0..200 {

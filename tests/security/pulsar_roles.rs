@@ -22,8 +22,8 @@ use crate::support::python::python;
 use crate::support::server::SecuredPulsar;
 use crate::support::setup;
 use crate::support::tokens::{authentication, token};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// A broker with TLS, authentication and authorization.
@@ -98,7 +98,7 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
     let cloud = dir.path().join("cloud.toml").display().to_string();
     std::fs::write(&cloud, setup::cloud_toml(broker, &["telemetry", "alarms"], 2)).unwrap();
     let tidegate = |words: &[&str]| {
-        let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", &cloud]].concat());
+        let (code, out, err) = run(binary(), &[words, &["--config", &cloud]].concat());
         assert_eq!(code, 0, "{words:?}: {out}{err}");
         out
     };
@@ -197,7 +197,7 @@ async fn connect_as(broker: &Broker, role: &str) -> mpsc::UnboundedSender<BaseCo
 async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation() {
     const LANE: &str = "persistent://tidegate/telemetry/telemetry-partition-0";
     let (dir, pulsar) = (tempfile::tempdir().unwrap(), SecuredPulsar::start());
-    let (broker, binary) = (&pulsar.broker, Path::new(BINARY));
+    let (broker, binary) = (&pulsar.broker, binary());
     let sink = format!("[[sink]]\nkind = \"files\"\ndir = {:?}\n", dir.path().join("events"));
     let (file, config) = (dir.path().join("admin.toml"), setup::cloud_toml(broker, &["telemetry"], 1) + &sink);
     std::fs::write(&file, &config).unwrap();

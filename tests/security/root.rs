@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::security::identity::harness::{BINARY, SOON, text, tidegate};
+use crate::security::identity::harness::{binary, SOON, text, tidegate};
 use crate::support::process::{Tidegate, run};
 
 const SERVICE: u32 = 10_001;
@@ -26,7 +26,7 @@ impl Machine {
         fs::set_permissions(at("private"), Permissions::from_mode(0o700)).unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         let config = format!("[gateway]\nid = \"press-7\"\ndata_dir = {:?}\n", at("data"));
-        let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+        let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
         edge.wait_ready(SOON);
         assert_eq!(edge.terminate(SOON), Some(0));
         let owner = format!("{SERVICE}:{SERVICE}");
@@ -48,7 +48,7 @@ impl Machine {
 
     /// Runs a command with the gateway's configuration. Returns its exit code and all that it printed.
     fn run(&self, words: &[&str]) -> (i32, String) {
-        let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", self.edge.config()]].concat());
+        let (code, out, err) = run(binary(), &[words, &["--config", self.edge.config()]].concat());
         (code, out + &err)
     }
 
@@ -68,7 +68,7 @@ fn doctor_as_root_writes_only_where_the_service_may() {
     machine.link("data/events", "private");
     let (config, events) = (machine.path("cloud.toml"), machine.path("data/events"));
     fs::write(&config, format!("[[sink]]\nkind = \"files\"\ndir = {events:?}\n")).unwrap();
-    let (_, out, _) = run(Path::new(BINARY), &["doctor", "--config", text(&config)]);
+    let (_, out, _) = run(binary(), &["doctor", "--config", text(&config)]);
     assert!(out.contains("was not measured") && machine.private_files() == 1, "{out}");
 }
 
@@ -128,7 +128,7 @@ fn support_bundle_does_not_follow_symlinks() {
 fn keys_and_devices_commands_follow_no_symlinks_to_root_files() {
     let machine = Machine::new();
     let (data, private) = (machine.path("data"), machine.path("private"));
-    let attempt = |words: &[&str]| run(Path::new(BINARY), words).0;
+    let attempt = |words: &[&str]| run(binary(), words).0;
     machine.link("data/tls", "private");
     assert_ne!(attempt(&["keys", "server", "--name", "a.example", "--dir", text(&data.join("tls"))]), 0);
     assert_ne!(attempt(&["keys", "outbox", text(&data.join("tls/outbox.key"))]), 0);
@@ -163,7 +163,7 @@ fn docker_example_requires_token_and_tls() {
         let arguments =
             if words[image + 1] == "edge" { &["doctor", "config", "--edge"][..] } else { &words[image + 1..] };
         let variables = words.iter().filter_map(|word| word.split_once('='));
-        let out = Command::new(BINARY).args(arguments).envs(variables).current_dir(&volume).output().unwrap();
+        let out = Command::new(binary()).args(arguments).envs(variables).current_dir(&volume).output().unwrap();
         assert!(out.status.success(), "{line}: {out:?}");
         checked = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
     }
@@ -179,7 +179,7 @@ fn check_warns_about_credentials_without_tls() {
         let listeners =
             format!("[http]\nlisten = \"{address}:1\"\n[mqtt]\nlisten = \"{address}:2\"\nws_listen = \"{address}:3\"");
         fs::write(&config, format!("{listeners}\n[identity]\n{identity}\n")).unwrap();
-        let (code, _, err) = run(Path::new(BINARY), &["doctor", "config", text(&config)]);
+        let (code, _, err) = run(binary(), &["doctor", "config", text(&config)]);
         assert_eq!(code, 0, "{err}");
         ["http.listen", "mqtt.listen", "mqtt.ws_listen"]
             .map(|key| err.lines().any(|line| line.contains(&format!(" {key}: ")) && line.contains("unencrypted")))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tidegate_fleet::artifact::SecretKey;
 
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::process::run_with_env;
 use crate::support::server::Server;
@@ -22,7 +22,7 @@ fn root_and_release_keys_need_the_passphrase_and_the_spare_root_is_only_printed(
     let config = server.config().to_owned();
     let with_passphrase = |passphrase: &str, line: &str| {
         let args: Vec<&str> = line.split(' ').chain(["--config", &config]).collect();
-        let (code, out, err) = run_with_env(Path::new(BINARY), &[("TIDEGATE_PASSPHRASE", passphrase)], &args);
+        let (code, out, err) = run_with_env(binary(), &[("TIDEGATE_PASSPHRASE", passphrase)], &args);
         (code, out + &err)
     };
     let program = laptop.path().join("program");

@@ -54,7 +54,7 @@ impl Cloud {
     /// Starts a cloud with these `[pulsar]` keys and these sections, which include the sinks.
     pub fn start_at(pulsar: &str, tenant: &str, lanes: &[&str], dir: &Path, sections: &str) -> Self {
         let toml = Self::toml(pulsar, tenant, lanes) + sections;
-        Self { process: Tidegate::start(Path::new(super::BINARY), "cloud", dir, &toml), events: dir.join("events") }
+        Self { process: Tidegate::start(super::binary(), "cloud", dir, &toml), events: dir.join("events") }
     }
 
     /// Starts a cloud that gateways can join, and returns it with a token.
@@ -91,7 +91,7 @@ impl Cloud {
     /// Stops the process and asserts a clean, timely shutdown.
     pub fn stop(&mut self) {
         assert_eq!(self.process.terminate(STOP_MAX), Some(0), "{}", self.process.log_tail());
-        // The exit code is 0 even if some tasks did not stop; only the log shows it (src/edge/app.rs).
+        // The exit code is 0 even if some tasks did not stop; only the log shows it (src/edge/app/run/mod.rs).
         assert!(!self.process.log().contains("some tasks did not stop in time"), "{}", self.process.log_tail());
     }
 

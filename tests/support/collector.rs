@@ -38,7 +38,7 @@ impl Collector {
     pub fn start(dir: &Path) -> Self {
         let (port, output) = (free_port(), dir.join("spans.ndjson"));
         let child = Command::new(python())
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/collector.py"))
+            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("collector.py"))
             .arg(port.to_string())
             .arg(&output)
             .stdin(Stdio::null())

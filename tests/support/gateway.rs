@@ -14,7 +14,7 @@ use tidegate_common::event::Event;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::{EdgeConfig, Env};
 
-use super::BINARY;
+use super::binary;
 use super::mqtt::{Client, Options};
 use super::outbox::events_in;
 use super::ports::free_port;
@@ -74,7 +74,7 @@ impl Gateway {
     /// Prepares a gateway in `dir`, which outlives it.
     pub fn builder_in(dir: &Path) -> GatewayBuilder {
         GatewayBuilder {
-            binary: BINARY.into(),
+            binary: binary().into(),
             name: None,
             joining: None,
             dir: dir.to_owned(),
@@ -176,7 +176,7 @@ impl Gateway {
 
     /// Runs `tidegate` with the gateway's configuration: exit code, standard output, standard error.
     pub fn cli(&self, args: &[&str]) -> (i32, String, String) {
-        run(Path::new(BINARY), &[args, &["--config", self.config()]].concat())
+        run(binary(), &[args, &["--config", self.config()]].concat())
     }
 }
 

@@ -15,7 +15,7 @@ use tidegate_fleet::join::{
     Credentials, Fingerprint, Greeting, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind,
 };
 
-use super::BINARY;
+use super::binary;
 use super::keys::Keys;
 use super::ports::free_port;
 use super::process::{Tidegate, pause_since, run};
@@ -69,14 +69,14 @@ pub fn start_cloud_revoking(dir: &Path, config: &str, revoked: &[PublicKey]) -> 
     let (file, http) = Tidegate::write_config("cloud", dir, config);
     fs::write(&file, fs::read_to_string(&file).unwrap() + &join_section(dir, http)).unwrap();
     fs::write(dir.join("bundle.json"), signed_bundle(http, &Keys::usual(), revoked)).unwrap();
-    Tidegate::start_with_file(Path::new(BINARY), "cloud", file, http)
+    Tidegate::start_with_file(binary(), "cloud", file, http)
 }
 
 /// Runs `tidegate join` for the gateway with the local configuration `file`, and expects success.
 pub fn join(file: &Path, token: &str) {
     let begun = Instant::now();
     loop {
-        let (code, out, err) = run(Path::new(BINARY), &["join", token, "--config", file.to_str().unwrap()]);
+        let (code, out, err) = run(binary(), &["join", token, "--config", file.to_str().unwrap()]);
         // A cloud that has just started, or has lost its broker, is unavailable for a moment.
         if code != 75 || begun.elapsed() > PATIENCE {
             return assert_eq!(code, 0, "{out}{err}");
@@ -89,7 +89,7 @@ pub fn join(file: &Path, token: &str) {
 pub fn start_gateway(dir: &Path, config: &str, token: &str) -> Tidegate {
     let (file, http) = Tidegate::write_config("edge", dir, config);
     join(&file, token);
-    Tidegate::start_with_file(Path::new(BINARY), "edge", file, http)
+    Tidegate::start_with_file(binary(), "edge", file, http)
 }
 
 /// Admits gateways through the API of a running cloud.

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_common::security::tls;
 
-use super::BINARY;
+use super::binary;
 use super::broker::{Broker, Options};
 use super::certificates::certificates;
 use super::ports::free_ports;
@@ -99,7 +99,7 @@ impl Server {
 
     /// Like [`Self::init`], and first sets keys of `cloud.toml` as [`Self::set`] does.
     pub fn init_with(keys: &[(&str, &str)]) -> Self {
-        Self::start(Path::new(BINARY), None, keys)
+        Self::start(binary(), None, keys)
     }
 
     /// Like [`Self::init`], with another build, which also runs the commands.
@@ -125,7 +125,7 @@ impl Server {
             broker.admin_token_file().unwrap().display(),
             token_key.display(),
         );
-        Self::start(Path::new(BINARY), Some(options), keys)
+        Self::start(binary(), Some(options), keys)
     }
 
     /// Like [`Self::on_pulsar`], with the embedded broker of `cluster` in place of Pulsar.
@@ -136,7 +136,7 @@ impl Server {
             "--pulsar pulsar+ssl://{address} --admin https://{address} --tenant second --ca-file {dir}/cloud/ca.pem \
              --token-file {dir}/superuser.token --token-key-file {dir}/cloud/broker.secret"
         );
-        Self::start(Path::new(BINARY), Some(options), keys)
+        Self::start(binary(), Some(options), keys)
     }
 
     fn start(binary: &Path, of_pulsar: Option<String>, keys: &[(&str, &str)]) -> Self {
@@ -167,7 +167,7 @@ impl Server {
         set_key(&config, "broker.advertise", &format!("\"pulsar+ssl://{HOST}:{port}\""));
         keys.iter().for_each(|(key, value)| set_key(&config, key, value));
         let api = SocketAddr::from(([127, 0, 0, 1], api_port));
-        let process = Tidegate::start_with_file(Path::new(BINARY), "cloud", config, api);
+        let process = Tidegate::start_with_file(binary(), "cloud", config, api);
         let mut server = Self { process, port, api_port, local_port, said: self.said.clone(), dir };
         server.wait_until("/readyz", |page| page["status"] == "ready");
         server

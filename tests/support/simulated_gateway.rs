@@ -29,7 +29,7 @@ use tidegate_downlink::trial::slots::Slots;
 use tidegate_edge::agents::config::device_access::{AccessCounts, DeviceAccess};
 use tidegate_edge::agents::config::gateway::{ProbeRequest, Reconfigurable};
 use tidegate_edge::agents::startup::{AgentContext, ConfigInput, StartupPlan};
-use tidegate_edge::inference::Inference;
+use tidegate_analytics::inference::Inference;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, LaneProgress, ReportBody, RunningConfig};
 use tidegate_pulsar::wire::Multiplexer;
 use tidegate_storage::journal;

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tidegate_cloud::topics::Cluster;
+use tidegate_topics::Cluster;
 use tidegate_fleet::report::{ModelOutcome, Outcome};
 
-use super::BINARY;
+use super::binary;
 use super::broker::Broker;
 use super::fake_cloud::FakeCloud;
 use super::gateway::{Gateway, GatewayBuilder};
@@ -47,7 +47,7 @@ pub struct CloudOptions<'a> {
 impl Site {
     /// Creates the site's directory. The tenant is not provisioned, and no process is started.
     pub fn new(broker: impl Into<Arc<Broker>>, tenant: &str) -> Self {
-        let dir = tempfile::Builder::new().prefix("site-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let dir = tempfile::Builder::new().prefix("site-").tempdir_in(crate::scratch_dir()).unwrap();
         for (file, seed) in [("root.key", ROOT), ("anna.key", ARTIFACT), ("controller.key", CONTROLLER)] {
             write_key(&dir.path().join(file), seed);
         }
@@ -125,7 +125,7 @@ impl Site {
     pub fn keys(&self, words: &[&str]) -> String {
         let root = self.path("root.key").display().to_string();
         let options = ["--yes", "--key", &root, "--config", self.clouds[0].config()];
-        let (code, out, err) = run(Path::new(BINARY), &[&["keys"], words, &options].concat());
+        let (code, out, err) = run(binary(), &[&["keys"], words, &options].concat());
         assert_eq!(code, 0, "{out}{err}");
         out
     }
@@ -192,7 +192,7 @@ impl Site {
 
     /// Runs `tidegate` with the cloud's configuration: exit code, standard output, standard error.
     pub fn cli(&self, n: usize, args: &[&str]) -> (i32, String, String) {
-        let done = run(Path::new(BINARY), &[args, &["--config", self.clouds[n].config()]].concat());
+        let done = run(binary(), &[args, &["--config", self.clouds[n].config()]].concat());
         println!("$ tidegate {}\n{}{}[{}]", args.join(" "), done.1, done.2, done.0);
         done
     }

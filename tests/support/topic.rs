@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::python::python;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/topic.py");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/topic.py");
 
 #[derive(Debug, Deserialize)]
 pub struct Message {

@@ -1,7 +1,7 @@
 //! Tests repeated failures of the first of two replicating clusters while devices post and the gateway is killed. A
 //! cloud at the second cluster must store every acknowledged event once.
 //!
-//! `TIDEGATE_TEST_FAIL_OVERS=30 deploy/test.sh --all cluster_chaos::` is the long version.
+//! `TIDEGATE_TEST_FAIL_OVERS=30 scripts/test.sh --all cluster_chaos::` is the long version.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,8 +16,8 @@ use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::wait_for_count;
 use crate::support::{setting, setup, size};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Partition count of both clusters' topics; matches the cloud's configuration.
 const PARTITIONS: u32 = crate::support::lane_producer::PARTITIONS;
@@ -90,14 +90,14 @@ fn each_event_is_stored_once_while_primary_cluster_flaps() {
     let dir = tempfile::tempdir().unwrap();
     // Replication from the second cluster also goes through the first one's proxy.
     let (east, west) = (Broker::pulsar_with(Options { proxied: true, ..Options::default() }), Broker::pulsar());
-    setup::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], PARTITIONS);
+    setup::provision_replicated(binary(), dir.path(), [&east, &west], PARTITIONS);
     let mut cloud = Cloud::start(&west, "tidegate", &["telemetry"], &dir.path().join("cloud"));
     let config = format!(
         "{}cluster = \"east\"\nstandby = [\"west {}\"]\nfail_over_after = \"2s\"\nfail_back_after = \"2s\"\n",
         setup::edge_toml(dir.path(), &east),
         west.service_url()
     );
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(Duration::from_secs(30));
     let fleet = HttpDevices::start(Plan {
         url: edge.url(),

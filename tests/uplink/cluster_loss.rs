@@ -11,8 +11,8 @@ use crate::support::postgres::Postgres;
 use crate::support::setup;
 use crate::support::uplink::{InProcessUplink, config};
 use tidegate_config::edge::Standby;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -21,7 +21,7 @@ async fn failover_resends_unreplicated_events_so_database_stores_each_once() {
     let dir = tempfile::tempdir().unwrap();
     // Replication comes through the proxy as well.
     let (east, west) = (Broker::pulsar(), Broker::pulsar_with(Options { proxied: true, ..Options::default() }));
-    setup::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], 2);
+    setup::provision_replicated(binary(), dir.path(), [&east, &west], 2);
     let database = Postgres::start();
     let service = format!("service = \"{}\"", west.service_url());
     let mut cloud = Cloud::start_at(&service, "tidegate", &["telemetry"], &dir.path().join("cloud"), &database.sink());

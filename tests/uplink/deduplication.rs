@@ -14,6 +14,7 @@ use tidegate_uplink::SequenceIds;
 use tidegate_uplink::wire::{self, OutgoingEvent};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use crate::support::binary;
 
 /// A naive producer that ignores the resume rule.
 struct Raw {
@@ -159,7 +160,7 @@ async fn uplink_loses_nothing_when_resent_batch_overlaps_stored_events() {
 
 /// Runs `tidegate outbox dead-letters` for the running edge and returns its output.
 fn dead(edge: &InProcessUplink, words: &[&str]) -> String {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    let mut command = std::process::Command::new(binary());
     let out =
         command.args(["outbox", "dead-letters"]).args(words).arg("--data-dir").arg(edge.dir.path()).output().unwrap();
     assert!(out.status.success(), "{words:?}: {}", String::from_utf8_lossy(&out.stderr));

@@ -12,6 +12,7 @@ use crate::support::uplink::{InProcessUplink, config};
 use tidegate_common::observe::status::LinkState;
 use tidegate_storage::outbox::Codec;
 use tidegate_storage::outbox::dead_letters::DeadLetterDir;
+use crate::support::binary;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -143,7 +144,7 @@ fn uplink_logs_each_unreachable_pulsar_address_once_despite_retries() {
          \"pulsar://127.0.0.1:{other}\"]\ntenant = \"away\"\nretry_max = \"20ms\"\n",
         dir.path().join("data")
     );
-    let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
+    let mut gateway = Tidegate::start(binary(), "edge", dir.path(), &config);
     gateway.wait_ready(WITHIN);
     gateway.wait_for("to have tried often", WITHIN, |gateway| {
         let metrics = gateway.metrics();

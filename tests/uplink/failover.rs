@@ -11,6 +11,7 @@ use crate::support::process::{Tidegate, run};
 use crate::support::uplink::{InProcessUplink, config};
 use crate::support::{eventually, setup, topic};
 use tidegate_config::edge::Standby;
+use crate::support::binary;
 
 const TOPIC: &str = "persistent://two/telemetry/telemetry";
 const WITHIN: Duration = Duration::from_secs(60);
@@ -79,7 +80,7 @@ async fn events_fail_over_to_standby_cluster_while_primary_is_down() {
 #[test]
 #[ignore = "needs Python"]
 fn control_link_follows_uplink_failover() {
-    let binary = Path::new(env!("CARGO_BIN_EXE_tidegate"));
+    let binary = binary();
     let (east, west, dir) = (Broker::start(), Broker::start(), tempfile::tempdir().unwrap());
     setup::provision(binary, dir.path(), &east, 1);
     setup::provision(binary, dir.path(), &west, 1);

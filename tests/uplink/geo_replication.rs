@@ -11,19 +11,19 @@ use crate::support::oracle::judge;
 use crate::support::process::Tidegate;
 use crate::support::setup;
 use crate::support::witness::{Witness, arrivals};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 #[test]
 #[ignore = "needs Pulsar"]
 fn gateway_events_reach_geo_replicated_pulsar_cluster_exactly_once() {
     let dir = tempfile::tempdir().unwrap();
     let (west, east) = (Broker::pulsar(), Broker::pulsar());
-    setup::provision_replicated(Path::new(BINARY), dir.path(), [&west, &east], 2);
+    setup::provision_replicated(binary(), dir.path(), [&west, &east], 2);
 
     let topic = "persistent://tidegate/telemetry/telemetry";
     let there = Witness::start(&east.service_url(), topic, &dir.path().join("east.tsv"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), &west));
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &setup::edge_toml(dir.path(), &west));
     edge.wait_ready(Duration::from_secs(30));
     let fleet = HttpDevices::start(Plan {
         url: edge.url(),

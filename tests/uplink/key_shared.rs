@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::support::broker::Broker;
 use crate::support::process::Tidegate;
 use crate::support::python::python;
+use crate::support::binary;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 /// All devices of a gateway go to one worker, so it takes several gateways to use several workers.
@@ -40,7 +41,7 @@ fn key_shared_consumers_get_each_device_on_one_worker_in_order() {
     let start = |name: u64, uplink: &str| {
         let data = dir.path().join(format!("data-{name}"));
         let config = format!("[gateway]\nid = \"press-{name}\"\ndata_dir = {data:?}\n{uplink}");
-        let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
+        let mut gateway = Tidegate::start(binary(), "edge", dir.path(), &config);
         gateway.wait_ready(PATIENCE);
         gateway
     };

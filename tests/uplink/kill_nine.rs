@@ -1,7 +1,7 @@
 //! kill -9 of the edge at random moments under load, with a broker restart in every tenth round: every
 //! acknowledged event is in the topic once and in order, as Pulsar's own client counts it.
 //!
-//! `TIDEGATE_TEST_KILL_ROUNDS=200 deploy/test.sh --all acknowledged_events_survive` is the long version.
+//! `TIDEGATE_TEST_KILL_ROUNDS=200 scripts/test.sh --all acknowledged_events_survive` is the long version.
 //! The test `both_are_killed` kills the embedded broker in every round, and the edge in three of four.
 //! A failing run prints its seed; `TIDEGATE_TEST_SEED=… ` repeats the schedule of faults.
 
@@ -15,8 +15,8 @@ use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
 use crate::support::{setting, setup, size, wait_for_count};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 const EMBEDDED_ROUNDS_IN_CI: u64 = 4;
 const DEVICES: usize = 16;
@@ -41,10 +41,10 @@ fn gateway_and_embedded_broker_lose_nothing_when_both_are_killed() {
 fn campaign(broker: &Broker, rounds: u64, victims: impl Fn(u64, &mut Random) -> (bool, bool)) {
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
-    setup::provision(Path::new(BINARY), dir.path(), broker, 4);
+    setup::provision(binary(), dir.path(), broker, 4);
     let topic = "persistent://tidegate/telemetry/telemetry";
     let witness = Witness::start(&broker.service_url(), topic, &dir.path().join("seen.tsv"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &setup::edge_toml(dir.path(), broker));
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &setup::edge_toml(dir.path(), broker));
     edge.wait_ready(Duration::from_secs(30));
     let fleet = HttpDevices::start(Plan {
         url: edge.url(),

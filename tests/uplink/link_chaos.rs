@@ -1,7 +1,7 @@
 //! Injects random faults into a gateway, its link and its broker while devices post. Every acknowledged event must be
 //! in the topic once and in order, as counted by Pulsar's own client.
 //!
-//! `TIDEGATE_TEST_LINK_FAULTS=300 deploy/test.sh --all link_chaos::` is the long version, with faults of up
+//! `TIDEGATE_TEST_LINK_FAULTS=300 scripts/test.sh --all link_chaos::` is the long version, with faults of up
 //! to a minute (`TIDEGATE_TEST_LINK_LONGEST_S`). A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the
 //! schedule of faults.
 
@@ -21,8 +21,8 @@ use crate::support::tokens::{authentication, token};
 use crate::support::wait_for_count;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
 use crate::support::{setting, setup, size};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Token lifetime in seconds, longer than any run.
 const A_DAY: u32 = 86_400;
@@ -167,7 +167,7 @@ impl FaultInjector {
     /// Runs `tidegate broker access` for the gateway.
     fn access(&self, what: &str) {
         let (code, _, error) =
-            run(Path::new(BINARY), &["broker", "access", what, "edge-1", "--config", &self.cloud.to_string_lossy()]);
+            run(binary(), &["broker", "access", what, "edge-1", "--config", &self.cloud.to_string_lossy()]);
         assert_eq!(code, 0, "{what}: {error}");
     }
 
@@ -191,11 +191,11 @@ fn events_arrive_once_and_in_order_despite_link_faults() {
     let admin = token("admin", A_DAY);
     let (conf, admin_token) = (authentication(&admin), Some(admin.clone()));
     let broker = Broker::start_with(Options { proxied: true, conf, admin_token, ..Options::default() });
-    setup::provision(Path::new(BINARY), dir.path(), &broker, PARTITIONS);
+    setup::provision(binary(), dir.path(), &broker, PARTITIONS);
     let token_file = dir.path().join("token");
     std::fs::write(&token_file, token("edge-1", A_DAY)).unwrap();
     let config = format!("{}token_file = {token_file:?}\n", setup::edge_toml(dir.path(), &broker));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(Duration::from_secs(30));
     let fleet = HttpDevices::start(Plan {
         url: edge.url(),

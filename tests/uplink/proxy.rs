@@ -20,7 +20,7 @@ use crate::support::joining::{fake_token, join};
 use crate::support::mosquitto::Mosquitto;
 use crate::support::ports::free_port;
 use crate::support::process::{Running, output_file, program};
-use crate::support::{BINARY, eventually};
+use crate::support::{binary, eventually};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const PASSWORD: &str = "s3cret-of-the-proxy";
@@ -131,7 +131,7 @@ impl Factory {
         let gateway = format!("[gateway]\nid = \"press-7\"\ndata_dir = {:?}", self.path("data"));
         fs::write(self.path("edge.toml"), format!("{gateway}\n[uplink]\ntenant = \"plant\"\n{uplink}\n")).unwrap();
         let mut inside = self.inside();
-        inside.arg(program(BINARY.as_ref())).args([command, "--config"]).arg(self.path("edge.toml"));
+        inside.arg(program(binary())).args([command, "--config"]).arg(self.path("edge.toml"));
         inside
     }
 

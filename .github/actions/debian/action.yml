@@ -15,7 +15,7 @@ runs:
       with:
         tool: cargo-nextest,cargo-deny
     - uses: azure/setup-helm@v4
-    - uses: mamba-org/setup-micromamba@v3 # for the other tools of deploy/need.sh
+    - uses: mamba-org/setup-micromamba@v3 # for the other tools of scripts/lib/need.sh
       with:
         init-shell: none
     - shell: bash

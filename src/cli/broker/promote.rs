@@ -8,7 +8,7 @@ use crate::shared::clusters::{block_on, copy_to_standbys};
 use crate::shared::embedded;
 use crate::shared::error::CliError;
 use crate::shared::terminal::print;
-use tidegate_cloud::clusters::{PromoteError, Promotion, Sites, Term, promote};
+use tidegate_clusters::{PromoteError, Promotion, Sites, Term, promote};
 
 pub const AFTER: &str = "\
 With several [[cluster]] tables, the fleet is changed in one cluster, and the others have a copy. If that cluster is

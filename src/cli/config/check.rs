@@ -114,7 +114,7 @@ pub(super) fn check_no_restart(
 /// Evaluates all `--policy` files, and fails with every reason for denial.
 #[cfg(feature = "cloud")]
 fn check_policies(args: &Args, name: &str, overlaid: &OverlaidConfig) -> Result<(), CliError> {
-    use tidegate_cloud::fleet::rollouts::policy::{DocumentPolicy, POLICY_BYTES_MAX};
+    use tidegate_control::rollouts::policy::{DocumentPolicy, POLICY_BYTES_MAX};
 
     let mut denied = Vec::new();
     for path in &args.policy {

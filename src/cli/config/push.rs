@@ -256,7 +256,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use tidegate_cloud::fleet::state::rollout::{
+    use tidegate_control::state::rollout::{
         Audience, Author, Event, EventKind, GatewayName, GatewayVerdict, RolloutId, Rollouts, Verdict,
     };
 

@@ -12,8 +12,8 @@ use crate::shared::table::table;
 use crate::shared::terminal::print;
 use tidegate_config::modbus::{ByteOrder, DataType, Modbus, Parity, SerialSettings, Span, Table, Value};
 use tidegate_config::units::parse_duration;
-use tidegate_edge::ingest::modbus::registers::decode;
-use tidegate_edge::ingest::modbus::{self, Line};
+use tidegate_ingest::modbus::registers::decode;
+use tidegate_ingest::modbus::{self, Line};
 use tidegate_fleet::artifact::Action;
 use tidegate_fleet::artifact::request::MODBUS_COUNT_MAX;
 

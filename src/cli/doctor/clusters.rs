@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::check::Check;
 use super::finding::Finding;
 use crate::shared::clusters::{Direction, prove_all};
-use tidegate_cloud::clusters::{CopyState, Cure, Mirror, Site, Sites, Term};
+use tidegate_clusters::{CopyState, Cure, Mirror, Site, Sites, Term};
 use tidegate_config::CloudConfig;
 
 /// Time that a running cloud gets to copy its latest change.

@@ -4,7 +4,7 @@ use super::finding::Finding;
 use tidegate_common::sys::limits::open_files_max;
 use tidegate_common::sys::machine::MemoryInfo;
 use tidegate_config::EdgeConfig;
-use tidegate_edge::ingest::mqtt::memory_bytes_max;
+use tidegate_ingest::mqtt::memory_bytes_max;
 
 /// Available memory, in bytes, below which the kernel's OOM killer becomes a risk.
 const AVAILABLE_MIN: u64 = 48 << 20;

@@ -32,7 +32,7 @@ use crate::shared::passphrase::Passphrase;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS};
 use crate::shared::terminal::print;
-use tidegate_cloud::backup::keys::PrivateKey;
+use tidegate_backup::keys::PrivateKey;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::{CloudConfig, Env, PASSPHRASE_VARIABLE};

@@ -17,7 +17,7 @@ use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
 use tidegate_decode::request::{Context, Format, Input, decode};
-use tidegate_edge::ingest::Router;
+use tidegate_ingest::Router;
 use tidegate_storage::outbox::{AppendError, Import};
 use tidegate_storage::service_user;
 

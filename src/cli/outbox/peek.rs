@@ -16,7 +16,7 @@ use tidegate_common::event::repair::repair;
 use tidegate_common::event::time::WINDOW;
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
 use tidegate_config::RAW_LANE;
-use tidegate_edge::summaries::SummaryProgress;
+use tidegate_analytics::summaries::SummaryProgress;
 use tidegate_storage::outbox::{Codec, Damage, EventSelection, OfflineOutbox, Seq, StoredEvent};
 
 /// Maximum number of characters of event data shown in the table.

@@ -5,7 +5,7 @@ use std::io::Write;
 use futures_util::future::join_all;
 
 use super::error::CliError;
-use tidegate_cloud::clusters::{Cure, Mirror, MirrorError, ReplicationError, Sites, Term, prove, sync_patiently};
+use tidegate_clusters::{Cure, Mirror, MirrorError, ReplicationError, Sites, Term, prove, sync_patiently};
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::provision::Summary;
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 #[cfg(feature = "cloud")]
-use tidegate_cloud::backup::BackupError;
+use tidegate_backup::BackupError;
 use tidegate_common::sys::run::AppError;
 use tidegate_config::ConfigErrors;
 use tidegate_pulsar::admin_error::ErrorClass;

@@ -25,7 +25,7 @@ use tidegate_config::cloud::Sink;
 use tidegate_config::log::Log;
 use tidegate_config::{CONFIG_DIR, CloudConfig, EdgeConfig, Env, LocalConfig, Mode, local_url};
 use tidegate_edge::agents::startup::ConfigInput;
-use tidegate_edge::app::PreparedGateway;
+use tidegate_edge::run::PreparedGateway;
 
 pub const AFTER: &str = "\
 It needs no Pulsar and no configuration file. It listens on 127.0.0.1: 8800 (HTTP), 1883 (MQTT), 6650 (broker) and 8900

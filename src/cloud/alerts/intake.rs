@@ -8,10 +8,10 @@ use serde::Deserialize;
 
 use super::Alerts;
 use super::engine::Transition;
-use crate::fleet::views::Views;
-use crate::store::senders::UNTAGGED;
-use crate::store::stored::follow::{Bookmark, Consumer, LaneFollower};
-use crate::store::stored::{FileError, StoredEvent, StoredFile, listing};
+use tidegate_control::views::Views;
+use tidegate_store::senders::UNTAGGED;
+use tidegate_store::stored::follow::{Bookmark, Consumer, LaneFollower};
+use tidegate_store::stored::{FileError, StoredEvent, StoredFile, listing};
 use tidegate_common::event::Timestamp;
 use tidegate_config::EPISODES_LANE;
 use tidegate_readings::rules::{EVENT_TYPE, Episode};

@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 
 use super::intake;
-use crate::store::stored::scan::{Scan, Selection, StoredEvents};
+use tidegate_store::stored::scan::{Scan, Selection, StoredEvents};
 use tidegate_api::alerts::OpenAlert;
 use tidegate_api::history::{DeviceView, EpisodeMark};
 use tidegate_common::event::Timestamp;

@@ -191,7 +191,7 @@ fn remedy(status: StatusCode) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::sinks::http::testing::server;
+    use tidegate_store::sinks::http::testing::server;
 
     fn post_to(url: String) -> Result<(), SendError> {
         let receiver = Receiver { url, token: Some("secret".into()), ..Receiver::default() };

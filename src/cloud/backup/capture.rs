@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::snapshot::FileVersion;
-use crate::store::sinks::state;
-use crate::store::stored::{FileError, StoredFile, listing};
+use tidegate_store::sinks::state;
+use tidegate_store::stored::{FileError, StoredFile, listing};
 use tidegate_common::sys::files;
 use tidegate_config::CONFIG_DIR;
 

@@ -7,7 +7,7 @@ use super::BackupError;
 use super::keys::PublicKey;
 use super::snapshot::object_name;
 use super::store::Store;
-use crate::store::stored::FileError;
+use tidegate_store::stored::FileError;
 
 /// Size of a piece of a file or a topic. It is encrypted in memory.
 pub const PIECE_BYTES: usize = 8 << 20;

@@ -15,8 +15,8 @@ use super::round::{BackupState, SNAPSHOT_FORMAT};
 use super::snapshot::{self, EarlierSnapshot, FileCopy, Files, Snapshot};
 use super::store::Store;
 use super::{BackupError, topics};
-use crate::store::stored::{FileError, listing};
-use crate::topics::Cluster;
+use tidegate_store::stored::{FileError, listing};
+use tidegate_topics::Cluster;
 use tidegate_common::sys::files;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{Pulsar, Sink};
@@ -214,8 +214,8 @@ fn path_in(dir: &Path, name: &str) -> Result<PathBuf, BackupError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::keys::PublicKey;
-    use crate::backup::pieces::PieceWriter;
+    use crate::keys::PublicKey;
+    use crate::pieces::PieceWriter;
     use tidegate_common::formats::Sample;
     use tidegate_common::sys::state_file::StateFormat;
     use tidegate_config::cloud::Backup;

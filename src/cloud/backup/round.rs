@@ -15,7 +15,7 @@ use super::pieces::PieceWriter;
 use super::snapshot::{self, Content, FileCopy, Files, Snapshot, number_of};
 use super::store::Store;
 use super::{BackupError, topics};
-use crate::store::stored::{FileError, listing};
+use tidegate_store::stored::{FileError, listing};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{random, retention_clock};

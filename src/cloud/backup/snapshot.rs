@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::topics::EntryId;
+use tidegate_topics::EntryId;
 use tidegate_pulsar::shard::Shard;
 
 /// Number of days of which a snapshot is kept.

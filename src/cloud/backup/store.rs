@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::BackupError;
-use crate::store::sinks::s3::S3Client;
-use crate::store::stored::FileError;
+use tidegate_store::sinks::s3::S3Client;
+use tidegate_store::stored::FileError;
 use tidegate_common::sys::files;
 use tidegate_config::cloud::Backup;
 

@@ -9,7 +9,7 @@ use std::fmt;
 use super::changes;
 use super::sites::{Site, admin_path};
 use super::term::Term;
-use crate::topics::{self, Entry, EntryId, PipelinedWriter, Start, TopicError, TopicRange};
+use tidegate_topics::{self, Entry, EntryId, PipelinedWriter, Start, TopicError, TopicRange};
 use tidegate_pulsar::admin::encode;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::mirror::{Mirror, MirrorError};
 use super::sites::{Site, Sites};
 use super::term::Term;
-use crate::topics::TopicError;
+use tidegate_topics::TopicError;
 
 /// Time that cloud processes get to see a new term and to stop writing, before the last changes are copied.
 const FENCE_WAIT: Duration = Duration::from_secs(3);

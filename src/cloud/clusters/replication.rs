@@ -13,7 +13,7 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::sites::{Site, admin_path};
-use crate::topics::{self, EntryId, OutgoingMessage, TopicError, TopicRange};
+use tidegate_topics::{self, EntryId, OutgoingMessage, TopicError, TopicRange};
 use tidegate_common::sys::random;
 use tidegate_pulsar::admin::{Change, Verb, encode};
 use tidegate_pulsar::admin_error::AdminError;

@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::term::{self, ClusterView, Holding, Placement, Term};
-use crate::topics::{self, Cluster, Entry, OutgoingMessage, PipelinedWriter, Start, TopicError};
+use tidegate_topics::{self, Cluster, Entry, OutgoingMessage, PipelinedWriter, Start, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;

@@ -4,7 +4,7 @@
 
 use super::name_map::NameMap;
 use super::windows::{self, SAMPLES_PER_SUMMARY};
-use crate::store::stored::StoredEvent;
+use tidegate_store::stored::StoredEvent;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::text::truncate;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::fleet::state::membership::record::Profile;
+use tidegate_control::state::membership::record::Profile;
 use tidegate_api::history::RuleLimit;
 use tidegate_common::sys::text::escape;
 use tidegate_config::labels::{self, DeviceLabels, Labels};

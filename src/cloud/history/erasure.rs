@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use super::database::Database;
 use super::database::erasure::{self, ErasureWriter};
 use super::{History, HistoryError};
-use crate::store::erasure::HISTORY;
-use crate::store::erasure::set::range_ms;
+use tidegate_store::erasure::HISTORY;
+use tidegate_store::erasure::set::range_ms;
 use tidegate_api::erasures::Erasure;
 use tidegate_common::event::Timestamp;
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::store::stored::FrameId;
+use tidegate_store::stored::FrameId;
 use tidegate_api::history::{EventPage, LargeEvent};
 use tidegate_common::event::Timestamp;
 

@@ -12,7 +12,7 @@ use super::events::{EventOrder, NewestEvents};
 use super::level::{DAY_MS, MINUTE_MS};
 use super::listing::{self, DEVICES_PER_PAGE, DeviceQuery};
 use super::{History, HistoryError};
-use crate::store::stored::scan::{self, Scan};
+use tidegate_store::stored::scan::{self, Scan};
 use tidegate_api::history::{DevicePage, EventPage};
 use tidegate_readings::series::{SeriesTable, SeriesTables};
 

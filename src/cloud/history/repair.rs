@@ -12,8 +12,8 @@ use super::level::{DAY_MS, Level};
 use super::reread::{self, Found, Request, SAMPLES_MAX};
 use super::windows::{self, Readings, Unsummarized};
 use super::{History, HistoryError};
-use crate::store::stored::FrameId;
-use crate::store::stored::scan::FoundEvent;
+use tidegate_store::stored::FrameId;
+use tidegate_store::stored::scan::FoundEvent;
 use tidegate_readings::series::SeriesTables;
 
 const SERIES_PER_ROUND: i64 = 100;

@@ -9,8 +9,8 @@ use serde::Deserialize;
 
 use super::batch::NAME_BYTES_MAX;
 use super::windows::{self, Readings, SAMPLES_PER_SUMMARY, StoredWindows, Unsummarized};
-use crate::store::stored::StoredEvent;
-use crate::store::stored::scan::{FoundEvent, Scan, Selection, StoredEvents};
+use tidegate_store::stored::StoredEvent;
+use tidegate_store::stored::scan::{FoundEvent, Scan, Selection, StoredEvents};
 use tidegate_common::sys::text::truncate;
 use tidegate_readings::series::{self, Definition, SeriesKey};
 use tidegate_readings::steps::{Sample, Summary};

@@ -7,8 +7,8 @@ use super::database::retention::CROWDED_MS;
 use super::database::shares::{ENTRY_BYTES, GatewayShare};
 use super::level::Level;
 use super::{History, HistoryError};
-use crate::store::forecast::history::{self as limit, HistoryGrowth};
-use crate::store::forecast::{GROWTH_WINDOW_MS_MIN, Growth};
+use tidegate_store::forecast::history::{self as limit, HistoryGrowth};
+use tidegate_store::forecast::{GROWTH_WINDOW_MS_MIN, Growth};
 
 /// Maximum number of gateways that a sentence names.
 const NAMED_MAX: usize = 10;

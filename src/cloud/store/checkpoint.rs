@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::audit::{LaneAudit, SnapshotError};
-use crate::topics::EntryId;
+use tidegate_audit::{LaneAudit, SnapshotError};
+use tidegate_topics::EntryId;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_pulsar::wire::Payload;
 
@@ -117,7 +117,7 @@ impl Checkpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::EventArrival;
+    use tidegate_audit::EventArrival;
 
     #[test]
     fn sink_checkpoint_restores_identically_whether_saved_whole_or_per_stream() {

@@ -12,7 +12,7 @@
 //! broker.
 
 use super::checkpoint::Position;
-use crate::topics::EntryId;
+use tidegate_topics::EntryId;
 
 /// Detects entries that the broker skipped, by tracking the position up to which a partition was received without a
 /// gap.

@@ -11,7 +11,7 @@ use pulsar::message::proto::KeyValue;
 use tokio::sync::mpsc;
 
 use super::senders::ForgeryReason;
-use crate::topics::{Cluster, PipelinedWriter, TopicError};
+use tidegate_topics::{Cluster, PipelinedWriter, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::token_bucket::TokenBucket;

@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use super::checkpoint::{Position, fingerprint};
-use crate::topics::{Cluster, EntryId, RawEntry, Start, TopicError, TopicRange, entry_at};
+use tidegate_topics::{Cluster, EntryId, RawEntry, Start, TopicError, TopicRange, entry_at};
 use tidegate_config::cloud;
 
 /// Returns whether `topic` has the entry of `position`, and not another one with the same ID.

@@ -21,7 +21,7 @@ use super::lane_writer::{LaneWriter, MessageChunk};
 use super::observer::Observers;
 use super::partition_consumer::{self, Purpose, consume_partition};
 use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
-use crate::topics::{Cluster, TopicError};
+use tidegate_topics::{Cluster, TopicError};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{random, tasks};

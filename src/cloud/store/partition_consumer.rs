@@ -36,8 +36,8 @@ use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
 use super::metrics::LaneMetrics;
 use super::senders::{Forgery, Proof, Senders, UNTAGGED};
 use super::sinks;
-use crate::topics::chunked::ChunkJoiner;
-use crate::topics::{
+use tidegate_topics::chunked::ChunkJoiner;
+use tidegate_topics::{
     Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, TopicError, UNNAMED, failover, unacknowledged, unpack,
 };
 use tidegate_common::observe::log_throttle::LogThrottle;

@@ -168,7 +168,7 @@ mod tests {
         let (clock, _) = tidegate_common::sys::clock::Clock::set_to(1_800_000_000_000);
         let mut names = Vec::new();
         for (number, unix_s) in (1..).zip([1_700_000_000_u32, 2_000_000_000, 1_700_000_001, 5]) {
-            let name = crate::store::sinks::files::file_name(1000 * i64::from(unix_s), number);
+            let name = crate::sinks::files::file_name(1000 * i64::from(unix_s), number);
             let file = std::fs::File::create(lane.join(&name)).unwrap();
             file.set_len(100).unwrap();
             file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(unix_s.into())).unwrap();

@@ -1,4 +1,4 @@
-// Types of the cloud's console. deploy/check-console.sh generates the imported file from the cloud's openapi.json.
+// Types of the cloud's console. scripts/checks/console.sh generates the imported file from the cloud's openapi.json.
 
 type Paths = import("../../../.work/console/cloud").paths;
 type Api = import("../../../.work/console/cloud").components["schemas"];

@@ -1,4 +1,4 @@
-// Types of the status page. deploy/check-console.sh generates the imported file from the gateway's openapi.json.
+// Types of the status page. scripts/checks/console.sh generates the imported file from the gateway's openapi.json.
 
 type Paths = import("../../../.work/console/edge").paths;
 type Api = import("../../../.work/console/edge").components["schemas"];

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use super::{BINARY, Workspace};
+use super::{binary, Workspace};
 
 const DEFAULT_PORTS: [u16; 4] = [8800, 1883, 6650, 8900];
 

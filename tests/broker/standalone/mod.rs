@@ -17,8 +17,8 @@ use crate::support::files::read_events;
 use crate::support::ports::free_ports;
 use crate::support::process::pause_since;
 use tidegate_storage::testing::Mount;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The variables that move the four ports, in the order of [`Workspace::ports`].
@@ -26,7 +26,7 @@ const LISTEN: [&str; 4] =
     ["TIDEGATE_HTTP_LISTEN", "TIDEGATE_MQTT_LISTEN", "TIDEGATE_BROKER_LISTEN", "TIDEGATE_CLOUD_HTTP_LISTEN"];
 
 fn temporary_dir() -> TempDir {
-    tempfile::Builder::new().prefix("standalone-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+    tempfile::Builder::new().prefix("standalone-").tempdir_in(crate::support::scratch_dir()).unwrap()
 }
 
 fn post(url: &str, body: Value) -> Value {
@@ -62,7 +62,7 @@ impl Workspace {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary());
         command.env("XDG_CONFIG_HOME", self.dir.path());
         command.args(line.split(' ')).envs(self.env.clone()).current_dir(self.dir.path()).stdin(Stdio::null());
         command

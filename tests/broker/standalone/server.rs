@@ -6,13 +6,13 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::{BINARY, PATIENCE, get, post, temporary_dir};
+use super::{binary, PATIENCE, get, post, temporary_dir};
 use crate::support::ports::free_ports;
 use crate::support::process::{Tidegate, run};
 
 /// Runs a command that must succeed, and returns its standard output.
 fn tidegate(line: &str) -> String {
-    let (code, out, err) = run(Path::new(BINARY), &line.split(' ').collect::<Vec<_>>());
+    let (code, out, err) = run(binary(), &line.split(' ').collect::<Vec<_>>());
     assert_eq!(code, 0, "tidegate {line}:\n{out}{err}");
     out.trim().to_owned()
 }
@@ -28,7 +28,7 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
          [broker]\nlisten = \"127.0.0.1:{plain}\"\ntls_listen = \"0.0.0.0:{tls}\"\ndir = \"{dir}/broker\"\n\
          certificate_file = \"{dir}/tls/server.pem\"\nkey_file = \"{dir}/tls/server.key\"\nsecret_file = \"{dir}/secret\"\n"
     );
-    let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", temporary.path(), &cloud);
+    let mut cloud = Tidegate::start(binary(), "cloud", temporary.path(), &cloud);
     cloud.wait_ready(PATIENCE);
     let config = format!("--config {}", cloud.config());
     let start_gateway = |name: &str, token: &str| {
@@ -36,7 +36,7 @@ fn embedded_broker_over_tls_admits_only_gateways_with_authorized_tokens() {
             "[gateway]\nid = \"{name}\"\ndata_dir = \"{dir}/{name}/data\"\n\
              [uplink]\npulsar = [\"pulsar+ssl://localhost:{tls}\"]\nca_file = \"{dir}/tls/ca.pem\"\ntoken = \"{token}\"\n"
         );
-        let mut edge = Tidegate::start(Path::new(BINARY), "edge", &temporary.path().join(name), &edge);
+        let mut edge = Tidegate::start(binary(), "edge", &temporary.path().join(name), &edge);
         edge.wait_ready(PATIENCE);
         edge
     };

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use super::site::AuditedSite;
-use super::{BINARY, require, wait_until};
+use super::{binary, require, wait_until};
 use crate::support::lane_producer::LaneProducer;
 use crate::support::process::run;
 
 fn tidegate(site: &AuditedSite, words: &[&str]) -> (i32, String) {
-    let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", site.clouds[0].config()]].concat());
+    let (code, out, err) = run(binary(), &[words, &["--config", site.clouds[0].config()]].concat());
     (code, out + &err)
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::oracle::{Expectation, Fates, judge};
 use super::site::AuditedSite;
-use super::{BINARY, require, wait_until};
+use super::{binary, require, wait_until};
 use crate::support::gateway::Gateway;
 use crate::support::process::run;
 
@@ -202,7 +202,7 @@ fn audit_reports_events_lost_in_server_restore_once_gateway_reconnects() {
     let expected = Expectation { stored: (0..50).collect(), reported: (0..250).collect(), ..Expectation::default() };
     let fates = wait_until(|| judge(&site.acknowledged, &expected, &site.snapshot()?));
     assert_eq!(fates, Fates { stored: 50, missing: 200, ..Fates::default() });
-    let (code, out, err) = run(Path::new(BINARY), &["audit", "--config", site.clouds[0].config()]);
+    let (code, out, err) = run(binary(), &["audit", "--config", site.clouds[0].config()]);
     assert_ne!(code, 0, "{out}{err}");
 }
 

@@ -14,8 +14,8 @@ mod state_machines;
 use std::time::{Duration, Instant};
 
 use crate::support::process::pause_since;
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Polls `check` until it succeeds. On timeout, panics with its last error.

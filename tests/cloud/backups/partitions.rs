@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::site::AuditedSite;
-use super::{BINARY, PATIENCE, require, wait_until};
+use super::{binary, PATIENCE, require, wait_until};
 use crate::support::files::read_events;
 use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
 use crate::support::oracle::judge;
@@ -42,7 +42,7 @@ fn partitions_grow_under_load_without_loss_duplicates_or_disorder() {
         // The victim is down while the topic grows, and comes back with events that were in flight.
         let victim = usize::try_from(random.below(fleets.len() as u64)).unwrap();
         site.gateways[victim].process.kill9();
-        setup::provision(Path::new(BINARY), site.dir(), &site.broker, partitions);
+        setup::provision(binary(), site.dir(), &site.broker, partitions);
         site.gateways[victim].start_again();
         site.reconnect_all();
         fleets.push(add_loaded_gateway(&mut site));

@@ -3,7 +3,7 @@
 //! A model follows which events each directory is certain to hold. At the end, the [oracle](super::oracle) requires
 //! these to be stored, and an explanation for all others.
 //!
-//! `TIDEGATE_TEST_COPY_RUNS=200 TIDEGATE_TEST_SEED=1 deploy/test.sh --all random_copies` is the long version. Each run takes
+//! `TIDEGATE_TEST_COPY_RUNS=200 TIDEGATE_TEST_SEED=1 scripts/test.sh --all random_copies` is the long version. Each run takes
 //! the next seed and prints it. A seed repeats the steps, but not their timing.
 
 use std::path::PathBuf;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tidegate_config::joined;
 
 use super::oracle::{self, Identity, Snapshot};
-use super::{BINARY, require, wait_until};
+use super::{binary, require, wait_until};
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::files_in;
 use crate::support::files::read_values;
@@ -50,7 +50,7 @@ impl AuditedSite {
     /// Starts the broker and the cloud process.
     pub fn start() -> Self {
         let mut site = Site::new(Broker::start_with(Options { proxied: true, ..Options::default() }), "tidegate");
-        setup::provision(Path::new(BINARY), site.dir.path(), &site.broker, 2);
+        setup::provision(binary(), site.dir.path(), &site.broker, 2);
         let config = setup::cloud_toml(&site.broker, &["telemetry"], 2) + &files_in(&site.path("events"));
         site.clouds.push(start_cloud(&site.path("cloud"), &config));
         Self { acknowledged: Vec::new(), copies: 0, site, links: Vec::new() }
@@ -192,7 +192,7 @@ impl AuditedSite {
     /// Returns the row of `gateway` in the output of `tidegate gateways list`.
     pub fn gateway_row(&self, gateway: &str) -> Result<String, String> {
         let (code, out, err) =
-            run(Path::new(BINARY), &["gateways", "show", gateway, "--config", self.clouds[0].config()]);
+            run(binary(), &["gateways", "show", gateway, "--config", self.clouds[0].config()]);
         out.lines().nth(1).filter(|_| code == 0).map(str::to_owned).ok_or(err)
     }
 }
@@ -242,7 +242,7 @@ fn keep_name(mut current: Value, data_dir: &Path) {
 
 /// Returns the events that wait in a copy of a gateway's directory.
 pub fn waiting_in(copy: &Path) -> BTreeSet<usize> {
-    let (code, out, err) = run(Path::new(BINARY), &["outbox", "export", "--data-dir", copy.to_str().unwrap()]);
+    let (code, out, err) = run(binary(), &["outbox", "export", "--data-dir", copy.to_str().unwrap()]);
     assert_eq!(code, 0, "{err}");
     out.lines().map(|line| payload(&serde_json::from_str(line).unwrap())).collect()
 }

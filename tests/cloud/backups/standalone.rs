@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 
 use super::site::{copy_over, lines, payload, replace, signal};
-use super::{BINARY, require, wait_until};
+use super::{binary, require, wait_until};
 use crate::support::cloud::files_in;
 use crate::support::ports::free_ports;
 use crate::support::postgres::Postgres;
@@ -24,7 +24,7 @@ impl Standalone {
     fn start(dir: &Path, ports: [u16; 3]) -> Self {
         let [gateway, broker, cloud] = ports.map(|port| format!("127.0.0.1:{port}"));
         let log = File::create(dir.join("log")).unwrap();
-        let mut command = Command::new(program(Path::new(BINARY)));
+        let mut command = Command::new(program(binary()));
         command.arg("standalone").current_dir(dir).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         command.env("TIDEGATE_HTTP_LISTEN", &gateway).env("TIDEGATE_MQTT_LISTEN", "off");
         command.env("TIDEGATE_BROKER_LISTEN", broker).env("TIDEGATE_CLOUD_HTTP_LISTEN", &cloud);
@@ -62,7 +62,7 @@ impl Drop for Standalone {
 
 /// `stored` returns the payloads in `sink`.
 fn restore_with(sink: &str, stored: impl Fn() -> Result<Vec<usize>, String>) {
-    let (dir, ports) = (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), free_ports());
+    let (dir, ports) = (tempfile::tempdir_in(crate::support::scratch_dir()).unwrap(), free_ports());
     let (data, backup) = (dir.path().join("tidegate-data"), dir.path().join("backup"));
     let start = || Standalone::start(dir.path(), ports);
     start().stop();
@@ -94,7 +94,7 @@ fn restore_with(sink: &str, stored: impl Fn() -> Result<Vec<usize>, String>) {
 
 #[test]
 fn restored_standalone_stores_new_events_in_another_directory() {
-    let sink = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let sink = tempfile::tempdir_in(crate::support::scratch_dir()).unwrap();
     restore_with(&files_in(sink.path()), || Ok(lines(sink.path())?.iter().map(payload).collect()));
 }
 

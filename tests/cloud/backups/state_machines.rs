@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::support::random::Random;
 use crate::support::{setting, size};
-use tidegate_cloud::audit::{EventArrival, LaneAudit, Summary, Verdict};
+use tidegate_audit::{EventArrival, LaneAudit, Summary, Verdict};
 use tidegate_fleet::report::{LaneProgress, RunProgress};
 use tidegate_pulsar::names::RunStart;
 use tidegate_storage::outbox::{Run, RunId, Runs, Seq};

@@ -205,7 +205,7 @@ impl Browser {
     pub fn assert_accessible(&self, page: &str) {
         if self.run("return 'axe' in window") == false {
             let path = nodejs::modules().join("node_modules/axe-core/axe.min.js");
-            self.run(&std::fs::read_to_string(path).expect("axe-core (deploy/test.sh --install)"));
+            self.run(&std::fs::read_to_string(path).expect("axe-core (scripts/test.sh --install)"));
         }
         // Preloading would only fetch style sheets again, for rules that are not serious.
         let violations = self.run(
@@ -252,7 +252,7 @@ impl Browser {
 
     /// Saves a screenshot in the test output directory.
     fn picture(&self, name: &str) {
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.png"));
+        let path = crate::support::scratch_dir().join(format!("{name}.png"));
         let picture = self.call("GET", "/screenshot", &Value::Null);
         std::fs::write(&path, STANDARD.decode(picture.as_str().unwrap()).unwrap()).unwrap();
         println!("{}", path.display());

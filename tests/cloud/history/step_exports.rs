@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::json;
 
 use super::{HOUR_MS, start_site};
-use crate::support::BINARY;
+use crate::support::binary;
 
 /// 2025-10-25T00:00:00+02:00. Berlin's clocks go back in the night after, so that Sunday has 25 hours.
 const SATURDAY_MS: i64 = 1_761_343_200_000;
@@ -31,7 +31,7 @@ fn meter_with_resets_gives_the_energy_of_each_local_day() {
     site.wait(0, "/v1/series?device=meter&name=energy", |chart| chart["series"][0]["is_counter"] == true);
 
     let export = |machine_zone: &str, options: &str| {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(binary());
         command.args(["export", "--device", "meter", "--config", site.clouds[0].config()]).args(options.split(' '));
         let output = command.env("TZ", machine_zone).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

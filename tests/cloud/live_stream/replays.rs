@@ -12,14 +12,15 @@ use crate::support::eventually;
 use crate::support::lane_producer::LaneProducer;
 use crate::support::process;
 use crate::support::provision::config_for;
-use tidegate_cloud::topics::{Cluster, OutgoingMessage, PipelinedWriter};
+use tidegate_topics::{Cluster, OutgoingMessage, PipelinedWriter};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
+use crate::support::binary;
 
 /// Exit code and output of `tidegate broker replay`.
 fn replay(cloud: &Cloud, args: &[&str]) -> (i32, String) {
     let args = [&["broker", "replay"], args, &["--config", cloud.config()]].concat();
-    let (code, out, errors) = process::run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &args);
+    let (code, out, errors) = process::run(binary(), &args);
     (code, out + &errors)
 }
 

@@ -11,7 +11,7 @@ use tidegate_edge::upgrade::state::Stage;
 use super::disk::Disk;
 use super::{PATIENCE, processes};
 use crate::five_years::truth::{max_batch_of, name_of};
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, pause_since};
 use crate::support::proxy::Proxy;
@@ -65,7 +65,7 @@ impl Machine {
             proxy = link.port(),
         );
         let (file, http) = Tidegate::write_config("edge", dir, &config);
-        let mut process = Tidegate::prepare(Path::new(BINARY), "edge", file, http);
+        let mut process = Tidegate::prepare(binary(), "edge", file, http);
         let mut time = RunningTime::build();
         time.skip(skipped);
         process.env.extend(time.env());

@@ -16,7 +16,7 @@ use ureq::tls::TlsConfig;
 
 use self::disk::Disk;
 pub use self::machine::{Machine, RELEASE_VARIABLE};
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::files::read_lines;
 use crate::support::process::run_with_env;
 use crate::support::receiver::Receiver;
@@ -169,7 +169,7 @@ impl World {
 
     /// Copies the logs of all processes and the stored events to a directory that outlives the test, and returns that.
     pub fn save_logs(&self, name: &str) -> PathBuf {
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+        let dir = crate::support::scratch_dir().join(name);
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("server.log"), self.server.log()).unwrap();
         fs::write(dir.join("notifications.log"), self.receiver.bodies().join("\n")).unwrap();
@@ -183,7 +183,7 @@ impl World {
 
     fn run(&self, line: &str) -> Result<String, String> {
         let env = [&self.server.env[..], &[("TIDEGATE_PASSPHRASE", self.server.passphrase())]].concat();
-        let (code, out, err) = run_with_env(Path::new(BINARY), &env, &line.split(' ').collect::<Vec<_>>());
+        let (code, out, err) = run_with_env(binary(), &env, &line.split(' ').collect::<Vec<_>>());
         if code == 0 { Ok(out) } else { Err(format!("tidegate {line} ends with code {code}:\n{out}{err}")) }
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Site;
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::process::{run, run_with_env};
 
 const OWN_LAYER: &str = "# For the old press\n[http]\nmax_batch = 5\n[[mapping]]\ntopic = \"old/#\"\n";
@@ -23,13 +23,13 @@ fn change_of_one_key_keeps_the_others_and_no_push_removes_unasked() {
     assert_eq!(site.setting("gw-0", "http.max_batch"), "5 from gateway layer, version 2");
     site.fails("config set log.levl=warn --gateway gw-0", 64, "did you mean \"level\"");
     let stranger = site.server.path("stranger.key").display().to_string();
-    run(Path::new(BINARY), &["keys", "signing", &stranger]);
+    run(binary(), &["keys", "signing", &stranger]);
     site.fails(&format!("config set log.level=info --gateway gw-0 --sign {stranger}"), 64, "--trust");
 
     // The editor finds the comment of the first version.
     let editor = [("VISUAL", "sed -i '/For the old press/,$s/= 5/= 6/'")];
     let edit = ["config", "edit", "--gateway", "gw-0", "--wait", "--config", site.server.config()];
-    let (code, out, err) = run_with_env(Path::new(BINARY), &editor, &edit);
+    let (code, out, err) = run_with_env(binary(), &editor, &edit);
     assert!(code == 0 && err.contains("  - http.max_batch = 5\n  + http.max_batch = 6\n"), "{out}{err}");
 
     site.fails("config unset log.level --gateway gw-0", 64, "--yes");

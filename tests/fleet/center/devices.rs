@@ -40,7 +40,7 @@ fn devices_are_added_and_blocked_from_the_center() {
 fn only_a_list_with_a_trusted_signature_is_stored_or_signed_again() {
     let site = Site::start(1, "");
     let stranger = site.server.path("stranger.key").display().to_string();
-    crate::support::process::run(crate::support::BINARY.as_ref(), &["keys", "signing", &stranger]);
+    crate::support::process::run(crate::support::binary(), &["keys", "signing", &stranger]);
     site.fails(&format!("devices add pump --gateway gw-0 --sign {stranger}"), 64, "unknown-key");
     site.ok("devices add pump --gateway gw-0");
     site.fails(&format!("devices add other --gateway gw-0 --sign {stranger}"), 64, "--trust");

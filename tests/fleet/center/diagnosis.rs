@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use super::Site;
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::process::Running;
 
@@ -79,7 +79,7 @@ fn a_restart_waits_for_an_offline_gateway_and_happens_once() {
 fn reload_signal_during_a_restart_does_not_end_the_gateway() {
     let mut site = Site::start(1, "");
     let line = ["gateways", "restart", "gw-0", "--config", site.server.config()];
-    let _request = Running(Command::new(BINARY).args(line).spawn().unwrap());
+    let _request = Running(Command::new(binary()).args(line).spawn().unwrap());
     site.gateways[0].process.wait_for("the second start", Duration::from_secs(100), |process| {
         // Without a pause, because the program is without a handler for milliseconds only.
         (0..20).for_each(|_| process.signal("HUP"));
@@ -92,7 +92,7 @@ fn reload_signal_during_a_restart_does_not_end_the_gateway() {
 fn following_prints_new_lines_and_a_viewer_may_not_ask() {
     let site = Site::start(1, "");
     let line = ["gateways", "logs", "gw-0", "--follow", "--config", site.server.config()];
-    let mut follower = Running(Command::new(BINARY).args(line).stdout(Stdio::piped()).spawn().unwrap());
+    let mut follower = Running(Command::new(binary()).args(line).stdout(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(follower.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.contains("edge started")));
     site.gateways[0].signal("HUP");
@@ -102,7 +102,7 @@ fn following_prints_new_lines_and_a_viewer_may_not_ask() {
     let login = site.ok("operators add vera --role viewer");
     let home = site.server.path("vera");
     let login = login.split_whitespace().find(|word| word.len() > 60).unwrap();
-    let as_vera = |args: &[&str]| crate::support::process::run_as(BINARY.as_ref(), &home, args);
+    let as_vera = |args: &[&str]| crate::support::process::run_as(binary(), &home, args);
     assert_eq!(as_vera(&["operators", "login", login]).0, 0);
     let (code, _, said) = as_vera(&["gateways", "logs", "gw-0"]);
     assert!(code == 64 && said.contains("requires \"operator\""), "{said}");

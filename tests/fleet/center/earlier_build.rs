@@ -1,4 +1,4 @@
-//! Takes a fleet from an earlier build to this one and back, while its devices send. `deploy/check-upgrade.sh` builds
+//! Takes a fleet from an earlier build to this one and back, while its devices send. `scripts/checks/upgrade.sh` builds
 //! the earlier program, and runs this test.
 
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::support::mqtt::Options;
 use crate::support::oracle::{Arrival, judge};
 use crate::support::process::run;
 use crate::support::server::Server;
-use crate::support::{BINARY, wait_for_count};
+use crate::support::{binary, wait_for_count};
 
 /// The version under which this build is published. Both builds may call themselves the same.
 const RELEASE: &str = "999.0.0";
@@ -167,9 +167,9 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 }
 
 #[test]
-#[ignore = "takes an earlier build from deploy/check-upgrade.sh"]
+#[ignore = "takes an earlier build from scripts/checks/upgrade.sh"]
 fn fleet_of_an_earlier_build_upgrades_and_goes_back_without_loss() {
-    let earlier = PathBuf::from(std::env::var_os("TIDEGATE_TEST_EARLIER_BINARY").expect("run deploy/check-upgrade.sh"));
+    let earlier = PathBuf::from(std::env::var_os("TIDEGATE_TEST_EARLIER_BINARY").expect("run scripts/checks/upgrade.sh"));
     let (_, version, _) = run(&earlier, &["--version"]);
     let installed = version.split_whitespace().nth(1).unwrap();
     let mut fleet = Fleet::start(earlier.clone());
@@ -190,7 +190,7 @@ fn fleet_of_an_earlier_build_upgrades_and_goes_back_without_loss() {
     // The new server on the old one's data, with old gateways.
     fleet.site.server.kill9();
     fleet.wait_for_events();
-    fleet.site.server.install(Path::new(BINARY));
+    fleet.site.server.install(binary());
     fleet.site.server.restart();
     assert_eq!(fleet.server_state(), on_server);
     fleet.add_gateway();
@@ -204,7 +204,7 @@ fn fleet_of_an_earlier_build_upgrades_and_goes_back_without_loss() {
     fleet.site.wait_version("gw-0", RELEASE);
     assert_eq!(fleet.gateway_state(), on_gateway);
     fleet.exchange_backlog();
-    fleet.assert_first_gateway_runs(Path::new(BINARY));
+    fleet.assert_first_gateway_runs(binary());
 
     fleet.site.ok(&format!("release rollout {installed} --gateway gw-0 --rollback --wait"));
     fleet.site.wait_version("gw-0", installed);

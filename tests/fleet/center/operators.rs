@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use super::Site;
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::process::run_as;
 use crate::support::site::{self, CloudOptions, operator_request};
@@ -14,7 +14,7 @@ fn administrator_manages_operators_from_another_machine() {
     let site = Site::start(0, "");
     let file = fs::read(site.server.path("operators.toml")).unwrap();
     let run = |who: &str, line: &str, code: i32| {
-        let (found, out, err) = run_as(BINARY.as_ref(), &site.server.path(who), &line.split(' ').collect::<Vec<_>>());
+        let (found, out, err) = run_as(binary(), &site.server.path(who), &line.split(' ').collect::<Vec<_>>());
         assert_eq!(found, code, "{who}: tidegate {line}\n{out}{err}");
         if code == 0 { out.trim().to_owned() } else { err }
     };

@@ -8,7 +8,7 @@ use tidegate_fleet::artifact::{BundleChain, SecretKey};
 
 use super::upgrades::{INSTALLED, script};
 use super::{Site, WAVES, post};
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::process::run_with_env;
 
@@ -174,7 +174,7 @@ fn new_root_keys_are_encrypted_or_only_printed() {
     assert!(site.is_encrypted("root-1.key"));
     assert_eq!(fs::read_dir(site.server.path("offline-keys")).unwrap().count(), 3);
     let words = ["keys", "rotate", "controller", "--yes", "--config", site.server.config()];
-    let (code, out, err) = run_with_env(Path::new(BINARY), &[("TIDEGATE_PASSPHRASE", passphrase)], &words);
+    let (code, out, err) = run_with_env(binary(), &[("TIDEGATE_PASSPHRASE", passphrase)], &words);
     assert_eq!(code, 0, "{out}{err}");
     site.wait_has_bundle("gw-0");
     site.add(Gateway::builder(), "", "");

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{PATIENCE, Site, WAVES, post};
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::process::{program, run};
 
@@ -16,7 +16,7 @@ const SHORT_TRIAL: &str = "upgrade_trial = \"2s\"";
 
 /// Returns a program that runs the shell commands `before`, and then the gateway.
 pub(super) fn script(version: &str, before: &str) -> String {
-    let real = program(Path::new(BINARY)).display().to_string();
+    let real = program(binary()).display().to_string();
     format!("#!/bin/sh\n[ \"$1\" = --version ] && echo tidegate {version} && exit\n{before}\nexec {real} \"$@\"\n")
 }
 
@@ -172,7 +172,7 @@ fn an_upgrade_during_an_outage_is_tried_again() {
     site.publish("9.0.1", script("9.0.1", &format!("mkdir {once} && kill -STOP {pid}")), "");
     // The server may stop before it answers.
     let line = ["release", "rollout", "9.0.1", "--gateway", "gw-0", "--config", site.server.config()];
-    let _command = crate::support::process::Running(std::process::Command::new(BINARY).args(line).spawn().unwrap());
+    let _command = crate::support::process::Running(std::process::Command::new(binary()).args(line).spawn().unwrap());
     site.gateways[0]
         .wait_for("to give up for now", PATIENCE, |gateway| gateway.log().contains("tried again once it can"));
     site.server.signal("CONT");
@@ -211,13 +211,13 @@ fn a_gateway_that_joined_without_upgrades_or_runs_in_a_container_refuses() {
     let (token, gateway) = (site.server.join_token(&[]), Gateway::builder().name("gw-0").start());
     site.gateways.push(gateway);
     let (code, _, said) =
-        run(Path::new(BINARY), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
+        run(binary(), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
     assert_eq!(code, 0, "{said}");
     site.wait_version("gw-0", INSTALLED);
     site.fails("release rollout 9.0.1 --gateway gw-0 --wait", 1, "downlink.upgrades = true");
 
     site.gateways[0].stop();
-    let mut command = std::process::Command::new(BINARY);
+    let mut command = std::process::Command::new(binary());
     command.args(["edge", "--config", site.gateways[0].config()]).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
     let _pod = crate::support::process::Running(command.spawn().unwrap());
     site.fails("release rollout 9.0.1 --gateway gw-0 --wait", 1, "runs in a container");

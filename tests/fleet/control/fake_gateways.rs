@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use crate::support::joining::Admission;
 use crate::support::keys::Keys;
 use crate::support::site::Site;
-use tidegate_cloud::topics::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
+use tidegate_topics::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::{

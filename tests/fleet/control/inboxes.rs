@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream;
 use pulsar::message::Codec;
 use pulsar::message::proto::{self, BaseCommand, base_command::Type};
-use tidegate_cloud::topics::{Cluster, FanoutWriter, OutgoingMessage, SendError};
+use tidegate_topics::{Cluster, FanoutWriter, OutgoingMessage, SendError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;

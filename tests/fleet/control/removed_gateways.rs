@@ -8,7 +8,7 @@ use super::fake_gateways::key_of;
 use super::forged_reports::decided;
 use super::site::{document, plan, start_site};
 use crate::support::site::Site;
-use tidegate_cloud::topics::{OutgoingMessage, Writer};
+use tidegate_topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{Outcome, ReportBody};

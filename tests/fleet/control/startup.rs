@@ -9,7 +9,7 @@ use super::site::{document, plan, start_site};
 use crate::support::broker::Broker;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
 use crate::support::{eventually, setting};
-use tidegate_cloud::topics::{OutgoingMessage, Writer};
+use tidegate_topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, ReportBody, RunProgress};

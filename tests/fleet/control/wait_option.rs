@@ -9,6 +9,7 @@ use super::fake_gateways::{BAD, FakeGateways};
 use super::site::{document, plan, start_site};
 use crate::support::eventually;
 use crate::support::site::{PATIENCE, Site};
+use crate::support::binary;
 
 impl Site {
     /// Pushes `text` as a document of `version`, and waits.
@@ -97,7 +98,7 @@ async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
     assert_eq!(fleet.all()["good"].committed.version, Some(4));
 
     let args = ["rollout", "show", "held", "--wait", "--cloud", &site.clouds[0].url()];
-    let mut waits = Command::new(env!("CARGO_BIN_EXE_tidegate")).args(args).stderr(Stdio::piped()).spawn().unwrap();
+    let mut waits = Command::new(binary()).args(args).stderr(Stdio::piped()).spawn().unwrap();
     let mut heard = [0; 1];
     let mut stderr = waits.stderr.take().unwrap();
     stderr.read_exact(&mut heard).unwrap(); // the command is now waiting

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::post;
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::gateway::{Gateway, GatewayBuilder};
 use crate::support::process::Tidegate;
 use crate::support::server::Server;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::files::read_events;
 use crate::support::gateway::{Gateway, GatewayBuilder};
 use crate::support::process::{Tidegate, pause_since, run};
@@ -136,7 +136,7 @@ fn bad_tokens_and_taken_names_are_explained_and_change_nothing() {
         (&valid, "press-7", "press-7 is taken"),
     ] {
         let (code, _, err) =
-            run(Path::new(BINARY), &["join", token, "--id", name, "--config", config.to_str().unwrap()]);
+            run(binary(), &["join", token, "--id", name, "--config", config.to_str().unwrap()]);
         assert!(code == 64 && err.contains(problem), "{problem}: {code} {err}");
     }
     assert_eq!((server.names(), server.succeed(&["gateways", "token", "list"])), (vec!["press-7".to_owned()], tokens));
@@ -186,7 +186,7 @@ fn revoked_gateway_stays_out_after_its_replacement_got_its_document() {
     // As if a process had granted the role during the revocation, and had crashed.
     server.kill9();
     let address = ([127, 0, 0, 1], server.local_port).into();
-    let mut broker = Tidegate::start_with_file(Path::new(BINARY), "broker", server.config().into(), address);
+    let mut broker = Tidegate::start_with_file(binary(), "broker", server.config().into(), address);
     broker.wait_for("to grant", PATIENCE, |_| {
         server.cli(&["broker", "access", "grant", "press-7", "--role", &old_role]).0 == 0
     });

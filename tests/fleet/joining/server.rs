@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tidegate_fleet::artifact::{BundleChain, SecretKey};
 
 use super::post;
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::cloud::stored_in;
 use crate::support::gateway::Gateway;
 use crate::support::process::{program, run, run_as};
@@ -40,7 +40,7 @@ impl Laptop {
     }
 
     fn run(&self, line: &str) -> (i32, String) {
-        let (code, out, err) = run_as(Path::new(BINARY), self.0.path(), &words(line));
+        let (code, out, err) = run_as(binary(), self.0.path(), &words(line));
         (code, out + &err)
     }
 
@@ -135,7 +135,7 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
     let packed = std::io::read_to_string(flate2::read::GzDecoder::new(fs::File::open(archive).unwrap())).unwrap();
     assert!(packed.contains("tidegate_cloud_") && !packed.contains(&server.token()));
 
-    let mut tail = Command::new(program(Path::new(BINARY)));
+    let mut tail = Command::new(program(binary()));
     let mut tail = tail.args(["tail", "--config", server.config()]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(tail.stdout.take().unwrap()).lines();
     let first = std::thread::scope(|scope| {
@@ -188,7 +188,7 @@ fn login_token_is_all_that_an_operator_needs_on_another_machine() {
 
     // As on a server that was set up by hand.
     let (operators, file) = (server.path("operators.toml"), laptop.0.path().join("anna.token"));
-    let (_, token, _) = run(Path::new(BINARY), &words(&format!("operators add anna --file {}", operators.display())));
+    let (_, token, _) = run(binary(), &words(&format!("operators add anna --file {}", operators.display())));
     fs::write(&file, token).unwrap();
     let login = format!("operators login --cloud {} --token-file {} --ca-file", server.url(), file.display());
     laptop.fail(&format!("{login} {}", other.ca_file().display()), "certificate");

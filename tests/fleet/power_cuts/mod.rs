@@ -29,7 +29,7 @@ use crate::alerts::crashes::oracle::RULES;
 use crate::summaries::crashes::oracle::SERIES_TABLES;
 use crate::support::ports::free_ports;
 use crate::support::random::Random;
-use crate::support::{BINARY, setting, size};
+use crate::support::{binary, setting, size};
 use tidegate_storage::testing::VirtualMachine;
 
 const GATEWAY: &str = "site";
@@ -83,7 +83,7 @@ struct Site {
 
 impl Site {
     fn build(token: &str, seed: u64) -> Self {
-        let program = std::env::var_os("TIDEGATE_TEST_GATEWAY_PROGRAM").map_or_else(|| BINARY.into(), PathBuf::from);
+        let program = std::env::var_os("TIDEGATE_TEST_GATEWAY_PROGRAM").map_or_else(|| binary().into(), PathBuf::from);
         let summary = crate::summaries::table(&format!("{WINDOW_S}s"));
         let config = format!("{CONFIG}{RULES}{SERIES_TABLES}{summary}");
         let machine = VirtualMachine::build(&program, &[("edge.toml", &config), ("token", token)], seed);

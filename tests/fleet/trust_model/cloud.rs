@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tidegate_cloud::fleet::joining::seal::Seal;
-use tidegate_cloud::fleet::joining::unknown_keys::UnknownKeys;
-use tidegate_cloud::fleet::joining::{Verdict, admit};
-use tidegate_cloud::fleet::state::ControlState;
-use tidegate_cloud::fleet::state::membership::Members;
-use tidegate_cloud::fleet::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Record, TokenSpec};
-use tidegate_cloud::fleet::state::rollout::GatewayName;
-use tidegate_cloud::topics::Cut;
+use tidegate_control::joining::seal::Seal;
+use tidegate_control::joining::unknown_keys::UnknownKeys;
+use tidegate_control::joining::{Verdict, admit};
+use tidegate_control::state::ControlState;
+use tidegate_control::state::membership::Members;
+use tidegate_control::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Record, TokenSpec};
+use tidegate_control::state::rollout::GatewayName;
+use tidegate_topics::Cut;
 use tidegate_common::event::time::Timestamp;
 use tidegate_fleet::artifact::{Assignment, BundleChain, CaCertificate, InboxMessage, SecretKey, TrustBundle};
 use tidegate_fleet::assignment_number::AssignmentNumber;

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use tidegate_cloud::fleet::state::membership::record::ExclusionKind;
+use tidegate_control::state::membership::record::ExclusionKind;
 use tidegate_fleet::artifact::assignment::NUMBER_MAX;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, Role, TrustBundle};
 use tidegate_fleet::assignment_number::AssignmentNumber;

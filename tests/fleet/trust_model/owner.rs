@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use tidegate_cloud::fleet::state::membership::Standing;
-use tidegate_cloud::fleet::state::membership::record::{Change, ExclusionKind, Join, Permit};
-use tidegate_cloud::fleet::state::rollout::GatewayName;
-use tidegate_cloud::topics::Cut;
+use tidegate_control::state::membership::Standing;
+use tidegate_control::state::membership::record::{Change, ExclusionKind, Join, Permit};
+use tidegate_control::state::rollout::GatewayName;
+use tidegate_topics::Cut;
 use tidegate_fleet::artifact::{
     BrokerAccess, BundleChain, Envelope, PublicKey, Role, Sha256Digest, Signing, TrustBundle,
 };

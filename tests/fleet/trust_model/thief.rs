@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tidegate_cloud::fleet::state::membership::record::{Change, ExclusionKind};
-use tidegate_cloud::fleet::state::rollout::GatewayName;
+use tidegate_control::state::membership::record::{Change, ExclusionKind};
+use tidegate_control::state::rollout::GatewayName;
 use tidegate_fleet::artifact::assignment::NUMBER_MAX;
 use tidegate_fleet::artifact::{BundleChain, CaCertificate, TrustBundle};
 use tidegate_fleet::assignment_number::AssignmentNumber;

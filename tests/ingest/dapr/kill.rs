@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{BINARY, SOON};
+use super::{binary, SOON};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::wait_for_count;
@@ -68,7 +68,7 @@ fn acknowledged_dapr_state_survives_kill() {
     let dir = tempfile::tempdir().unwrap();
     // A small limit, so that kills also hit journal compaction.
     let config = format!("[gateway]\ndata_dir = {:?}\n\n[state]\nmax_bytes = \"256KiB\"\n", dir.path().join("data"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(SOON);
     let (stop, saved) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let programs: Vec<_> = (0..PROGRAMS)

@@ -12,8 +12,8 @@ use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
 use crate::support::{nodejs, setup, topic};
+use crate::support::binary;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
 
 #[test]
@@ -25,7 +25,7 @@ fn dapr_sdk_publishes_to_pulsar_and_stores_state() {
     cloud.lanes[0].partitions = 1;
     provision(&cloud, false).unwrap();
     let devices = dir.path().join("devices.toml");
-    let (code, token, err) = run(Path::new(BINARY), &["devices", "add", "shop", "--file", &devices.to_string_lossy()]);
+    let (code, token, err) = run(binary(), &["devices", "add", "shop", "--file", &devices.to_string_lossy()]);
     assert_eq!(code, 0, "{err}");
     let with_keys = fs::read_to_string(&devices).unwrap() + "speaks_for = [\"customer-*\"]\n";
     fs::write(&devices, with_keys).unwrap();
@@ -34,7 +34,7 @@ fn dapr_sdk_publishes_to_pulsar_and_stores_state() {
          {}tenant = \"dapr-sdk\"\n",
         setup::edge_toml(dir.path(), &broker)
     );
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(SOON);
     let port = edge.url().rsplit(':').next().unwrap().to_owned();
     let mut story = Command::new("node");
@@ -62,7 +62,7 @@ fn dapr_apps_have_isolated_keys_and_identities() {
     let devices = dir.path().join("devices.toml");
     let add = |name: &str| {
         let (code, token, err) =
-            run(Path::new(BINARY), &["devices", "add", name, "--file", &devices.to_string_lossy()]);
+            run(binary(), &["devices", "add", name, "--file", &devices.to_string_lossy()]);
         assert_eq!(code, 0, "{err}");
         token.trim().to_owned()
     };
@@ -71,7 +71,7 @@ fn dapr_apps_have_isolated_keys_and_identities() {
         "[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n\n[gateway]\ndata_dir = {:?}\n",
         dir.path().join("data")
     );
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(SOON);
     let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
     let url = |path: &str| format!("{}/v1.0/{path}", edge.url());

@@ -7,6 +7,7 @@ use super::harness::{HttpServer, PATIENCE};
 use crate::support::openapi;
 use crate::support::process::Tidegate;
 use crate::support::python::python;
+use crate::support::binary;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
@@ -27,7 +28,7 @@ fn openapi_formats_match_what_the_gateway_accepts_and_returns() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let config = format!("[gateway]\ndata_dir = {data:?}\n[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:1\"\n");
-    let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
+    let mut gateway = Tidegate::start(binary(), "edge", dir.path(), &config);
     gateway.wait_ready(PATIENCE);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ingest/http/openapi_formats.py");
     let out = Command::new(python()).args([script, &gateway.url(), &gateway.token()]).output().unwrap();

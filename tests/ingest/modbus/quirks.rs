@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{BINARY, data, mark, read_command, wait_for_reads};
+use super::{binary, data, mark, read_command, wait_for_reads};
 use crate::support::gateway::Gateway;
 use crate::support::modbus::ModbusDevice;
 use crate::support::process::run;
@@ -141,7 +141,7 @@ fn failed_modbus_read_names_its_cause_and_the_key_that_helps() {
         });
         // On a busy machine, the short timeout can hide the cause.
         let words = ["devices", "modbus", "read", &device.url, "0", "--count", "8", "--reply-timeout"];
-        let names_cause = |timeout| run(Path::new(BINARY), &[&words[..], &[timeout]].concat()).2.contains(cause);
+        let names_cause = |timeout| run(binary(), &[&words[..], &[timeout]].concat()).2.contains(cause);
         assert!(["300ms", "2s", "10s"].into_iter().any(names_cause), "{transport} {quirk}");
     }
 }

@@ -13,6 +13,7 @@ use crate::support::keys::ARTIFACT;
 use crate::support::keys::key;
 use crate::support::site::PATIENCE;
 use crate::support::site::Site;
+use crate::support::binary;
 
 struct ModelRollouts {
     site: Site,
@@ -132,7 +133,7 @@ fn good_model_rolls_out_and_unhealthy_model_is_reverted() {
     first.iter().for_each(|n| rollouts.wait_reported(*n, 2, "shadowing"));
     assert!(first.iter().all(|n| rollouts.link(*n, "shadow").as_ref() == Some(&two)));
     let config = rollouts.site.clouds[0].config();
-    let run = |args: &[&str]| crate::support::process::run(Path::new(env!("CARGO_BIN_EXE_tidegate")), args);
+    let run = |args: &[&str]| crate::support::process::run(binary(), args);
     let (code, listed, _) = run(&["rollout", "list", "--config", config]);
     assert!(
         code == 0 && listed.contains("press version 2 as shadow") && listed.contains("press version 1"),

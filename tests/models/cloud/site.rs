@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use serde_json::Value;
-use tidegate_cloud::topics::{Entry, read_all};
+use tidegate_topics::{Entry, read_all};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::{Format, Manifest, ModelName, SignedManifest};

@@ -1,6 +1,6 @@
 //! Kill -9 of the gateway, cut connections and restarts of mosquitto while messages are published: none is missing.
 //!
-//! `TIDEGATE_TEST_BRIDGE_ROUNDS=100 deploy/test.sh --all bridge::faults::` is the long version. A failing run prints its seed.
+//! `TIDEGATE_TEST_BRIDGE_ROUNDS=100 scripts/test.sh --all bridge::faults::` is the long version. A failing run prints its seed.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::harness::{BINARY, PATIENCE, start_bridge};
+use super::harness::{binary, PATIENCE, start_bridge};
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
@@ -41,7 +41,7 @@ fn fill(mosquitto: &Mosquitto, gateway: &Gateway) -> u64 {
 fn remote_broker_keeps_bridged_messages_while_outbox_is_full() {
     let pulsar = Broker::start();
     let mosquitto = Mosquitto::start();
-    setup::provision(Path::new(BINARY), mosquitto.dir(), &pulsar, 1);
+    setup::provision(binary(), mosquitto.dir(), &pulsar, 1);
     pulsar.stop();
     let sections = format!("[outbox]\nmax_bytes = \"16MiB\"\n[uplink]\npulsar = [\"{}\"]\n", pulsar.service_url());
     // The shortest keep-alive: the connection outlives several of them.

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use crate::support::gateway::Gateway;
 use serde_json::Value;
 use tidegate_common::event::Event;
+pub use crate::support::binary;
 
-pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Timeout that only a hang exceeds.
 pub const PATIENCE: Duration = Duration::from_secs(60);

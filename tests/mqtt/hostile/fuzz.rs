@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Durability;
-use tidegate_edge::ingest::mqtt::transport::TransportKind;
+use tidegate_ingest::mqtt::transport::TransportKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

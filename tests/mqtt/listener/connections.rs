@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::select_all;
-use tidegate_edge::ingest::mqtt::transport::TransportKind;
+use tidegate_ingest::mqtt::transport::TransportKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 

@@ -1,7 +1,7 @@
 //! Tests that packets sent before a connection ends are processed, however it ends and however soon the client
 //! reconnects.
 
-use tidegate_edge::ingest::mqtt::transport::TransportKind;
+use tidegate_ingest::mqtt::transport::TransportKind;
 use tokio::net::TcpStream;
 
 use super::harness::MqttServer;

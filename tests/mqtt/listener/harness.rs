@@ -12,11 +12,11 @@ use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
-use tidegate_edge::ingest::Router;
-use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
-use tidegate_edge::ingest::mqtt::transport::TransportKind;
-use tidegate_edge::ingest::mqtt::{self, MqttContext, SharedBroker};
-use tidegate_edge::ingest::port::Port;
+use tidegate_ingest::Router;
+use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_ingest::mqtt::transport::TransportKind;
+use tidegate_ingest::mqtt::{self, MqttContext, SharedBroker};
+use tidegate_ingest::port::Port;
 use tidegate_identity::Authenticator as Identities;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
@@ -60,7 +60,7 @@ impl MqttServer {
             links,
             authenticator,
             tls: None,
-            http: tidegate_edge::ingest::http_settings::Settings::new(&config.http),
+            http: tidegate_ingest::http_settings::Settings::new(&config.http),
         };
         let server = mqtt::MqttServer::start(&tasks, around, &metrics, 0);
         let mut addresses = Vec::new();

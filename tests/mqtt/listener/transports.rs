@@ -1,7 +1,7 @@
 //! WebSocket and TLS.
 
 use futures_util::{SinkExt, StreamExt};
-use tidegate_edge::ingest::mqtt::transport::TransportKind;
+use tidegate_ingest::mqtt::transport::TransportKind;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;

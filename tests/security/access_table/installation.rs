@@ -14,7 +14,7 @@ use tidegate_fleet::artifact::SecretKey;
 
 use super::actor::{Actor, Answer};
 use super::section;
-use crate::security::identity::harness::{BINARY, SOON, text, tidegate};
+use crate::security::identity::harness::{binary, SOON, text, tidegate};
 use crate::support::broker::Broker;
 use crate::support::joining::{Admission, join, join_section};
 use crate::support::keys::Keys;
@@ -52,7 +52,7 @@ pub struct Machine {
 impl Machine {
     fn start(mode: &'static str, dir: PathBuf, http: Vec<(u16, bool)>, mqtt: Vec<(u16, bool)>) -> Self {
         let address = SocketAddr::from(([127, 0, 0, 1], http[0].0));
-        let process = Tidegate::start_with_file(Path::new(BINARY), mode, dir.join(format!("{mode}.toml")), address);
+        let process = Tidegate::start_with_file(binary(), mode, dir.join(format!("{mode}.toml")), address);
         let name = if mode == "edge" { "press-7.example" } else { HOST };
         Self { name, dir, http, mqtt, process }
     }

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use super::harness::{BINARY, SOON, text, tidegate};
+use super::harness::{binary, SOON, text, tidegate};
 use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::run;
@@ -19,7 +19,7 @@ struct Edge(Child);
 impl Edge {
     fn start(config: &Path, data: &Path, ca: &Path) -> Self {
         let http = format!("127.0.0.1:{}", free_port());
-        let child = Command::new(BINARY)
+        let child = Command::new(binary())
             .args(["edge", "--config", text(config)])
             .envs([("TIDEGATE_HTTP_LISTEN", http.as_str()), ("TIDEGATE_MQTT_LISTEN", "off")])
             .envs([("TIDEGATE_GATEWAY_DATA_DIR", data), ("TIDEGATE_TLS_CLIENT_CA_FILE", ca)])
@@ -159,7 +159,7 @@ fn devices_command_errors_give_remedy_and_exit_code_64() {
         (vec!["keys", "device", "a", "--dir", tls], "tidegate keys server"),
         (vec!["keys", "list", "--dir", tls], "cannot read"),
     ] {
-        let (code, out, err) = run(Path::new(BINARY), &args);
+        let (code, out, err) = run(binary(), &args);
         assert!(code == 64 && out.is_empty() && err.contains(said), "{args:?}: {code} {err}");
     }
     for what in ["devices", "keys"] {

@@ -21,8 +21,8 @@ use tokio_rustls::client::TlsStream;
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{self, Bytes, Client, Options, PATIENCE, Reply};
 use crate::support::process::run;
+pub use crate::support::binary;
 
-pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Timeout for every wait.
 pub const SOON: Duration = Duration::from_secs(60);
@@ -156,7 +156,7 @@ impl Gateway {
 
 /// Runs a command that must succeed, and returns what it printed.
 pub fn tidegate(args: &[&str]) -> String {
-    let (code, out, err) = run(Path::new(BINARY), args);
+    let (code, out, err) = run(binary(), args);
     assert_eq!(code, 0, "tidegate {args:?}: {err}");
     out.trim_end().to_owned()
 }

@@ -11,6 +11,7 @@ use toml::{Table, Value};
 
 use super::super::process::Tidegate;
 use super::{Options, Ports, Server};
+use crate::binary;
 
 /// The limit for a start and for a stop. Both take milliseconds on an idle machine.
 const WITHIN: Duration = Duration::from_secs(60);
@@ -25,7 +26,7 @@ impl Embedded {
         let (file, keys) = (dir.join("cloud.toml"), keys(dir, ports, options));
         std::fs::write(&file, format!("[pulsar]\nclusters = [{name:?}]\n\n[broker]\n{keys}")).unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], ports.service));
-        let mut process = Tidegate::start_with_file(Path::new(env!("CARGO_BIN_EXE_tidegate")), "broker", file, address);
+        let mut process = Tidegate::start_with_file(binary(), "broker", file, address);
         wait_ready(&mut process);
         Self(Mutex::new(process))
     }

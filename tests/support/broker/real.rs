@@ -67,7 +67,7 @@ impl Pulsar {
 
     fn command(&self, command: &str, arguments: &[String]) -> std::io::Result<Output> {
         let script = std::env::var("TIDEGATE_PULSAR_SH")
-            .unwrap_or_else(|_| concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/pulsar/pulsar.sh").to_owned());
+            .unwrap_or_else(|_| concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/pulsar/pulsar.sh").to_owned());
         Command::new(script).arg(command).args(["--name", &self.name, "--dir"]).arg(&self.dir).args(arguments).output()
     }
 }

@@ -8,7 +8,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use tidegate_cloud::store::StoredEvent;
+use tidegate_store::StoredEvent;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_readings::series::{Text, text};

@@ -5,7 +5,7 @@
 use super::record::{Cause, EpisodeSource, Record};
 use super::table::GatewayTable;
 use super::{Engine, Gateways, Now};
-use crate::fleet::views::problems::GatewayCondition;
+use tidegate_control::views::problems::GatewayCondition;
 use tidegate_api::alerts::{Alert, Key, State};
 use tidegate_common::sys::text::{escape, shorten, truncate};
 use tidegate_readings::rules::{Episode, EpisodeState, Rule};

@@ -6,7 +6,7 @@ use super::episodes::{CLOSE_AFTER_MS, is_watched};
 use super::record::{Cause, Record};
 use super::table::{PER_DEVICE_MAX, PER_GATEWAY_MAX};
 use super::{Engine, Gateways, Now};
-use crate::fleet::views::problems::GatewayCondition;
+use tidegate_control::views::problems::GatewayCondition;
 use tidegate_api::alerts::{Alert, Key, State};
 use tidegate_readings::rules::{Rule, Severity, When, has_labels};
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::stored::follow::Bookmark;
+use tidegate_store::stored::follow::Bookmark;
 use tidegate_config::receivers::Receiver;
 use tidegate_readings::rules::{Rule, Severity, When};
 

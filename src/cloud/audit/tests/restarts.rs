@@ -2,9 +2,9 @@
 
 use super::arrival;
 use super::runs::{counts, summary};
-use crate::audit::retired::RETIRED_MAX as RETIRED_OF_STREAM_MAX;
-use crate::audit::stream::{PARTIAL_RUNS_KEPT, RUNS_KEPT};
-use crate::audit::*;
+use crate::retired::RETIRED_MAX as RETIRED_OF_STREAM_MAX;
+use crate::stream::{PARTIAL_RUNS_KEPT, RUNS_KEPT};
+use crate::*;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
 const RESTARTS: u64 = 5_000;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::arrival;
-use crate::audit::*;
+use crate::*;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
 /// Returns the report of a disk whose runs have these IDs and last numbers.

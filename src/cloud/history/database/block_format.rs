@@ -22,7 +22,7 @@ use std::ops::Range;
 
 use prost::encoding::{decode_varint, encode_varint};
 
-use crate::history::level::{Buckets, Level};
+use crate::level::{Buckets, Level};
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_readings::steps::{Numbers, StateChange, Summary};
 

@@ -9,7 +9,7 @@ use rusqlite::{Connection, Result, params};
 
 use super::block_format::Block;
 use super::{select_all, select_one};
-use crate::history::level::{Buckets, Level};
+use crate::level::{Buckets, Level};
 use tidegate_readings::steps::Summary;
 
 /// Maximum number of blocks in which [`Blocks::last_before`] searches.

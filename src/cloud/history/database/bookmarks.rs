@@ -6,7 +6,7 @@ use rusqlite::types::Type;
 use rusqlite::{Connection, Error, Result};
 
 use super::select_one;
-use crate::store::stored::follow::Bookmark;
+use tidegate_store::stored::follow::Bookmark;
 
 /// A lane is named by its directory.
 pub struct Bookmarks<'d> {

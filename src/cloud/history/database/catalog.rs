@@ -4,7 +4,7 @@ use rusqlite::{Connection, Result, Row, params};
 
 use super::retention::CROWDED_MS;
 use super::{select_all, select_one};
-use crate::history::batch::LastValue;
+use crate::batch::LastValue;
 use tidegate_readings::series::{SeriesKey, SeriesTable};
 use tidegate_readings::steps::TimeSpan;
 

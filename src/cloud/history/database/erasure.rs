@@ -13,7 +13,7 @@ use rusqlite::{Result, params};
 use super::activity::SPAN_BYTES;
 use super::catalog::{PageRequest, SeriesRow};
 use super::{Database, FILE, select_all};
-use crate::history::level::Level;
+use crate::level::Level;
 use tidegate_api::erasures::Erasure;
 use tidegate_common::sys::files;
 use tidegate_readings::steps::{Sample, Summary};

@@ -15,8 +15,8 @@ use rusqlite::{Result, Row, params};
 
 use super::quota::entries_for;
 use super::{Database, FILE, select_all};
-use crate::history::level::{DAY_MS, Level};
-use crate::store::forecast::history::{self as limit, HALVINGS_MAX};
+use crate::level::{DAY_MS, Level};
+use tidegate_store::forecast::history::{self as limit, HALVINGS_MAX};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::files;
 use tidegate_common::sys::retention_clock::ClockJump;

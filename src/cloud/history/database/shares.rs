@@ -5,7 +5,7 @@
 use rusqlite::{Connection, Result, Row, params};
 
 use super::{select_all, select_one};
-use crate::history::level::Level;
+use crate::level::Level;
 
 /// The bytes that an entry usually takes, with its indexes.
 pub const ENTRY_BYTES: i64 = 200;

@@ -8,8 +8,8 @@ use rusqlite::{Connection, Error, Result};
 use super::blocks::Blocks;
 use super::repairs::Repairs;
 use super::select_one;
-use crate::history::level::Level;
-use crate::history::windows;
+use crate::level::Level;
+use crate::windows;
 use tidegate_readings::series::{Marker, SeriesTables};
 use tidegate_readings::steps::Summary;
 

@@ -1,8 +1,8 @@
 //! Tests the order, the filters and the states of the list of devices.
 
 use super::*;
-use crate::history::context::GatewayContext;
-use crate::history::listing::Order;
+use crate::context::GatewayContext;
+use crate::listing::Order;
 use tidegate_api::history::DeviceState;
 use tidegate_readings::rules::Severity;
 

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::stored::StoredEvent;
+use tidegate_store::stored::StoredEvent;
 use tidegate_readings::summaries::{Summarizer, Window};
 
 const QUARTER: i64 = 15 * MINUTE;

@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::CompactionError;
 use super::staging::{Output, Replacement, StagedFile};
-use crate::store::stored::day::{Day, EventTimes};
-use crate::store::stored::log::{LogPosition, LogReader};
-use crate::store::stored::row::{self, Column, Line, Rows};
-use crate::store::stored::{FileError, FrameId, StoredEvent, StoredFile};
+use crate::stored::day::{Day, EventTimes};
+use crate::stored::log::{LogPosition, LogReader};
+use crate::stored::row::{self, Column, Line, Rows};
+use crate::stored::{FileError, FrameId, StoredEvent, StoredFile};
 use tidegate_readings::steps::TimeSpan;
 
 /// More closed logs than this are a backlog, which is converted without pauses.

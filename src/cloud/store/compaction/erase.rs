@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::{CompactionError, merge};
-use crate::store::erasure::ErasureSet;
-use crate::store::erasure::set::{covers, range_ms};
-use crate::store::sinks::LaneLock;
-use crate::store::stored::log::{LogPosition, LogReader};
-use crate::store::stored::parquet_reader::ParquetFile;
-use crate::store::stored::row::Row;
-use crate::store::stored::scan::Selection;
-use crate::store::stored::{FileError, FileKind, StoredEvent, StoredFile, listing};
+use crate::erasure::ErasureSet;
+use crate::erasure::set::{covers, range_ms};
+use crate::sinks::LaneLock;
+use crate::stored::log::{LogPosition, LogReader};
+use crate::stored::parquet_reader::ParquetFile;
+use crate::stored::row::Row;
+use crate::stored::scan::Selection;
+use crate::stored::{FileError, FileKind, StoredEvent, StoredFile, listing};
 use tidegate_api::erasures::Erasure;
 use tidegate_common::sys::state_file::StateFormat;
 

@@ -4,11 +4,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::CompactionError;
 use super::staging::{Output, Replacement};
-use crate::store::stored::merge::MergedRows;
-use crate::store::stored::parquet_reader::ParquetFile;
-use crate::store::stored::row::Row;
-use crate::store::stored::scan::Selection;
-use crate::store::stored::{FileKind, StoredFile};
+use crate::stored::merge::MergedRows;
+use crate::stored::parquet_reader::ParquetFile;
+use crate::stored::row::Row;
+use crate::stored::scan::Selection;
+use crate::stored::{FileKind, StoredFile};
 
 /// The zstd level of the files that stay.
 const LEVEL: i32 = 6;

@@ -3,7 +3,7 @@
 //! A query opens every file of a day, and a merge writes every event again. So a busy folder is merged in tiers, which
 //! writes an event about four times. A quiet one is merged further, but a late event never causes a large rewrite.
 
-use crate::store::stored::{StoredFile, listing};
+use crate::stored::{StoredFile, listing};
 use tidegate_readings::steps::TimeSpan;
 
 /// Each input holds a row group in memory.
@@ -68,8 +68,8 @@ fn longest_merge(files: &[StoredFile], limits: MergeLimits, activity: Activity) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::stored::FileKind;
-    use crate::store::stored::day::Day;
+    use crate::stored::FileKind;
+    use crate::stored::day::Day;
 
     const LIMITS: MergeLimits = MergeLimits { bytes_max: 128 << 20, span_ms_max: i64::MAX };
 

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::CompactionError;
-use crate::store::stored::day::Day;
-use crate::store::stored::listing::{self, READY};
-use crate::store::stored::parquet_writer::ParquetWriter;
-use crate::store::stored::row::Row;
-use crate::store::stored::{FileError, StoredFile};
+use crate::stored::day::Day;
+use crate::stored::listing::{self, READY};
+use crate::stored::parquet_writer::ParquetWriter;
+use crate::stored::row::Row;
+use crate::stored::{FileError, StoredFile};
 use tidegate_common::sys::{files, random};
 
 /// A temporary name starts with a dot and ends with this, so that no other tool reads the file.

@@ -8,15 +8,15 @@ use proptest::prelude::*;
 
 use super::erase::{FileEraseError, FileEraser};
 use super::*;
-use crate::audit::EventArrival;
-use crate::store::checkpoint::{Checkpoint, Position};
-use crate::store::erasure::ErasureSet;
-use crate::store::sinks::files::LaneFiles;
-use crate::store::sinks::open_files;
-use crate::store::stored::follow::{Bookmark, Consumer, LaneFollower};
-use crate::store::stored::scan::{Scan, Selection, StoredEvents};
-use crate::store::stored::{FileKind, StoredEvent};
-use crate::topics::EntryId;
+use tidegate_audit::EventArrival;
+use crate::checkpoint::{Checkpoint, Position};
+use crate::erasure::ErasureSet;
+use crate::sinks::files::LaneFiles;
+use crate::sinks::open_files;
+use crate::stored::follow::{Bookmark, Consumer, LaneFollower};
+use crate::stored::scan::{Scan, Selection, StoredEvents};
+use crate::stored::{FileKind, StoredEvent};
+use tidegate_topics::EntryId;
 use tidegate_api::erasures::Erasure;
 use tidegate_common::event::Timestamp;
 
@@ -154,7 +154,7 @@ impl Lane {
 
     /// Counts rows as another tool would.
     fn rows(&self) -> usize {
-        let rows = |file| crate::store::stored::parquet_reader::ParquetFile::open(file).unwrap().rows() as usize;
+        let rows = |file| crate::stored::parquet_reader::ParquetFile::open(file).unwrap().rows() as usize;
         self.parquet_files().iter().map(rows).sum()
     }
 

@@ -12,10 +12,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{ErasureSet, Erasures, place_of_sink};
-use crate::store::compaction::erase::{FileEraseError, FileEraser};
-use crate::store::sinks::LaneLock;
-use crate::store::sinks::clickhouse::{self, ClickHouseError};
-use crate::store::sinks::postgres::{self, PostgresError};
+use crate::compaction::erase::{FileEraseError, FileEraser};
+use crate::sinks::LaneLock;
+use crate::sinks::clickhouse::{self, ClickHouseError};
+use crate::sinks::postgres::{self, PostgresError};
 use tidegate_api::erasures::Erasure;
 use tidegate_common::sys::tasks::{self, Tasks};
 use tidegate_config::cloud::Sink;

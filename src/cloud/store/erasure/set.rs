@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
-use crate::store::ndjson::{self, Attributes, EventOrigin};
-use crate::store::stored::StoredEvent;
+use crate::ndjson::{self, Attributes, EventOrigin};
+use crate::stored::StoredEvent;
 use tidegate_api::erasures::Erasure;
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::time::RECEIVED_TIME;

@@ -3,8 +3,8 @@
 use std::io;
 
 use super::{GROWTH_WINDOW_MS_MAX, GROWTH_WINDOW_MS_MIN, Growth, HOUR_MS, in_words, megabytes_per_day};
-use crate::store::stored::listing::FileKind;
-use crate::store::stored::{self, StoredFile};
+use crate::stored::listing::FileKind;
+use crate::stored::{self, StoredFile};
 use tidegate_api::status::{Prediction, PredictionSubject};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::duration::signed_millis;

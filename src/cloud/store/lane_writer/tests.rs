@@ -6,8 +6,8 @@ use futures_util::future::LocalBoxFuture;
 use pulsar::message::proto::{KeyValue, MessageMetadata};
 
 use super::*;
-use crate::store::metrics::CloudMetrics;
-use crate::store::sinks;
+use crate::metrics::CloudMetrics;
+use crate::sinks;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::FilesSink;

@@ -8,7 +8,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use super::state::LogExtent;
-use crate::audit::LaneAudit;
+use tidegate_audit::LaneAudit;
 use tidegate_common::sys::{files, quarantine, random};
 
 const PREFIX: &str = "state.log-";

@@ -15,10 +15,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::LaneLock;
 use super::s3::S3Client;
-use crate::store::lane_monitor::LaneMonitor;
-use crate::store::metrics::LaneMetrics;
-use crate::store::stored::listing::{self, PARQUET, READY};
-use crate::store::stored::{FileKind, StoredFile};
+use crate::lane_monitor::LaneMonitor;
+use crate::metrics::LaneMetrics;
+use crate::stored::listing::{self, PARQUET, READY};
+use crate::stored::{FileKind, StoredFile};
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::hex::to_hex;
@@ -168,8 +168,8 @@ fn io<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Error) -> BucketE
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::metrics::CloudMetrics;
-    use crate::store::sinks::http;
+    use crate::metrics::CloudMetrics;
+    use crate::sinks::http;
     use tidegate_common::observe::metrics::Metrics;
 
     #[test]

@@ -22,7 +22,7 @@ use super::files::{EXTENSION, file_name};
 use super::s3::S3Client;
 use super::shared::{Row, RowChange, SharedCheckpoint};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError};
-use crate::store::checkpoint::Checkpoint;
+use crate::checkpoint::Checkpoint;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_common::sys::random;

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use super::files::{FilesError, LaneFiles, failed};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, recovery, state};
-use crate::store::checkpoint::Checkpoint;
+use crate::checkpoint::Checkpoint;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_config::cloud::FilesSink;

@@ -8,10 +8,10 @@ use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use pulsar::message::proto::{KeyValue, MessageMetadata};
 
 use super::*;
-use crate::store::compaction::convert::convert_now;
-use crate::store::stored::listing;
-use crate::store::stored::scan::{Scan, Selection, StoredEvents};
-use crate::topics::EntryId;
+use crate::compaction::convert::convert_now;
+use crate::stored::listing;
+use crate::stored::scan::{Scan, Selection, StoredEvents};
+use tidegate_topics::EntryId;
 use tidegate_common::formats::Sample;
 
 const LOG: &str = "2026-12-23T05-00-00Z-000017.ndjson.zst";

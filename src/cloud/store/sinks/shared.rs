@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::audit::{SnapshotError, Summary};
-use crate::store::checkpoint::{Checkpoint, Position};
+use tidegate_audit::{SnapshotError, Summary};
+use crate::checkpoint::{Checkpoint, Position};
 
 /// A version is a counter times this number, plus the random ID of its writer. Each writer's versions rise.
 pub const WRITERS: i64 = 1 << 22;
@@ -147,8 +147,8 @@ fn partition(row: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::EventArrival;
-    use crate::topics::EntryId;
+    use tidegate_audit::EventArrival;
+    use tidegate_topics::EntryId;
 
     type Table = BTreeMap<String, Row>;
 

@@ -9,7 +9,7 @@ use std::io::Read;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::checkpoint::Checkpoint;
+use crate::checkpoint::Checkpoint;
 use tidegate_common::sys::state_file::{self, FormatError, StateFormat};
 
 /// Name of the file with the state of the last commit.
@@ -107,8 +107,8 @@ pub fn encode(state: &FileSinkState, checkpoint: &Checkpoint) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::checkpoint::Position;
-    use crate::topics::EntryId;
+    use crate::checkpoint::Position;
+    use tidegate_topics::EntryId;
     use tidegate_common::formats::{Sample, Unknown};
 
     #[test]

@@ -32,9 +32,9 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
-    use crate::store::checkpoint::Position;
-    use crate::store::ndjson::{Attributes, EventOrigin};
-    use crate::topics::EntryId;
+    use crate::checkpoint::Position;
+    use crate::ndjson::{Attributes, EventOrigin};
+    use tidegate_topics::EntryId;
 
     fn is_unlikely_in(event_year: i64, gateway_year: i64, server_year: i64) -> bool {
         let ms = |year: i64| (year - 1970) * YEAR_MS + 1;

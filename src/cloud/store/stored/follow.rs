@@ -17,7 +17,7 @@ use super::parquet_reader::ParquetFile;
 use super::row::{Column, Row};
 use super::scan::Selection;
 use super::{FileError, FrameId, StoredEvent, StoredFile, listing};
-use crate::store::sinks::state::FileSinkState;
+use crate::sinks::state::FileSinkState;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::steps::TimeSpan;
 

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use super::FileError;
 use super::day::Day;
-use crate::store::sinks::files::{EXTENSION, PARTIAL};
-use crate::store::sinks::state::{self, FileSinkState};
+use crate::sinks::files::{EXTENSION, PARTIAL};
+use crate::sinks::state::{self, FileSinkState};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::random;
 use tidegate_readings::steps::TimeSpan;

@@ -216,10 +216,10 @@ pub(super) fn to_io(error: ParquetError) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::stored::day::Day;
-    use crate::store::stored::parquet_reader::ParquetFile;
-    use crate::store::stored::scan::Selection;
-    use crate::store::stored::{FileError, FileKind, StoredFile, listing};
+    use crate::stored::day::Day;
+    use crate::stored::parquet_reader::ParquetFile;
+    use crate::stored::scan::Selection;
+    use crate::stored::{FileError, FileKind, StoredFile, listing};
 
     /// Writes a file with one row and one more column, as a later release may. Returns the device that is read from it.
     fn read_later_file(version: &str) -> Result<String, FileError> {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::event::FrameId;
-use crate::store::ndjson;
+use crate::ndjson;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::series::Text;
 use tidegate_readings::steps::TimeSpan;
@@ -403,7 +403,7 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
-    use crate::store::ndjson::{Attributes, EventOrigin};
+    use crate::ndjson::{Attributes, EventOrigin};
 
     /// Returns the line that comes back from a row, and whether the row needed its original.
     fn round_trip(line: &str) -> (String, bool) {

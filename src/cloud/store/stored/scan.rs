@@ -17,7 +17,7 @@ use super::merge::MergedRows;
 use super::parquet_reader::{ParquetFile, RowCursor};
 use super::row::Column;
 use super::{FileError, FrameId, StoredEvent, StoredFile, listing};
-use crate::store::erasure::Erasures;
+use crate::erasure::Erasures;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::steps::TimeSpan;
 

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use super::codec::{Codec, CodecError, ConnectOptions, Incoming, IncomingPublish};
 use super::error::BridgeError;
 use super::window::AckWindow;
-use crate::ingest::mqtt::transport::Stream;
+use crate::mqtt::transport::Stream;
 use tidegate_common::net::{ByteCounter, DialError, ProxyRule};
 use tidegate_mqtt::packet::Oversized;
 

@@ -45,8 +45,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
-use crate::ingest::mqtt::event_forwarder::EventForwarder;
-use crate::ingest::mqtt::local_publisher::LocalPublisher;
+use crate::mqtt::event_forwarder::EventForwarder;
+use crate::mqtt::local_publisher::LocalPublisher;
 use tidegate_common::net::ProxyRule;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;

@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 use super::loop_detection;
 use super::status::BridgeReporter;
 use super::window::MessageTicket;
-use crate::ingest::mqtt::event_forwarder::{EventForwarder, ForwardError, MessageEvents, MessageOrigin};
-use crate::ingest::mqtt::local_publisher::LocalPublisher;
-use crate::ingest::retained::{Age, Arrival, ReplayDetector};
+use crate::mqtt::event_forwarder::{EventForwarder, ForwardError, MessageEvents, MessageOrigin};
+use crate::mqtt::local_publisher::LocalPublisher;
+use crate::retained::{Age, Arrival, ReplayDetector};
 use tidegate_common::event::Event;
 use tidegate_decode::permits::INLINE_COST_MAX;
 use tidegate_mqtt::broker::EventId;
@@ -325,8 +325,8 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::ingest::bridge::status::{AllBridgeMetrics, BridgeStatuses};
-    use crate::ingest::router::Router;
+    use crate::bridge::status::{AllBridgeMetrics, BridgeStatuses};
+    use crate::router::Router;
     use tidegate_common::event::record;
     use tidegate_common::event::testing::sample;
     use tidegate_common::observe::metrics::Metrics;

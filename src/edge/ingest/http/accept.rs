@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{HttpContext, ServerState, connection};
-use crate::ingest::port::Port;
+use crate::port::Port;
 use tidegate_common::listen::{BoundListener, connections_max};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::security::connection_limit::ConnectionLimit;

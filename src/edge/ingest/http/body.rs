@@ -8,7 +8,7 @@ use futures_util::future::poll_immediate;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 
-use crate::ingest::memory_budget::{Exhausted, MemoryReservation};
+use crate::memory_budget::{Exhausted, MemoryReservation};
 use tidegate_common::observe::limit::Limit;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 
@@ -151,7 +151,7 @@ mod tests {
     use std::io;
 
     use super::*;
-    use crate::ingest::memory_budget::MemoryBudget;
+    use crate::memory_budget::MemoryBudget;
     use futures_util::{StreamExt as _, stream};
     use http_body_util::{Full, StreamBody};
     use hyper::body::Frame;

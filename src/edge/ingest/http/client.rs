@@ -9,7 +9,7 @@ use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{HeaderMap, Method};
 use rustls_pki_types::CertificateDer;
 
-use crate::ingest::http_settings::Settings;
+use crate::http_settings::Settings;
 use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_identity::{

@@ -28,7 +28,7 @@ use super::routes::{LastRoute, Route};
 use super::stall_guard::StallGuard;
 use super::timer::ConnectionTimer;
 use super::{ServerState, admin, influx};
-use crate::ingest::gauge_guard::GaugeGuard;
+use crate::gauge_guard::GaugeGuard;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_common::security::server::ServerTls;

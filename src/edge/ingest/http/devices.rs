@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::ServerState;
 use super::admin::json;
 use super::problem::{self, FullResponse};
-use crate::ingest::device_activity::Device;
+use crate::device_activity::Device;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_decode::url;
 

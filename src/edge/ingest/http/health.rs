@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::{HttpContext, admin};
-use crate::alerts::Alerts;
-use crate::inference::{Inference, VersionView};
-use crate::ingest::listeners::ListenerFaults;
-use crate::ingest::modbus::ModbusDevices;
-use crate::summaries::Summaries;
+use tidegate_analytics::alerts::Alerts;
+use tidegate_analytics::inference::{Inference, VersionView};
+use crate::listeners::ListenerFaults;
+use crate::modbus::ModbusDevices;
+use tidegate_analytics::summaries::Summaries;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_common::sys::clock::{Clock, ClockFault, DRIFT_MS_MAX, describe_offset};
 use tidegate_common::sys::machine::FileSystem;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::header::{CONTENT_ENCODING, HeaderMap};
 
 use super::body::{growth_step, memory_full};
-use crate::ingest::memory_budget::MemoryReservation;
+use crate::memory_budget::MemoryReservation;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 
 /// The supported encodings, as a value for the `Accept-Encoding` response header (RFC 7694).
@@ -113,7 +113,7 @@ fn read_all(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ingest::memory_budget::MemoryBudget;
+    use crate::memory_budget::MemoryBudget;
     use hyper::header::HeaderValue;
     use prometheus_client::metrics::gauge::Gauge;
     use std::io::Write;

@@ -6,10 +6,10 @@ use std::borrow::Cow;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use crate::ingest::device_activity::DeviceActivity;
-use crate::ingest::retained::{self, Age, Arrival, LastValues};
-use crate::ingest::router::{Router, Table};
-use crate::ingest::trace;
+use crate::device_activity::DeviceActivity;
+use crate::retained::{self, Age, Arrival, LastValues};
+use crate::router::{Router, Table};
+use crate::trace;
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, Event, Timestamp, topic};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
@@ -437,7 +437,7 @@ impl ForwardingRules {
         &self.lanes
     }
 
-    pub(in crate::ingest) fn decode_permits(&self) -> &Arc<DecodePermits> {
+    pub(crate) fn decode_permits(&self) -> &Arc<DecodePermits> {
         &self.decoders.permits
     }
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::transport::TransportKind;
 use super::{MqttContext, MqttServerState, connection};
-use crate::ingest::port::Port;
+use crate::port::Port;
 use tidegate_common::listen::{BoundListener, connections_max};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;

@@ -11,7 +11,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use super::event_forwarder::ForwardErrorKind;
 use super::sys_topics::SysCounters;
 use super::transport::TransportKind;
-use crate::ingest::gauge_guard::GaugeGuard;
+use crate::gauge_guard::GaugeGuard;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_mqtt::broker::Counts;
 use tidegate_mqtt::packet::{Packet, QoS};

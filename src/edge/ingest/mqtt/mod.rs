@@ -33,8 +33,8 @@ mod websocket;
 
 use std::sync::Arc;
 
-use crate::ingest::http_settings::Settings;
-use crate::ingest::memory_budget::MemoryBudget;
+use crate::http_settings::Settings;
+use crate::memory_budget::MemoryBudget;
 use tidegate_commands::Commands;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;

@@ -62,7 +62,7 @@ fn model_manifest_fields_are_bounds_checked() {
     }
 }
 
-/// Accepts JSON as the Python code in `deploy/examples` writes it: any key order, spaces, and omitted fields.
+/// Accepts JSON as the Python code in `examples` writes it: any key order, spaces, and omitted fields.
 #[test]
 fn manifest_accepts_any_json_layout_but_no_unknown_fields() {
     let json = format!(

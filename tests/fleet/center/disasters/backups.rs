@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::{BackedUpSite, QUICK_RETURN, Site};
 use crate::cloud::history::eventually;
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::process::run_with_env;
 use crate::support::receiver::Receiver;
@@ -66,7 +66,7 @@ fn verify_and_restore_refuse_a_wrong_passphrase_a_damaged_object_and_a_used_dire
     let run = |passphrase: &str, line: &str, code: i32, text: &str| {
         let line = format!("{line} {}", backup.display());
         let args: Vec<&str> = line.split(' ').collect();
-        let (found, out, err) = run_with_env(Path::new(BINARY), &[("TIDEGATE_PASSPHRASE", passphrase)], &args);
+        let (found, out, err) = run_with_env(binary(), &[("TIDEGATE_PASSPHRASE", passphrase)], &args);
         assert!(found == code && format!("{out}{err}").contains(text), "{line}: {found}\n{out}{err}");
     };
     let passphrase = plant.site.server.passphrase();
@@ -100,7 +100,7 @@ fn token_of_another_server_stops_a_restore_and_is_a_warning_of_doctor() {
     let restore = |dir: &Path| {
         let backup = plant.backup();
         let args = ["restore", "--dir", dir.to_str().unwrap(), backup.to_str().unwrap()];
-        run_with_env(Path::new(BINARY), &[("TIDEGATE_PASSPHRASE", plant.site.server.passphrase())], &args)
+        run_with_env(binary(), &[("TIDEGATE_PASSPHRASE", plant.site.server.passphrase())], &args)
     };
     eventually("a backup without the token", || {
         let dir = tempfile::tempdir().unwrap();

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use super::{Site, post};
 use crate::cloud::history::now_ms;
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::files::read_values;
 use crate::support::gateway::Gateway;
 use crate::support::process::run_with_env;
@@ -108,7 +108,7 @@ impl Site {
         }
         let line = [&["restore", "--dir", self.server.dir().to_str().unwrap()], source].concat();
         let env = [env, &[("TIDEGATE_PASSPHRASE", self.server.passphrase())]].concat();
-        let (code, out, err) = run_with_env(Path::new(BINARY), &env, &line);
+        let (code, out, err) = run_with_env(binary(), &env, &line);
         assert_eq!(code, 0, "{out}{err}");
         self.server.restart();
         out

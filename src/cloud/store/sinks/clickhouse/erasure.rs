@@ -8,9 +8,9 @@ use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
 use super::{ClickHouseError, Server, ServerError};
-use crate::store::erasure::eraser::{Database, TRUSTED_AFTER_S};
-use crate::store::erasure::set::{covers, range_ms};
-use crate::store::stored::StoredEvent;
+use crate::erasure::eraser::{Database, TRUSTED_AFTER_S};
+use crate::erasure::set::{covers, range_ms};
+use crate::stored::StoredEvent;
 use tidegate_api::erasures::Erasure;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_config::cloud::ClickHouseSink;

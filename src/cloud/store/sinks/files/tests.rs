@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use proptest::prelude::*;
 
 use super::*;
-use crate::audit::{EventArrival, Verdict};
-use crate::store::checkpoint::Position;
-use crate::topics::EntryId;
+use tidegate_audit::{EventArrival, Verdict};
+use crate::checkpoint::Position;
+use tidegate_topics::EntryId;
 
 struct LaneFixture {
     dir: tempfile::TempDir,

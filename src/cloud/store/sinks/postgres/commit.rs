@@ -12,8 +12,8 @@ use tokio_postgres::{Client, CopyInSink, Error};
 use super::rows::{Batch, COLUMNS};
 use super::schema::Statements;
 use super::session::{BEGIN, Parameter, error_text};
-use crate::store::sinks::shared::RowChange;
-use crate::store::sinks::{CommitStats, RejectedEvents, unlikely_time};
+use crate::sinks::shared::RowChange;
+use crate::sinks::{CommitStats, RejectedEvents, unlikely_time};
 
 /// Statements and names shared by all commits of one lane.
 pub struct Committer {

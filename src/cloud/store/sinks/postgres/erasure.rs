@@ -15,9 +15,9 @@ use super::PostgresError;
 use super::expiry::{NO_UNPACKING_LIMIT, sql_time};
 use super::export::LINE;
 use super::session::{BEGIN, DbSession, Parameter, SessionError, query};
-use crate::store::erasure::eraser::{Database, TRUSTED_AFTER_S};
-use crate::store::erasure::set::covers;
-use crate::store::stored::StoredEvent;
+use crate::erasure::eraser::{Database, TRUSTED_AFTER_S};
+use crate::erasure::set::covers;
+use crate::stored::StoredEvent;
 use tidegate_api::erasures::Erasure;
 use tidegate_config::cloud::PostgresSink;
 

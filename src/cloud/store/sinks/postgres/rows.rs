@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::audit::STREAM_BYTES_MAX;
-use crate::store::ndjson;
-use crate::store::sinks::Event;
+use tidegate_audit::STREAM_BYTES_MAX;
+use crate::ndjson;
+use crate::sinks::Event;
 use tidegate_common::event::data::Data;
 
 /// Column names, in the order in which each row lists its values.
@@ -176,9 +176,9 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
-    use crate::store::checkpoint::Position;
-    use crate::store::ndjson::{Attributes, EventOrigin};
-    use crate::topics::EntryId;
+    use crate::checkpoint::Position;
+    use crate::ndjson::{Attributes, EventOrigin};
+    use tidegate_topics::EntryId;
 
     fn row(properties: &[(&str, &str)], data: &[u8]) -> Vec<Option<String>> {
         let properties = properties.iter().map(|(k, v)| KeyValue { key: (*k).into(), value: (*v).into() }).collect();

@@ -5,7 +5,7 @@ use tokio_postgres::{Client, Error};
 
 use super::rows::COLUMNS;
 use super::session::{BEGIN, Parameter, query};
-use crate::store::sinks::shared::{Row, WRITERS};
+use crate::sinks::shared::{Row, WRITERS};
 
 /// Name of the table that records the schema version of each sink's tables.
 const VERSIONS: &str = "tidegate_schema";

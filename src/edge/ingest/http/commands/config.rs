@@ -12,7 +12,7 @@ use hyper::{Response, StatusCode};
 
 use super::device::no_store;
 use super::{ServerState, long_poll, parse_wait, query, read_small_body, reject_query, with_commit_timeout};
-use crate::ingest::http::problem::{self, FullResponse};
+use crate::http::problem::{self, FullResponse};
 use tidegate_commands::command::{Config, check_content_type};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_identity::Identity;

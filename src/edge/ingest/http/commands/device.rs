@@ -10,7 +10,7 @@ use hyper::{Response, StatusCode};
 use super::stream::{self, LAST_EVENT_ID};
 use super::{ServerState, long_poll, parse_wait, query, read_small_body, whole, with_commit_timeout};
 use crate::command_json;
-use crate::ingest::http::problem::{self, FullResponse, HttpResponse};
+use crate::http::problem::{self, FullResponse, HttpResponse};
 use tidegate_commands::result::{ANSWER_BYTES_MAX, parse};
 use tidegate_commands::{AnswerResult, CommandError, CommandState, Transport};
 use tidegate_decode::rejection::{Rejection, RejectionKind};

@@ -8,7 +8,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{ServerState, read_small_body, reject_query, with_commit_timeout};
 use crate::command_json;
-use crate::ingest::http::problem::{self, FullResponse};
+use crate::http::problem::{self, FullResponse};
 use tidegate_commands::{AddResult, CommandError, CommandState};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_decode::request::essence;

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::device::no_store;
 use super::{ListenerPermit, ServerState, with_commit_timeout};
 use crate::command_json;
-use crate::ingest::http::problem::HttpResponse;
+use crate::http::problem::HttpResponse;
 use tidegate_commands::{Commands, DeviceWatcher, Transport};
 use tidegate_decode::rejection::Rejection;
 use tidegate_identity::Identity;

@@ -4,8 +4,8 @@ use hyper::StatusCode;
 use serde::Serialize;
 
 use super::{DaprCall, DaprError, no_content};
-use crate::ingest::http::problem::{self, FullResponse};
-use crate::ingest::http::{ServerState, admin};
+use crate::http::problem::{self, FullResponse};
+use crate::http::{ServerState, admin};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 
 /// Default component names, taken from Dapr's examples.

@@ -28,7 +28,7 @@ use super::body::{Bounds, read_body};
 use super::client::ClientAuth;
 use super::inflate::Encoding;
 use super::problem::{self, FullResponse, HttpResponse};
-use crate::ingest::memory_budget::MemoryReservation;
+use crate::memory_budget::MemoryReservation;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_decode::url;
 use tidegate_identity::Identity;

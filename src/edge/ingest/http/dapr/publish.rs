@@ -7,11 +7,11 @@ use hyper::header::CONTENT_TYPE;
 use serde::Serialize;
 
 use super::{DaprCall, DaprError, is_known, no_content};
-use crate::ingest::http::events::{RequestTrace, submit_events};
-use crate::ingest::http::problem::FullResponse;
-use crate::ingest::http::timer::ConnectionTimer;
-use crate::ingest::memory_budget::MemoryReservation;
-use crate::ingest::trace;
+use crate::http::events::{RequestTrace, submit_events};
+use crate::http::problem::FullResponse;
+use crate::http::timer::ConnectionTimer;
+use crate::memory_budget::MemoryReservation;
+use crate::trace;
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_decode::dapr::envelope;
 use tidegate_decode::dapr::metadata::Metadata;

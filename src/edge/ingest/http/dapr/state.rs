@@ -9,11 +9,11 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{DaprCall, DaprError, is_known, no_content};
-use crate::ingest::http::body::memory_full;
-use crate::ingest::http::commit;
-use crate::ingest::http::events::admit;
-use crate::ingest::http::problem::{self, FullResponse};
-use crate::ingest::memory_budget::MemoryReservation;
+use crate::http::body::memory_full;
+use crate::http::commit;
+use crate::http::events::admit;
+use crate::http::problem::{self, FullResponse};
+use crate::memory_budget::MemoryReservation;
 use tidegate_common::observe::limit::Limit;
 use tidegate_decode::dapr::metadata::Metadata;
 use tidegate_decode::dapr::requests::{self, KeyScope};

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::{Connection, late_appends};
-use crate::ingest::mqtt::transport::Transport;
+use crate::mqtt::transport::Transport;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_mqtt::packet::{Packet, PacketError, ReasonCode};

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
+use crate::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
 use tidegate_commands::{CommandError, Commands, EventStoreError, result};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::{PacketId, QoS};

@@ -1,7 +1,7 @@
 //! Handles outbox appends that are still in flight when a connection closes.
 
 use super::appends::InFlightAppends;
-use crate::ingest::mqtt::shared_broker::ConnectionHandle;
+use crate::mqtt::shared_broker::ConnectionHandle;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_mqtt::packet::PacketId;
 use tidegate_storage::outbox::PendingAppend;
@@ -48,8 +48,8 @@ mod tests {
 
     use super::super::appends::AppendBatch;
     use super::*;
-    use crate::ingest::memory_budget::MemoryBudget;
-    use crate::ingest::mqtt::shared_broker::SharedBroker;
+    use crate::memory_budget::MemoryBudget;
+    use crate::mqtt::shared_broker::SharedBroker;
     use tidegate_common::event::testing::sample;
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_common::sys::clock::Clock;

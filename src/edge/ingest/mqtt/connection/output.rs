@@ -10,9 +10,9 @@ use bytes::{Buf, BytesMut};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::ingest::memory_budget::{MemoryBudget, MemoryReservation};
-use crate::ingest::mqtt::metrics::{MqttMetrics, PacketCounts};
-use crate::ingest::mqtt::transport::Transport;
+use crate::memory_budget::{MemoryBudget, MemoryReservation};
+use crate::mqtt::metrics::{MqttMetrics, PacketCounts};
+use crate::mqtt::transport::Transport;
 use tidegate_mqtt::packet::{EncodeError, Packet, Version, encode_up_to};
 use tidegate_storage::journal::Position;
 
@@ -347,7 +347,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::ingest::mqtt::sys_topics::SysCounters;
+    use crate::mqtt::sys_topics::SysCounters;
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_mqtt::broker::Counts;
     use tidegate_mqtt::packet::{Ack, Connack, Disconnect, PacketId, ReasonCode};

@@ -15,11 +15,11 @@ use tokio::time::Instant;
 
 use super::Connection;
 use super::appends::AppendBatch;
-use crate::ingest::memory_budget::MemoryReservation;
-use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind, ForwardingRules, MessageEvents};
-use crate::ingest::mqtt::metrics::MessageOutcome;
-use crate::ingest::mqtt::shared_broker::ConnectionEffects;
-use crate::ingest::mqtt::transport::Transport;
+use crate::memory_budget::MemoryReservation;
+use crate::mqtt::event_forwarder::{ForwardError, ForwardErrorKind, ForwardingRules, MessageEvents};
+use crate::mqtt::metrics::MessageOutcome;
+use crate::mqtt::shared_broker::ConnectionEffects;
+use crate::mqtt::transport::Transport;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use tidegate_decode::permits::INLINE_COST_MAX;

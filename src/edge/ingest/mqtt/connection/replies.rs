@@ -3,9 +3,9 @@
 use super::Connection;
 use super::appends::AppendOutcome;
 use super::command_results::CommandResultStored;
-use crate::ingest::mqtt::event_forwarder::{ForwardError as Refusal, ForwardErrorKind};
-use crate::ingest::mqtt::metrics::MessageOutcome;
-use crate::ingest::mqtt::shared_broker::ConnectionEffects;
+use crate::mqtt::event_forwarder::{ForwardError as Refusal, ForwardErrorKind};
+use crate::mqtt::metrics::MessageOutcome;
+use crate::mqtt::shared_broker::ConnectionEffects;
 use tidegate_identity::{Authenticator, DeniedAction, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{DeniedOperation, RefusedPublish, StoreFailure};

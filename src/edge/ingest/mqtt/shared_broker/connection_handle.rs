@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{ConnectionEffects, SharedBroker};
-use crate::ingest::mqtt::signal::Signal;
+use crate::mqtt::signal::Signal;
 use tidegate_mqtt::broker::record::Millis;
 use tidegate_mqtt::broker::{Broker, BrokerEffects, ClientIdentity, ConnectionId, PublishOutcome, StoreFailure};
 use tidegate_mqtt::packet::{Connect, Packet, PacketId, Publish, ReasonCode};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::ingest::mqtt::session_store::SessionStore;
+use crate::mqtt::session_store::SessionStore;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;

@@ -10,10 +10,10 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::SharedBroker;
-use crate::ingest::memory_budget::MemoryReservation;
-use crate::ingest::mqtt::event_forwarder::EventForwarder;
-use crate::ingest::mqtt::metrics::{MessageOutcome, MqttMetrics};
-use crate::ingest::mqtt::sys_topics::{self, SysTopics};
+use crate::memory_budget::MemoryReservation;
+use crate::mqtt::event_forwarder::EventForwarder;
+use crate::mqtt::metrics::{MessageOutcome, MqttMetrics};
+use crate::mqtt::sys_topics::{self, SysTopics};
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::polls;
 use tidegate_common::sys::tasks::Tasks;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::ingest::mqtt::event_forwarder::EventForwarder;
-use crate::ingest::mqtt::metrics::MqttMetrics;
-use crate::ingest::router::Router;
+use crate::mqtt::event_forwarder::EventForwarder;
+use crate::mqtt::metrics::MqttMetrics;
+use crate::router::Router;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;

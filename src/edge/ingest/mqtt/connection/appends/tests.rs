@@ -6,8 +6,8 @@ use futures_util::task::noop_waker;
 use tokio::time::advance;
 
 use super::*;
-use crate::ingest::memory_budget::MemoryBudget;
-use crate::ingest::mqtt::event_forwarder::ForwardErrorKind;
+use crate::memory_budget::MemoryBudget;
+use crate::mqtt::event_forwarder::ForwardErrorKind;
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::metrics::Metrics;

@@ -1,0 +1,118 @@
+#!/usr/bin/env bash
+# Builds a static binary for a gateway: scripts/build.sh TARGET [--edge] [--inference]. See `scripts/build.sh --help`.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/lib/need.sh
+
+usage() {
+  cat <<'HELP'
+usage: scripts/build.sh aarch64|x86_64|armv7 [--edge] [--inference] [--symbols] [--with cross|packages|here] [--dir DIR]
+
+Builds Tidegate as a static, stripped binary at DIR/tidegate-TARGET (default DIR: dist). Checks that the binary is static and has
+the right architecture, and prints its size. Its bill of materials is DIR/tidegate-TARGET.cdx.json.
+
+  --edge         the program for gateways, DIR/tidegate-edge-TARGET: smaller, without the server's and operators' commands
+  --inference    include event scoring with models (larger; see docs/reference/inference.md); adds -inference to the name
+  --symbols      keep the names of functions, for a profiler
+  --with cross   build in a container with musl, using `cross` (github.com/cross-rs/cross) and cross.toml; all three targets
+  --with here    build with this machine's Rust and glibc; x86_64 only, and the default for it
+  --with packages
+                 build with Debian's Rust packages; installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
+                 and C compiler; all three targets, and the default for aarch64 and armv7
+
+A build takes about 20 minutes of processor time with --edge, and 45 to 85 without. With --inference, it took up to 75 minutes.
+It can need over 4 GiB of memory. With glibc, host names are resolved through /etc/hosts and DNS as configured in
+/etc/nsswitch.conf. Other name services (mDNS, LDAP) are not available in a static binary.
+HELP
+}
+
+fail() { echo "build.sh: $1" >&2; exit "${2:-1}"; }
+
+name=tidegate variant='' target='' with='' dir=dist features=() symbols=()
+while [ $# -gt 0 ]; do
+  case $1 in
+    -h|--help) usage; exit 0 ;;
+    --edge) name=tidegate-edge features+=(--no-default-features --features edge) ;;
+    --inference) variant=-inference features+=(--features inference) ;;
+    --symbols) symbols=(--config profile.dist.package.tidegate.strip=false) ;;
+    --with) with=${2:-}; shift ;;
+    --dir) dir=${2:-}; shift ;;
+    aarch64|x86_64|armv7) target=$1 ;;
+    *) usage >&2; exit 64 ;;
+  esac
+  shift
+done
+[ -n "$target" ] || { usage >&2; exit 64; }
+name+=$variant
+case $target in
+  x86_64) with=${with:-here} machine='Advanced Micro Devices X86-64' triple=x86_64-unknown-linux-gnu ;;
+  aarch64) with=${with:-packages} machine=AArch64 triple=aarch64-unknown-linux-gnu ;;
+  armv7) with=${with:-packages} machine=ARM triple=armv7-unknown-linux-gnueabihf ;;
+esac
+# Cargo would use RUSTFLAGS instead of the flags below, and the binary would not be static. A wrapper may belong to another Rust.
+unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WORKSPACE_WRAPPER
+# Not position independent: this saves a megabyte of relocations and the work of applying them at each start.
+flags='-C target-feature=+crt-static -C relocation-model=static'
+# Optimize our own code for size too. Dependencies on the event path stay optimized for speed (Cargo.toml).
+export CARGO_PROFILE_DIST_OPT_LEVEL=s
+# Limits "#[inline]" in code optimized for size, without affecting code optimized for speed.
+small='-C llvm-args=-inlinehint-threshold=100'
+# Disables zstd's pre-2016 formats, which a dependency enables and none of our senders use.
+export CFLAGS="${CFLAGS:-} -DZSTD_LEGACY_SUPPORT=0"
+build=(build --locked --profile dist --bin tidegate "${features[@]}" "${symbols[@]}")
+linker=cc
+need python3=python3
+
+case $with in
+  cross)
+    command -v cross >/dev/null || fail 'cross is missing. Install it ("cargo install cross"; it needs Docker or Podman), or use --with packages' 64
+    case $target in armv7) triple=armv7-unknown-linux-musleabihf ;; *) triple=$target-unknown-linux-musl ;; esac
+    variable=${triple//-/_}
+    env CROSS_CONFIG=cross.toml "CARGO_TARGET_${variable^^}_RUSTFLAGS=$small" cross "${build[@]}" --target $triple
+    ;;
+  here)
+    [ $target = "$(uname -m)" ] || fail "this machine is $(uname -m); use --with packages or --with cross" 64
+    need_rust || fail 'on Debian, use --with packages instead' 64
+    need protoc=protobuf-compiler cc=build-essential readelf=binutils
+    CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS="$flags $small" cargo "${build[@]}" --target $triple
+    ;;
+  packages)
+    need protoc=protobuf-compiler cc=build-essential readelf=binutils
+    need_package ca-certificates # cargo needs them for downloads, but its package only recommends them
+    [ -x /usr/bin/rustc ] && [ -x /usr/bin/cargo ] || need_package rustc-web cargo-web
+    # Not installed automatically: this removes Debian's regular rustc and cargo, which may be in use.
+    need_new_rust /usr/bin/cargo 'apt-get install rustc-web cargo-web (as root; it removes rustc and cargo)'
+    variable=${triple//-/_}
+    variable=CARGO_TARGET_${variable^^}
+    case $target in
+      x86_64) architecture='' ;;
+      aarch64) architecture=arm64 compiler=aarch64-linux-gnu ;;
+      # With the default linker of binutils 2.40, the program with inference crashes before main.
+      armv7) architecture=armhf compiler=arm-linux-gnueabihf flags+=' -C link-arg=-fuse-ld=gold' ;;
+    esac
+    if [ -z "$architecture" ]; then
+      need_package libstd-rust-web-dev
+    else
+      need "$compiler-gcc=gcc-$compiler"
+      need_package libc6-dev-$architecture-cross
+      if [ ! -e /usr/lib/rustlib/$triple/lib ]; then
+        as_root dpkg --add-architecture $architecture
+        need_package libstd-rust-web-dev:$architecture
+      fi
+      linker=$compiler-gcc
+      export "${variable}_LINKER=$linker"
+    fi
+    # Use absolute paths, because another Rust may be first in PATH. A different rustc version needs its own target directory.
+    export CARGO=/usr/bin/cargo RUSTC=/usr/bin/rustc CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/packages
+    env "${variable}_RUSTFLAGS=$flags $small" /usr/bin/cargo "${build[@]}" --target $triple
+    ;;
+  *) fail "--with must be cross, packages or here, not $with" 64 ;;
+esac
+
+built=${CARGO_TARGET_DIR:-target}/$triple/dist/tidegate
+readelf -h "$built" | grep -q "Machine: *$machine" || fail "$built was not built for $target"
+if readelf -d "$built" | grep -q NEEDED || readelf -l "$built" | grep -q INTERP; then fail "$built is not static"; fi
+mkdir -p "$dir"
+cp "$built" "$dir/$name-$target"
+scripts/sbom.py "$built" "$triple" "$linker" "${features[@]}" >"$dir/$name-$target.cdx.json"
+echo "$dir/$name-$target: $(stat -c %s "$dir/$name-$target") bytes, static"

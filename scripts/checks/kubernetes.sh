@@ -1,0 +1,133 @@
+#!/usr/bin/env bash
+# Renders the Helm chart, and checks that its manifests are valid for Kubernetes 1.25 and 1.37, contain valid Tidegate
+# configurations, and satisfy the policies in scripts/checks/policies. Needs Helm, or micromamba to install it.
+# usage: scripts/checks/kubernetes.sh [TIDEGATE]    (target/debug/tidegate)
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. scripts/lib/need.sh
+need_rust
+need python3=python3
+tidegate=$(realpath "${1:-target/debug/tidegate}")
+chart=deploy/helm/tidegate
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+checks=0
+ok() { checks=$((checks + 1)); echo "ok: $*"; }
+
+# Helm is not in Debian, but it is in conda-forge.
+PATH=$PATH:$PWD/.work/helm/bin
+if ! has helm && has micromamba; then
+  micromamba create -y -q -p "$PWD/.work/helm" -c conda-forge kubernetes-helm >/dev/null
+fi
+has helm || { echo "missing: helm. Install Helm or micromamba, and try again." >&2; exit 64; }
+
+venv=$PWD/.work/kubernetes
+if ! "$venv/bin/python" -c 'import kubernetes_validate' >/dev/null 2>&1; then
+  python3 -c 'import venv, ensurepip' >/dev/null 2>&1 || need_package python3-venv
+  rm -rf "$venv"
+  python3 -m venv "$venv"
+  "$venv/bin/pip" install -q 'kubernetes-validate==1.37.0'
+fi
+
+render() { # FILE ARGUMENT…
+  helm template tidegate "$chart" --kube-version 1.32.0 "${@:2}" >"$work/$1"
+}
+monitors=(--set edge.metrics.serviceMonitor=true --set cloud.metrics.serviceMonitor=true)
+render edge-daemonset.yaml -s templates/edge-daemonset.yaml
+render cloud-deployment.yaml -s templates/cloud-deployment.yaml
+render servicemonitor.yaml -s templates/servicemonitor.yaml "${monitors[@]}"
+render kubeedge.yaml -f $chart/values-kubeedge.yaml
+helm lint --quiet --strict --kube-version 1.32.0 $chart
+ok "the chart renders, and passes helm lint"
+
+helm template tidegate $chart "${monitors[@]}" -f - >"$work/secret" <<'YAML'
+cloud:
+  metrics: {labels: {release: prometheus}}
+  secret: mine
+  config: |
+    [tls]
+    certificate_file = "/etc/tidegate/secret/tls.crt"
+YAML
+grep -q 'secret: {secretName: mine, defaultMode: 0440}' "$work/secret"
+[ "$(grep -c 'port: http, scheme: HTTPS}' "$work/secret") $(grep -c 'port: http, scheme: HTTP}' "$work/secret")" = "3 3" ]
+[ "$(grep -c '^    release: prometheus$' "$work/secret")" = 1 ]
+ok "the cloud mounts its secret and is probed over HTTPS when it has a certificate; its ServiceMonitor has the requested labels"
+helm template tidegate $chart --set cloud.replicas=3 >"$work/refused" 2>&1 && exit 1
+grep -q 'needs sinks that processes can share' "$work/refused"
+printf '[[sink]]\nkind = "postgres"\n[[sink]]\nkind = "files"\nshared = true\n' >"$work/sinks"
+helm template tidegate $chart -s templates/cloud-deployment.yaml --set cloud.replicas=3 --set-file "cloud.config=$work/sinks" >"$work/replicas.yml"
+[ "$(grep -c '^kind: StatefulSet\|^  replicas: 3\|ersistentVolumeClaim' "$work/replicas.yml")" = 2 ]
+"$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k 1.25.0 "$work/replicas.yml"
+ok "several replicas need shared sinks, and each gets a volume"
+# wins ROLE LINE: prints the address that overrides a configuration with LINE in [http]
+wins() {
+  printf '[http]\n%s\n' "$2" >"$work/http"
+  helm template tidegate $chart --set-file "$1.config=$work/http" | sed -n 's/.*TIDEGATE_HTTP_LISTEN, value: "\(.*\)"}/\1/p'
+}
+for side in edge:8800 cloud:8900; do
+  role=${side%:*} port=${side#*:}
+  [ "$(wins "$role" "listen = \"[::]:$port\"")" = "" ]
+  [ "$(wins "$role" "listen = \"127.0.0.1:$port\"")" = "0.0.0.0:$port" ]
+  [ "$(wins "$role" "#listen = \"[::]:$port\"")" = "0.0.0.0:$port" ]
+done
+ok "the configured address is used if the probes can reach it, including on IPv6-only clusters"
+
+# ServiceMonitor belongs to the Prometheus operator and is not in the Kubernetes schemas.
+for version in 1.25.0 1.37.0; do
+  for file in "$work"/*.yaml; do
+    [ "$file" != "$work/servicemonitor.yaml" ] || continue
+    "$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k $version "$file"
+  done
+  ok "the schemas of Kubernetes $version"
+done
+
+# Extract the embedded configurations, and check names and versions.
+"$venv/bin/python" - "$work" "$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)" <<'PYTHON'
+import glob, json, sys, yaml
+work, version = sys.argv[1:]
+chart = yaml.safe_load(open("deploy/helm/tidegate/Chart.yaml"))
+assert chart["version"] == chart["appVersion"] == version, f"Chart.yaml does not have version {version}"
+assert f"tidegate:{version}" in open("deploy/docker/Dockerfile").read(), "the Dockerfile names another version"
+for path in sorted(glob.glob(f"{work}/*.yaml")):
+    config = ""
+    for i, document in enumerate(d for d in yaml.safe_load_all(open(path)) if d):
+        json.dump(document, open(f"{work}/{path.split('/')[-1]}-{i}.json", "w"))
+        for name, text in document.get("data", {}).items() if document["kind"] == "ConfigMap" else ():
+            config = text
+            open(f"{work}/{path.split('/')[-1]}-{name}", "w").write(text.replace("/etc/tidegate/", f"{work}/"))
+        if document["kind"] == "PersistentVolumeClaim":
+            kept = document["metadata"].get("annotations", {}).get("helm.sh/resource-policy") == "keep"
+            assert kept, f"{path}: helm uninstall would delete the stored events"
+        template = document.get("spec", {}).get("template", {}) if document["kind"] in ("DaemonSet", "Deployment") else {}
+        for container in template.get("spec", {}).get("containers", ()):
+            assert container["image"] == f"tidegate:{version}", f"{path}: {container['image']}"
+            port = next(port["containerPort"] for port in container["ports"] if port["name"] == "http")
+            assert f'\nlisten = "0.0.0.0:{port}"\n' in config, f"{path}: the probes do not reach port {port}"
+            if container["name"] == "edge":
+                token = next(e["value"] for e in container["env"] if e["name"] == "TIDEGATE_GATEWAY_JOIN_TOKEN_FILE")
+                assert token.removesuffix("/token") in (mount["mountPath"] for mount in container["volumeMounts"]), path
+                assert "[uplink]" not in config, f"{path}: the configuration would override the trust bundle"
+            assert "TIDEGATE_HTTP_LISTEN" not in str(container), f"{path}: an IPv6-only configuration would be overridden"
+PYTHON
+ok "names and versions"
+"$tidegate" keys server --name gw.plant.example --dir "$work/keys" >/dev/null
+mkdir -p "$work/tls" "$work/devices"
+cp "$work/keys/server.pem" "$work/tls/tls.crt"
+cp "$work/keys/server.key" "$work/tls/tls.key"
+"$tidegate" devices add press-7 --file "$work/devices/devices.toml" >/dev/null 2>&1
+# Create the configuration as the installation guide does.
+sed -n '/^edge:/,/^  tlsSecret:/s/^    //p' $chart/values.yaml | sed "s|/etc/tidegate/|$work/|" >"$work/values-edge.toml"
+grep -q '^\[log\]' "$work/values-edge.toml"
+for file in "$work"/*-edge.toml; do "$tidegate" doctor config --edge "$file" >/dev/null; done
+for file in "$work"/*-cloud.toml; do "$tidegate" doctor config --cloud "$file" >/dev/null; done
+ok "the configurations in the manifests"
+
+# In CI, it is already built next to the tidegate binary.
+policies=$(dirname "$tidegate")/tidegate-policies
+if [ -x "$policies" ]; then
+  "$policies" scripts/checks/policies "$work"/*.json
+else
+  cargo run --quiet --locked --package tidegate-policies -- scripts/checks/policies "$work"/*.json
+fi
+ok "the policies"
+echo "$checks passed, 0 failed"

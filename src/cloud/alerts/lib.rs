@@ -1,0 +1,426 @@
+//! Turns the gateways' episodes and the cloud's own checks into alerts, and delivers them at least once.
+//! docs/reference/alerts.md describes the behavior.
+//!
+//! ```text
+//! lane `episodes` ─► intake ─────┬─► engine ─► sender ─► message ─► receiver, email
+//! reports, sinks ──► conditions ─┘      └────► alerts.json
+//! ```
+//! The state lives in memory, and the file is only a copy. A full disk can therefore still be reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+pub use self::conditions::Conditions;
+use self::conditions::{IntakeState, Situation};
+use self::engine::{Check, Engine, Gateways, Now, SavedState, TooManySilencesError};
+use self::intake::{Intake, IntakeError};
+pub use self::marks::mark_episodes;
+pub use self::receiver::send_samples;
+use self::sender::Sender;
+use tidegate_control::{Control, DescriptionsTopic};
+use tidegate_history::History;
+use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, OpenAlert, ReceiverView, Silence};
+use tidegate_common::event::pattern::matches;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock_steps::ClockSteps;
+use tidegate_common::sys::files;
+use tidegate_common::sys::state_file::StateFormat;
+use tidegate_common::sys::text::escape;
+use tidegate_config::receivers::{NotifyFormat, Receiver};
+use tidegate_readings::rules::Severity;
+
+mod conditions;
+mod email;
+mod engine;
+mod intake;
+mod marks;
+mod message;
+mod receiver;
+mod sender;
+
+const FILE: &str = "alerts.json";
+const FORMAT: StateFormat = StateFormat::new("alerts", 2, 1 << 30);
+/// The file has the receivers' secrets.
+const FILE_MODE: u32 = 0o600;
+/// Time between two looks for new episodes, for due notifications, and for changes to save.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a check or a save is this many times as long as it took. With a large fleet, each of the two then
+/// takes a twentieth of the time.
+const PAUSE_PER_WORK: u32 = 19;
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The elapsed time is saved this often, so that a crash delays no repeat by more.
+const SAVE_INTERVAL_MS: i64 = 600_000;
+/// A check or an intake that last succeeded before this time hangs.
+const STALLED_AFTER: Duration = Duration::from_secs(120);
+const LISTED_ALERTS_MAX: usize = 500;
+
+#[derive(Debug, thiserror::Error)]
+pub enum AlertsError {
+    #[error("there is no rule {pattern:?}; use one of {}, or a pattern with * for a gateway's own", rules.join(", "))]
+    UnknownRule { pattern: String, rules: Vec<String> },
+    #[error(transparent)]
+    TooManySilences(#[from] TooManySilencesError),
+    #[error("no alert that fires matches the rule {0:?} and the other patterns; run \"tidegate alerts\" to list them")]
+    NothingToAcknowledge(String),
+}
+
+pub struct Alerts {
+    clock: Clock,
+    /// The elapsed time minus this machine's running time.
+    elapsed_offset_ms: i64,
+    /// The directory of the sink from which the episodes are read.
+    /// Only the thread that reads the episodes locks this.
+    intake: Mutex<Intake>,
+    engine: Mutex<Engine>,
+    /// Locked after `engine`.
+    new_silences: Mutex<NewSilences>,
+    /// Locked after `engine`.
+    health: Mutex<Health>,
+    /// Locked during a whole save, so that an older state cannot replace a newer one.
+    file: Mutex<StateFile>,
+}
+
+/// The silences that this process has added. Their ends are on its clock, so they move when that is set.
+struct NewSilences {
+    ids: BTreeSet<String>,
+    clock_steps: ClockSteps,
+}
+
+/// Tells whether alerts can be raised and sent.
+#[derive(Default)]
+struct Health {
+    intake: IntakeState,
+    /// The time of the last check, if it had the rules and the reports, and episodes were being stored.
+    checked_at: Option<Instant>,
+    /// The last error of each receiver that is failing.
+    receiver_errors: BTreeMap<String, String>,
+}
+
+struct StateFile {
+    path: PathBuf,
+    /// The elapsed time of the last attempt to write it.
+    saved_ms: i64,
+    /// Whether the last write failed. Only the first of consecutive failures is logged.
+    is_failing: bool,
+}
+
+impl Alerts {
+    /// Loads the state from `dir`. If there is none, alerts fire anew and nothing is silenced. Blocks on disk I/O.
+    pub fn open(dir: &Path, sink_dir: &Path, clock: Clock) -> Self {
+        let path = dir.join(FILE);
+        let saved = FORMAT.load::<engine::format::SavedState>(&path).map(SavedState::from).unwrap_or_default();
+        Self {
+            elapsed_offset_ms: saved.elapsed_ms - clock.running_ms(),
+            intake: Mutex::new(Intake::new(sink_dir)),
+            new_silences: Mutex::new(NewSilences { ids: BTreeSet::new(), clock_steps: ClockSteps::new(clock.clone()) }),
+            clock,
+            health: Mutex::default(),
+            file: Mutex::new(StateFile { path, saved_ms: saved.elapsed_ms, is_failing: false }),
+            engine: Mutex::new(Engine::restore(saved)),
+        }
+    }
+
+    /// Reads episodes, checks the conditions, sends notifications and saves. Completes only if one of these panics.
+    pub async fn run(self: Arc<Self>, mut conditions: Conditions, history: Arc<History>) {
+        let control = conditions.control.clone();
+        let paced = |interval| move |took: Duration| (took * PAUSE_PER_WORK).clamp(interval, PAUSE_MAX);
+        tokio::select! {
+            () = self.repeat(|_| POLL_INTERVAL, move |alerts| alerts.read_episodes(&control)) => {}
+            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.check(&mut conditions, &history)) => {}
+            () = self.repeat(paced(POLL_INTERVAL), Self::save_if_due) => {}
+            () = self.run_senders() => {}
+        }
+    }
+
+    pub fn view(&self) -> AlertsView {
+        let engine = self.engine();
+        let (items, omitted) = engine.open_alerts(LISTED_ALERTS_MAX);
+        let receiver_view = |receiver: &Receiver| ReceiverView {
+            name: receiver.name.clone(),
+            waiting: engine.count_waiting(receiver),
+            dropped: engine.count_dropped(&receiver.name),
+            error: self.health().receiver_errors.get(&receiver.name).cloned(),
+        };
+        AlertsView {
+            firing: engine.count_firing(),
+            items,
+            omitted,
+            recent: engine.recent().cloned().collect(),
+            silences: engine.silences().to_vec(),
+            receivers: engine.receivers().iter().map(receiver_view).collect(),
+        }
+    }
+
+    /// Updates the receivers' errors with the results of [`send_samples`].
+    pub fn note_samples(&self, results: Vec<ReceiverView>) {
+        let engine = self.engine();
+        let errors = &mut self.health().receiver_errors;
+        for ReceiverView { name, error, .. } in results {
+            let Some(receiver) = engine.receivers().iter().find(|receiver| receiver.name == name) else { continue };
+            if let Some(error) = error {
+                errors.insert(name, error);
+            } else if engine.count_waiting(receiver) == 0 && receiver.format != NotifyFormat::Heartbeat {
+                // A sample that arrives proves nothing about a rejected notification or a withheld heartbeat.
+                errors.remove(&name);
+            }
+        }
+    }
+
+    /// Returns the severity of the worst alert that fires, by gateway and then by device.
+    pub fn severities(&self) -> BTreeMap<String, BTreeMap<String, Severity>> {
+        self.engine().severities()
+    }
+
+    /// Returns up to `limit` alerts that fire for a device, the most severe first.
+    pub fn firing_for(&self, gateway: &str, device: &str, limit: usize) -> Vec<OpenAlert> {
+        // The alerts about a gateway itself have an empty device.
+        if device.is_empty() { Vec::new() } else { self.engine().firing_for(gateway, &escape(device), limit) }
+    }
+
+    /// Blocks on disk I/O.
+    pub fn acknowledge(&self, request: &AckRequest, by: &str) -> Result<AckResult, AlertsError> {
+        let acknowledged = self.engine().acknowledge(request, by);
+        if acknowledged == 0 {
+            return Err(AlertsError::NothingToAcknowledge(request.rule.clone()));
+        }
+        self.save();
+        Ok(AckResult { acknowledged })
+    }
+
+    /// Blocks on disk I/O.
+    pub fn add_silence(&self, silence: Silence) -> Result<(), AlertsError> {
+        let mut engine = self.engine();
+        let rules = engine.rule_names();
+        if !silence.rule.contains('*') && !rules.iter().any(|rule| matches(&silence.rule, rule)) {
+            let rules = engine.rules().iter().map(|rule| rule.name.clone()).collect();
+            return Err(AlertsError::UnknownRule { pattern: silence.rule, rules });
+        }
+        self.follow_clock(&mut engine);
+        lock(&self.new_silences).ids.insert(silence.id.clone());
+        engine.add_silence(silence)?;
+        drop(engine);
+        self.save();
+        Ok(())
+    }
+
+    /// Ends a silence, and returns it. Blocks on disk I/O.
+    pub fn remove_silence(&self, id: &str) -> Option<Silence> {
+        let removed = self.engine().remove_silence(id)?;
+        self.save();
+        Some(removed)
+    }
+
+    /// Switches to the fleet's rules and receivers. Returns `false` if they cannot be read, and the last ones stay.
+    pub fn configure(&self, topic: &DescriptionsTopic) -> bool {
+        // The lock keeps an older version from replacing a newer one.
+        let mut engine = self.engine();
+        let Ok(descriptions) = topic.current() else { return false };
+        engine.configure(&descriptions, self.now());
+        true
+    }
+
+    /// Blocks on disk I/O.
+    pub fn save(&self) {
+        let mut file = lock(&self.file);
+        let mut engine = self.engine();
+        let now = self.now();
+        let state = engine.state_for_saving(now);
+        drop(engine);
+        let bytes = FORMAT.encode_json(&state);
+        file.saved_ms = now.elapsed_ms;
+        let Err(error) = files::replace_private(&file.path, &bytes, FILE_MODE) else {
+            file.is_failing = false;
+            return;
+        };
+        self.engine().needs_saving = true;
+        if !file.is_failing {
+            tracing::warn!(file = %file.path.display(), %error, "cannot save the state of alerts; they are still sent");
+        }
+        file.is_failing = true;
+    }
+
+    /// Runs `work`, which may block, again and again. `pause` gets the time that it took.
+    async fn repeat(
+        self: &Arc<Self>,
+        pause: impl Fn(Duration) -> Duration,
+        mut work: impl FnMut(&Self) + Send + 'static,
+    ) {
+        loop {
+            let alerts = self.clone();
+            // The blocking task must own `work`, so it hands it back for the next round.
+            let round = spawn_blocking(move || {
+                let started = Instant::now();
+                work(&alerts);
+                (work, started.elapsed())
+            });
+            let Ok((returned, took)) = round.await else { return };
+            work = returned;
+            sleep(pause(took)).await;
+        }
+    }
+
+    /// Keeps one sender running for each receiver.
+    async fn run_senders(&self) {
+        let mut senders = FuturesUnordered::new();
+        let mut running = BTreeSet::new();
+        loop {
+            for receiver in self.engine().receivers() {
+                if running.insert(receiver.name.clone()) {
+                    senders.push(Sender::new(self, receiver.clone()).run());
+                }
+            }
+            tokio::select! {
+                Some(name) = senders.next() => running.retain(|other| *other != name),
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Blocks on disk I/O.
+    fn read_episodes(&self, control: &Control) {
+        // An episode needs the labels of its gateway and its device.
+        let is_fleet_known = control.views.conditions_of([]).is_some();
+        self.configure(&control.descriptions);
+        if !is_fleet_known {
+            return;
+        }
+        let polled = self.intake.lock().unwrap_or_else(PoisonError::into_inner).poll(self, &control.views);
+        let intake = match polled {
+            Ok(ControlFlow::Continue(())) => IntakeState::CaughtUp(Instant::now()),
+            Ok(ControlFlow::Break(())) => return,
+            Err(IntakeError::FleetUnknown) => IntakeState::Starting,
+            Err(error) => IntakeState::Failing(error.to_string()),
+        };
+        let mut health = self.health();
+        if let IntakeState::Failing(error) = &intake
+            && !matches!(health.intake, IntakeState::Failing(_))
+        {
+            tracing::warn!(error, "the alerts of devices are not notified; retrying");
+        }
+        health.intake = intake;
+    }
+
+    /// Blocks on disk I/O.
+    fn check(&self, conditions: &mut Conditions, history: &History) {
+        let now = self.now();
+        let gateways = conditions.control.views.conditions();
+        let has_rules = self.configure(&conditions.control.descriptions);
+        let rules = self.engine().rules().to_vec();
+        let intake = self.health().intake.clone();
+        let situation = Situation { gateways: gateways.as_ref(), history, intake: &intake, now_ms: now.unix_ms };
+        let results: Vec<_> =
+            rules.iter().filter_map(|rule| Some((rule, conditions.check(rule, &situation)?))).collect();
+        let is_storing = conditions.is_storing_episodes();
+
+        let mut engine = self.engine();
+        if self.follow_clock(&mut engine) {
+            // The findings and `now` may be from before the step.
+            return;
+        }
+        if let Some(gateways) = gateways.as_ref().filter(|_| has_rules) {
+            Check::new(&mut engine, gateways, now).close_unwatched();
+        }
+        if let Some(gateways) = &gateways {
+            let is_caught_up = matches!(intake, IntakeState::CaughtUp(at) if at.elapsed() < PAUSE_MAX / 2);
+            engine.heal(gateways, is_storing && is_caught_up, now);
+        }
+        self.health().checked_at = (has_rules && gateways.is_some() && is_storing).then(Instant::now);
+        let gateways: Gateways = gateways.unwrap_or_default();
+        for (rule, findings) in results {
+            Check::new(&mut engine, &gateways, now).reconcile(rule, findings);
+        }
+        for gateway in engine.advance(&gateways, now) {
+            tracing::warn!(gateway, "a gateway has too many alerts, so some are dropped");
+        }
+    }
+
+    fn save_if_due(&self) {
+        let saved_ms = lock(&self.file).saved_ms;
+        let needs_saving = self.engine().needs_saving;
+        if needs_saving || self.now().elapsed_ms - saved_ms > SAVE_INTERVAL_MS {
+            self.save();
+        }
+    }
+
+    fn reason_to_withhold_heartbeat(&self) -> Option<String> {
+        let engine = self.engine();
+        let health = self.health();
+        if health.checked_at.is_none_or(|at| at.elapsed() > STALLED_AFTER) {
+            return Some("the cloud does not receive the gateways' reports and episodes, or the rules".to_owned());
+        }
+        if !matches!(health.intake, IntakeState::CaughtUp(at) if at.elapsed() <= STALLED_AFTER) {
+            return Some("the stored episodes cannot be read".to_owned());
+        }
+        let is_stuck = |receiver: &&Receiver| {
+            receiver.format != NotifyFormat::Heartbeat
+                && health.receiver_errors.contains_key(&receiver.name)
+                && engine.count_waiting(receiver) > 0
+        };
+        let stuck = engine.receivers().iter().find(is_stuck)?;
+        Some(format!("the receiver {} does not take its notifications", stuck.name))
+    }
+
+    /// Keeps the remaining time of the new silences if the clock was set. Returns whether it was.
+    fn follow_clock(&self, engine: &mut Engine) -> bool {
+        let mut new = lock(&self.new_silences);
+        new.ids = engine.silences().iter().filter_map(|silence| new.ids.get(&silence.id).cloned()).collect();
+        let Some(step_ms) = new.clock_steps.take_ms() else { return false };
+        engine.shift_silences(&new.ids, step_ms);
+        true
+    }
+
+    fn now(&self) -> Now {
+        Now { unix_ms: self.clock.unix_ms(), elapsed_ms: self.clock.running_ms() + self.elapsed_offset_ms }
+    }
+
+    fn engine(&self) -> MutexGuard<'_, Engine> {
+        lock(&self.engine)
+    }
+
+    fn health(&self) -> MutexGuard<'_, Health> {
+        lock(&self.health)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_common::formats::{Sample, Unknown};
+
+    #[test]
+    fn state_matches_its_sample() {
+        let sample =
+            Sample::named("alerts.json").except(&["Receiver refuses unknown fields", "Rule refuses unknown fields"]);
+        let saved = sample.check_state_file::<engine::format::SavedState>(FORMAT, Unknown::FieldsIgnored).remove(0);
+        let dir = tempfile::tempdir().unwrap();
+        FORMAT.write(&dir.path().join("alerts.json"), &saved).unwrap();
+
+        let alerts = Alerts::open(dir.path(), dir.path(), Clock::system());
+        let view = alerts.view();
+        assert_eq!((view.items[0].alert.key.device.as_str(), view.silences[0].id.as_str()), ("pump-3", "s1"));
+        let written = alerts.engine().state_for_saving(Now { unix_ms: 0, elapsed_ms: saved.elapsed_ms });
+        assert_eq!(serde_json::to_value(written).unwrap(), sample.values()[1]);
+    }
+
+    #[test]
+    fn state_of_a_later_release_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let later = StateFormat::new("alerts", 3, 0).encode(b"later");
+        std::fs::write(dir.path().join(FILE), &later).unwrap();
+        Alerts::open(dir.path(), dir.path(), Clock::system()).save();
+        assert_eq!(std::fs::read(dir.path().join("alerts.json.quarantined-1")).unwrap(), later);
+    }
+}

@@ -1,0 +1,69 @@
+//! Sets the configurations of devices, and says who has fetched them.
+
+use hyper::StatusCode;
+use warp::reply::Response;
+
+use super::body::parse_json;
+use super::response::{Problem, json, json_with_summary};
+use super::{AuthorizedRequest, no_handler};
+use tidegate_control::state::device_configs::ConfigsChange;
+use tidegate_control::state::rollout::GatewayName;
+use tidegate_control::{Control, Topic};
+use tidegate_api::device_configs::{ChangedConfigs, Devices, SetConfigRequest, UnsetConfigRequest};
+use tidegate_fleet::artifact::Sha256Digest;
+
+/// Maximum number of devices that an entry of the operator log names.
+const LOGGED_MAX: usize = 5;
+
+pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    control.replica.require_read(Topic::Descriptions)?;
+    control.replica.require_read(Topic::Reports)?;
+    let (change, summary) = match (request.method, request.path) {
+        ("GET", [_]) => {
+            let query = request.query;
+            let page = control.views.device_configs(query.get("gateway"), query.get("after"), query.limit()?);
+            return Ok(json(StatusCode::OK, &page));
+        }
+        ("GET", [_, gateway, device]) => {
+            let assigned = control.replica.with(|state| state.device_configs.of(gateway));
+            let missing = || Problem::not_found(format!("device {device:?} of {gateway:?} has no configuration"));
+            return Ok(json(StatusCode::OK, &assigned.devices.get(*device).ok_or_else(missing)?.content));
+        }
+        ("POST", [_]) => {
+            let SetConfigRequest { devices, content } = parse_json(body)?;
+            require_gateways(control, &devices)?;
+            // A configuration may contain credentials, and every viewer can read the operator log.
+            let hash = Sha256Digest::of(&content.data).to_string();
+            let summary = format!("set the configuration {hash:.12} for {}", in_words(&devices));
+            (ConfigsChange::Set { devices, content }, summary)
+        }
+        ("POST", [_, "unset"]) => {
+            let UnsetConfigRequest { devices } = parse_json(body)?;
+            let summary = format!("unset the configuration of {}", in_words(&devices));
+            (ConfigsChange::Unset { devices }, summary)
+        }
+        _ => return Err(no_handler(request)),
+    };
+    let changed = control.device_configs.change(change, request.by).await?;
+    Ok(json_with_summary(StatusCode::OK, &ChangedConfigs { changed }, summary))
+}
+
+fn require_gateways(control: &Control, devices: &Devices) -> Result<(), Problem> {
+    let is_known = |gateway: &str| control.replica.with(|state| state.is_known(&GatewayName::from(gateway)));
+    match devices.keys().find(|gateway| !is_known(gateway)) {
+        Some(gateway) => {
+            Err(Problem::not_found(format!("there is no gateway {gateway:?}; \"tidegate gateways list\" lists them")))
+        }
+        None => Ok(()),
+    }
+}
+
+fn in_words(devices: &Devices) -> String {
+    let all = devices.iter().flat_map(|(gateway, names)| names.iter().map(move |device| (gateway, device)));
+    let named: Vec<_> =
+        all.clone().take(LOGGED_MAX).map(|(gateway, device)| format!("{device} of {gateway}")).collect();
+    match all.count() - named.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}

@@ -1,0 +1,235 @@
+//! Serves the API routes for gateways and their configuration.
+//!
+//! The response to a change reports its result in the rollout log. 202 means stored but not yet read back, 409 a
+//! conflict with the current state, and 422 an invalid request. Changes are idempotent and safe to retry.
+
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use super::body::parse_json;
+use super::response::{Problem, Query, json, json_with_summary, typed};
+use super::{ApiContext, AuthorizedRequest, no_handler};
+use tidegate_clusters::KeysCopies;
+use tidegate_control::state::is_gateway;
+use tidegate_control::state::rollout::GatewayName;
+use tidegate_control::views::gateway_filter::{GatewayFilter, GatewayStateFilter};
+use tidegate_control::{Control, RequestError, Topic, TopicState};
+use tidegate_api::List;
+use tidegate_api::documents::{StoredDeviceList, StoredDocument};
+use tidegate_api::requests::{Answer, AnswerText, CommandRequest, GatewayActionRequest, SentCommand};
+use tidegate_api::rollouts::{CreatedRollout, RolloutActionRequest, RolloutActionResult, RolloutRequest};
+use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart};
+
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    match request.method {
+        "GET" => get(&shared.control, request).await,
+        _ => handle_change(shared, request, body).await,
+    }
+}
+
+async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
+    let query = request.query;
+    match request.path {
+        ["gateways"] => {
+            require_loaded(control, Topic::Reports)?;
+            Ok(json(
+                StatusCode::OK,
+                &control.views.gateways(&gateway_filter(query)?, query.get("after"), query.limit()?),
+            ))
+        }
+        ["gateways", gateway] => {
+            require_loaded(control, Topic::Reports)?;
+            let view = control
+                .views
+                .gateway(gateway)
+                .ok_or_else(|| Problem::not_found(format!("the gateway {gateway:?} has never reported")))?;
+            Ok(json(StatusCode::OK, &view))
+        }
+        ["gateways", gateway, "requests", id] => {
+            require_loaded(control, Topic::Reports)?;
+            let from = query.get("offset").map_or(Ok(0), str::parse);
+            let from = from.map_err(|_| Problem::bad_request("offset must be the index of a part"))?;
+            Ok(json(StatusCode::OK, &Answer { parts: control.requests.answer_parts(gateway, id, from) }))
+        }
+        // Browsers cannot decompress zstd.
+        ["gateways", gateway, "requests", id, "text"] => {
+            require_loaded(control, Topic::Reports)?;
+            Ok(json(StatusCode::OK, &answer_text(&control.requests.answer_parts(gateway, id, 0))))
+        }
+        ["device-lists", owner] => {
+            require_loaded(control, Topic::Documents)?;
+            let owner = ListOwner::try_from((*owner).to_owned()).map_err(|e| Problem::bad_request(e.to_string()))?;
+            let missing = || Problem::not_found(format!("{owner} has no device list"));
+            Ok(typed(StatusCode::OK, "application/json", control.device_lists.get(&owner).ok_or_else(missing)?))
+        }
+        ["documents"] => {
+            require_loaded(control, Topic::Documents)?;
+            let after = query.get("after").map(sha256).transpose()?;
+            Ok(json(StatusCode::OK, &control.views.documents(after, query.limit()?)))
+        }
+        ["documents", digest] => {
+            let envelope = control.documents.get(sha256(digest)?).await?;
+            Ok(typed(StatusCode::OK, "application/json", envelope))
+        }
+        ["rollouts"] => {
+            require_loaded(control, Topic::Log)?;
+            Ok(json(StatusCode::OK, &List { items: control.views.rollouts() }))
+        }
+        ["rollouts", id] => {
+            require_loaded(control, Topic::Log)?;
+            let view = control
+                .views
+                .rollout(id, usize::MAX)
+                .ok_or_else(|| Problem::not_found(format!("there is no rollout {id:?}")))?;
+            Ok(json(StatusCode::OK, &view))
+        }
+        ["rollout-log"] => {
+            require_loaded(control, Topic::Log)?;
+            Ok(json(StatusCode::OK, &control.views.rollout_log(query.get("gateway"), query.limit()?)))
+        }
+        _ => Err(no_handler(request)),
+    }
+}
+
+/// Joins the parts of an answer. It has no text until the last part has arrived.
+fn answer_text(parts: &[AnswerPart]) -> AnswerText {
+    let error = parts.iter().find_map(|part| part.error.clone());
+    if !parts.last().is_some_and(|part| part.is_last) {
+        return AnswerText { text: None, error };
+    }
+    let content: Vec<u8> = parts.iter().filter_map(AnswerPart::content).flatten().take(ANSWER_BYTES_MAX).collect();
+    AnswerText { text: Some(String::from_utf8_lossy(&content).into_owned()), error }
+}
+
+async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    let control = &shared.control;
+    let by = request.by;
+    let status = |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK };
+    match (request.method, request.path) {
+        ("POST", ["documents"]) => {
+            let stored = control.documents.upload(body, by).await?;
+            let about = format!("document version {}, {}", stored.version, stored.sha256);
+            let answer = StoredDocument { sha256: stored.sha256, version: stored.version, warnings: stored.warnings };
+            Ok(json_with_summary(status(!stored.already_stored), &answer, about))
+        }
+        ("POST", ["device-lists"]) => {
+            let list = control.device_lists.upload(body, by).await?;
+            let about = format!("device list of {}, version {}", list.owner, list.version);
+            Ok(json_with_summary(StatusCode::CREATED, &StoredDeviceList { version: list.version }, about))
+        }
+        ("POST", ["gateways", gateway, "requests"]) => {
+            let asked: GatewayActionRequest = parse_json(body)?;
+            let about = asked.action.describe();
+            let (id, expires) = Box::pin(control.requests.request(gateway, asked, by)).await?;
+            let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
+            Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
+        }
+        ("POST", ["rollouts"]) => {
+            let rollout: RolloutRequest = parse_json(body)?;
+            let (is_new, warnings) = Box::pin(control.rollouts.create(&rollout, by)).await?;
+            let answer = CreatedRollout { rollout: control.views.rollout(&rollout.id, usize::MAX), warnings };
+            Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", rollout.id)))
+        }
+        ("POST", ["rollouts", id, action]) => {
+            let act: RolloutActionRequest =
+                if body.is_empty() { RolloutActionRequest::default() } else { parse_json(body)? };
+            control.rollouts.act(id, action, &act, by).await?;
+            Ok(json_with_summary(
+                StatusCode::OK,
+                &RolloutActionResult { rollout: control.views.rollout(id, usize::MAX) },
+                act.reason,
+            ))
+        }
+        ("POST", ["gateways", gateway, "devices", device, "commands"]) => {
+            let command: CommandRequest = parse_json(body)?;
+            let about = format!("command {}", command.name);
+            let (id, expires) = Box::pin(control.requests.command(gateway, device, command, by)).await?;
+            let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
+            Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
+        }
+        (_, ["gateways", gateway, action @ ..]) => {
+            let gateway = GatewayName::from(valid_gateway_name(gateway)?);
+            Box::pin(change_gateway(shared, &gateway, action, body, by)).await
+        }
+        _ => Err(no_handler(request)),
+    }
+}
+
+async fn change_gateway(
+    shared: &ApiContext,
+    gateway: &GatewayName,
+    action: &[&str],
+    body: &[u8],
+    by: &str,
+) -> Result<Response, Problem> {
+    let control = &shared.control;
+    let mut changed = match action {
+        ["approve"] => control.gateways.approve(gateway, &parse_json(body)?, by).await?,
+        ["revoke"] => control.gateways.revoke(gateway, by).await?,
+        ["replace"] => control.gateways.replace(gateway, &parse_json(body)?, by).await?,
+        ["set"] => control.gateways.set(gateway, parse_json(body)?, by).await?,
+        [] => control.gateways.remove(gateway, by).await?,
+        _ => return Err(Problem::not_found("unknown action")),
+    };
+    if matches!(action, [] | ["revoke" | "replace"]) {
+        let KeysCopies { clusters, warnings } = shared.clusters.confirm_keys().await;
+        changed.clusters = clusters;
+        changed.warnings.extend(warnings);
+    }
+    // These requests hold only names, and their responses may hold a token.
+    let mut given: serde_json::Map<_, _> = serde_json::from_slice(body).unwrap_or_default();
+    given.retain(|_, value| !value.is_null());
+    let about = if given.is_empty() { String::new() } else { serde_json::Value::from(given).to_string() };
+    Ok(json_with_summary(StatusCode::OK, &changed, about))
+}
+
+/// Fails with 503 until the given topic has been read to its end, because a partial state would be wrong.
+fn require_loaded(control: &Control, topic: Topic) -> Result<(), Problem> {
+    match control.replica.topic_state(topic) {
+        TopicState::Read => Ok(()),
+        TopicState::Reading => {
+            let text = "this process has just started and is still reading its control topics; try again in a moment";
+            Err(Problem::unavailable(text))
+        }
+        TopicState::Problem(why) => Err(Problem::unavailable(why)),
+    }
+}
+
+/// Returns `gateway`, or fails with 404 if it is not a valid gateway name.
+fn valid_gateway_name(gateway: &str) -> Result<&str, Problem> {
+    let none = || Problem::not_found(format!("there is no gateway named {gateway:?}"));
+    Some(gateway).filter(|gateway| is_gateway(gateway)).ok_or_else(none)
+}
+
+fn gateway_filter(query: &Query) -> Result<GatewayFilter, Problem> {
+    let parameter = |name| query.get(name).map(str::to_owned);
+    let which = |text: &str| {
+        GatewayStateFilter::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
+            let all = GatewayStateFilter::ALL.map(|(name, _)| name).join(", ");
+            Problem::bad_request(format!("unknown state {text:?}; the states are {all}"))
+        })
+    };
+    let state = query.get("state").map(which).transpose()?;
+    Ok(GatewayFilter { group: parameter("group"), name: query.get("name").map(str::to_lowercase), state })
+}
+
+impl From<RequestError> for Problem {
+    fn from(error: RequestError) -> Self {
+        let status = match &error {
+            RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            RequestError::NotFound(_) => StatusCode::NOT_FOUND,
+            RequestError::Conflict(_) => StatusCode::CONFLICT,
+            RequestError::OverLimit(limit, text) => return Self::new(StatusCode::CONFLICT, text).for_limit(*limit),
+            RequestError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Pending(_) => StatusCode::ACCEPTED,
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
+fn sha256(text: &str) -> Result<Sha256Digest, Problem> {
+    let wrong = || Problem::bad_request(format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"));
+    Sha256Digest::parse(text).ok_or_else(wrong)
+}

@@ -1,0 +1,223 @@
+//! Serves the history of devices, exports and alerts.
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use hyper::header::{self, HeaderValue};
+use tokio_stream::wrappers::ReceiverStream;
+use warp::reply::{Reply as _, Response};
+
+use super::body::parse_json;
+use super::response::{Problem, Query, RequestSummary, json, typed};
+use super::{ApiContext, AuthorizedRequest, no_handler, stream};
+use tidegate_alerts;
+use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
+use tidegate_history::listing::{DeviceQuery, Order};
+use tidegate_history::query::Selection;
+use crate::keeper::{Answer, Question};
+use tidegate_api::List;
+use tidegate_api::alerts::{AckRequest, Silence, SilenceRequest};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::duration::signed_millis;
+use tidegate_common::sys::random;
+use tidegate_config::units::parse_duration;
+
+const SILENCE_MS_MAX: u128 = 365 * 86_400_000;
+/// Maximum length of a pattern or a reason.
+const TEXT_BYTES_MAX: usize = 256;
+/// More lines in one chart cannot be told apart.
+const COMPARED_DEVICES_MAX: usize = 20;
+
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    let keeper = &shared.keeper;
+    let query = request.query;
+    let mut about = String::new();
+    let question = match (request.method, request.path) {
+        ("GET", ["devices"]) => Question::Devices(device_query(query)?),
+        ("GET", ["comparison"]) => comparison(query)?,
+        ("GET", ["series"]) => Question::Series(device_selection(query)?),
+        ("GET", ["events"]) => Question::Events(device_selection(query)?),
+        ("GET", ["export"]) => return export(shared, query),
+        ("GET", ["exports", id]) => {
+            let progress =
+                shared.exports.progress(id).ok_or_else(|| Problem::not_found("this process has no such export"))?;
+            return Ok(json(StatusCode::OK, &progress));
+        }
+        ("GET", ["alerts"]) => Question::Alerts,
+        ("POST", ["alerts", "test"]) => {
+            let receivers = shared.control.descriptions.current()?.receivers;
+            let results = alerts::send_samples(&receivers, request.by, keeper.clock().unix_ms()).await;
+            // The caller gets the results even if no process runs the alerts now.
+            let _ = keeper.ask(Question::Sampled(results.clone())).await;
+            return Ok(json(StatusCode::OK, &List { items: results }));
+        }
+        ("POST", ["alerts", "ack"]) => {
+            let asked: AckRequest = parse_json(body)?;
+            about = describe_ack(&asked)?;
+            Question::Acknowledge { request: asked, by: request.by.to_owned() }
+        }
+        ("POST", ["alerts", "silences"]) => {
+            let asked: SilenceRequest = parse_json(body)?;
+            let silence = new_silence(&asked, request.by, keeper.clock().unix_ms())?;
+            about = format!(
+                "{} of gateway {} and device {} for {}",
+                silence.rule, silence.gateway, silence.device, asked.duration
+            );
+            Question::Silence(silence)
+        }
+        ("DELETE", ["alerts", "silences", id]) => Question::Unsilence((*id).to_owned()),
+        _ => return Err(no_handler(request)),
+    };
+    let Answer(answer) = keeper.ask(question).await.map_err(|error| Problem::new(error.status(), error.to_string()))?;
+    let mut response = typed(StatusCode::OK, "application/json", answer);
+    response.extensions_mut().insert(RequestSummary(about));
+    Ok(response)
+}
+
+/// Returns the text for the operator log. Fails if a pattern is too long.
+fn describe_ack(request: &AckRequest) -> Result<String, Problem> {
+    let AckRequest { rule, gateway, device, series } = request;
+    let [gateway, device, series] = [gateway, device, series].map(|pattern| pattern.as_deref().unwrap_or("*"));
+    if [rule, gateway, device, series].iter().any(|pattern| pattern.len() > TEXT_BYTES_MAX) {
+        return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "a pattern has more than 256 bytes; shorten it"));
+    }
+    Ok(format!("{rule} of gateway {gateway}, device {device} and series {series}"))
+}
+
+fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silence, Problem> {
+    let invalid = |why: &str| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why);
+    let time_ms = parse_duration(&request.duration).map_err(|error| invalid(&error.to_string()))?.as_millis();
+    let [gateway, device] =
+        [&request.gateway, &request.device].map(|pattern| pattern.clone().unwrap_or_else(|| "*".into()));
+    if !(1..=SILENCE_MS_MAX).contains(&time_ms) {
+        return Err(invalid("the duration is out of range; use more than 0s and at most 365d"));
+    } else if [&request.rule, &gateway, &device, &request.reason].iter().any(|text| text.len() > TEXT_BYTES_MAX) {
+        return Err(invalid("a pattern or the reason has more than 256 bytes; shorten it"));
+    }
+    let id = random::hex16();
+    let rule = request.rule.clone();
+    let reason = request.reason.clone();
+    Ok(Silence { id, rule, gateway, device, until_ms: now_ms + time_ms as i64, by: by.to_owned(), reason })
+}
+
+fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {
+    let time = |name| {
+        query.get(name).map(Timestamp::parse).transpose().map_err(|why| Problem::bad_request(format!("{name}: {why}")))
+    };
+    match [time("from")?, time("to")?] {
+        [Some(from), Some(to)] if from >= to => {
+            Err(Problem::bad_request("the time range is empty; let it start before its end"))
+        }
+        range => Ok(range),
+    }
+}
+
+fn device_selection(query: &Query) -> Result<Selection, Problem> {
+    if query.get("device").is_none() {
+        return Err(Problem::bad_request("the parameter device is missing; /v1/devices lists the devices"));
+    }
+    selection(query)
+}
+
+fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
+    let invalid =
+        |name: &str, value: &str, remedy: &str| Problem::bad_request(format!("invalid {name} {value:?}; use {remedy}"));
+    let mut parsed = DeviceQuery {
+        gateway: query.get("gateway").map(str::to_owned),
+        name: query.get("name").unwrap_or_default().to_owned(),
+        group: query.get("group").map(str::to_owned),
+        offset: offset(query)?,
+        ..DeviceQuery::default()
+    };
+    if let Some(label) = query.get("label") {
+        let (name, pattern) = label.split_once('=').ok_or_else(|| invalid("label", label, "NAME=VALUE"))?;
+        parsed.labels.insert(name.to_owned(), pattern.to_owned());
+    }
+    if let Some(state) = query.get("state") {
+        let known = serde_json::from_value(state.into());
+        parsed.state = Some(known.map_err(|_| invalid("state", state, "critical, warning, stale, info or ok"))?);
+    }
+    if let Some(sort) = query.get("sort") {
+        parsed.is_descending = sort.starts_with('-');
+        parsed.order = match sort.strip_prefix('-').unwrap_or(sort) {
+            "name" => Order::Name,
+            "gateway" => Order::Gateway,
+            "state" => Order::State,
+            "age" => Order::Age,
+            other => {
+                let remedy = "name, gateway, state, age or value:SERIES, with - in front to reverse it";
+                Order::Value(other.strip_prefix("value:").ok_or_else(|| invalid("sort", sort, remedy))?.to_owned())
+            }
+        };
+    }
+    Ok(parsed)
+}
+
+fn comparison(query: &Query) -> Result<Question, Problem> {
+    if query.get("name").is_none() {
+        return Err(Problem::bad_request("the parameter name is missing; name the series to compare"));
+    }
+    let devices: Vec<[String; 2]> = serde_json::from_str(query.get("devices").unwrap_or_default()).map_err(|_| {
+        Problem::bad_request(r#"the parameter devices is missing or invalid; write [["GATEWAY","DEVICE"],...]"#)
+    })?;
+    if devices.len() > COMPARED_DEVICES_MAX {
+        let count = devices.len();
+        return Err(Problem::bad_request(format!(
+            "the comparison has {count} devices, and the limit is {COMPARED_DEVICES_MAX}; choose fewer"
+        )));
+    }
+    Ok(Question::Comparison { selection: selection(query)?, devices })
+}
+
+fn offset(query: &Query) -> Result<u32, Problem> {
+    let offset = query.get("offset").unwrap_or("0");
+    offset.parse().map_err(|_| Problem::bad_request(format!("invalid offset {offset:?}; use a number from 0")))
+}
+
+fn selection(query: &Query) -> Result<Selection, Problem> {
+    let [from_ms, to_ms] = time_range(query)?.map(|time| time.map(Timestamp::unix_ms));
+    let [gateway, device, name] = ["gateway", "device", "name"].map(|name| query.get(name).map(str::to_owned));
+    let step = query
+        .get("step")
+        .map(parse_duration)
+        .transpose()
+        .map_err(|why| Problem::bad_request(format!("step: {why}")))?;
+    Ok(Selection {
+        gateway,
+        device: device.unwrap_or_default(),
+        name: name.unwrap_or_default(),
+        offset: offset(query)?,
+        from_ms,
+        to_ms,
+        step_ms: step.map(signed_millis),
+        time_zone: query.get("time_zone").map(str::to_owned),
+    })
+}
+
+fn export(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
+    let (format, content_type) = match query.get("format").unwrap_or("csv") {
+        "csv" => (Format::Csv, "text/csv; charset=utf-8"),
+        "parquet" => (Format::Parquet, "application/vnd.apache.parquet"),
+        "ndjson" => (Format::Ndjson, "application/x-ndjson"),
+        other => return Err(Problem::bad_request(format!("invalid format {other:?}; use csv, parquet or ndjson"))),
+    };
+    let series = query.get("series").map(str::to_owned);
+    if series.is_some() && format == Format::Ndjson {
+        return Err(Problem::bad_request("ndjson has whole events, so it cannot select series; use csv or parquet"));
+    }
+    let [from, to] = time_range(query)?;
+    let from = from.unwrap_or(Timestamp::from_unix_ms(EARLIEST_MS));
+    let to = to.unwrap_or(Timestamp::from_unix_ms(LATEST_MS));
+    let mut filter = stream::filter(query)?;
+    let devices = filter.device.take_if(|device| device.contains('*'));
+    // Whole events need no tables, so they can be exported while the broker is down.
+    let tables = if format == Format::Ndjson { Arc::default() } else { shared.control.descriptions.current()?.tables };
+    let Export { id, body } = shared
+        .exports
+        .start(Plan { filter, devices, series, from, to, format, tables })
+        .map_err(|error| Problem::unavailable(error.to_string()))?;
+    let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response.headers_mut().extend(HeaderValue::from_str(&format!("/v1/exports/{id}")).map(|at| (header::LOCATION, at)));
+    Ok(response)
+}

@@ -1,0 +1,76 @@
+//! Serves `/v1/join` to gateways, and the join tokens and the unknown keys to operators.
+
+use std::net::IpAddr;
+
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use super::body::parse_json;
+use super::response::{Problem, json, json_with_summary};
+use super::{ApiContext, AuthorizedRequest, no_handler};
+use tidegate_clusters::KeysCopies;
+use tidegate_control::joining::JoinError;
+use tidegate_api::List;
+use tidegate_api::members::TokenView;
+use tidegate_common::observe::limit::Limit;
+use tidegate_fleet::join::{JoinRefusal, JoinReply};
+
+pub async fn handle(
+    shared: &ApiContext,
+    request: &AuthorizedRequest<'_>,
+    from: IpAddr,
+    body: &[u8],
+) -> Result<Response, Problem> {
+    let control = &shared.control;
+    match (request.method, request.path) {
+        ("GET", ["join"]) => {
+            let known = request.query.get("bundle").unwrap_or_default();
+            Ok(json(StatusCode::OK, &control.joining.greet(known)?))
+        }
+        ("POST", ["join"]) => {
+            let reply = control.joining.join(body, from).await?;
+            let status = match reply {
+                JoinReply::Granted(_) | JoinReply::Renamed { .. } => StatusCode::OK,
+                JoinReply::Pending { .. } => StatusCode::ACCEPTED,
+                JoinReply::Refused { reason: JoinRefusal::NameTaken, .. } => StatusCode::CONFLICT,
+                JoinReply::Refused { .. } => StatusCode::FORBIDDEN,
+            };
+            Ok(json(status, &reply))
+        }
+        ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &List { items: control.tokens.list().await? })),
+        ("POST", ["join-tokens"]) => {
+            let token = control.tokens.create(&parse_json(body)?, request.by).await?;
+            Ok(json_with_summary(StatusCode::CREATED, &token, token_summary(&token)))
+        }
+        ("DELETE", ["join-tokens", id]) => {
+            let with_gateways = request.query.get("gateways").map_or(Ok(false), str::parse);
+            let with_gateways =
+                with_gateways.map_err(|_| Problem::bad_request("the parameter gateways must be true or false"))?;
+            let mut revocation = control.tokens.revoke(id, with_gateways, request.by).await?;
+            let KeysCopies { clusters, warnings } = shared.clusters.confirm_keys().await;
+            revocation.clusters = clusters;
+            revocation.warnings.extend(warnings);
+            Ok(json(StatusCode::OK, &revocation))
+        }
+        ("GET", ["unknown-keys"]) => Ok(json(StatusCode::OK, &control.approvals.unknown_keys())),
+        _ => Err(no_handler(request)),
+    }
+}
+
+/// Describes a token for the operator log.
+fn token_summary(token: &TokenView) -> String {
+    let uses = token.uses_max.map_or_else(|| "unlimited".to_owned(), |max| max.to_string());
+    format!("join token {}, {uses} uses, groups [{}]", token.id, token.groups.join(", "))
+}
+
+impl From<JoinError> for Problem {
+    fn from(error: JoinError) -> Self {
+        let text = error.to_string();
+        match error {
+            JoinError::Off => Self::not_found(text),
+            JoinError::Invalid(_) => Self::bad_request(text),
+            JoinError::TooMany(wait) => Self::too_many(Limit::JoinRequests, text, wait),
+            JoinError::Unavailable(_) => Self::unavailable(text),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Records who requested which change, when, and with what result.
+//!
+//! The operator log is a Pulsar topic that every cloud process reads. The API responds to a change only after writing
+//! its entry.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use warp::reply::Response;
+
+use super::Request;
+use super::response::{Problem, RequestSummary};
+use tidegate_topics::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, tail};
+use tidegate_api::operators::{OperatorLogEntry, OperatorLogView};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::CloudConfig;
+use tidegate_pulsar::names;
+
+/// Maximum number of operator log entries cached in memory. The complete log is stored in a Pulsar topic.
+const LINES_MAX: usize = 10_000;
+
+/// Maximum length of a text field in an entry, in characters.
+const TEXT_MAX: usize = 300;
+
+/// Time limit for writing an operator log entry to Pulsar.
+///
+/// On timeout, the API responds anyway. The change may then appear only in the process log.
+const WRITE_MAX: Duration = Duration::from_secs(5);
+
+/// Writes the operator log and caches its newest entries. Cheap to clone.
+#[derive(Clone)]
+pub struct OperatorLog(Arc<Inner>);
+
+struct Inner {
+    writer: Writer,
+    clock: Clock,
+    cache: Mutex<EntryCache>,
+}
+
+#[derive(Default)]
+struct EntryCache {
+    lines: VecDeque<OperatorLogEntry>,
+    is_read: bool,
+    problem: Option<String>,
+}
+
+impl OperatorLog {
+    /// Starts the background tasks that write the operator log to its Pulsar topic and read it back. They run until
+    /// `tasks` stops.
+    pub fn start(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
+        let cluster = Cluster::of_fleet(config)?;
+        let topic = names::operator_log_topic(&config.pulsar.tenant);
+        let stop = tasks.stopping();
+        let (writer, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), stop.clone());
+        let log = Self(Arc::new(Inner { writer, clock: clock.clone(), cache: Mutex::default() }));
+        let reader = log.clone();
+        tasks.spawn_contained("operator log writer", work);
+        let reads = tail(cluster, topic, stop.clone(), move |event| reader.handle(event));
+        tasks.spawn_contained("operator log reader", reads);
+        Ok(log)
+    }
+
+    fn cache(&self) -> MutexGuard<'_, EntryCache> {
+        self.0.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn handle(&self, event: TopicEvent) {
+        let mut cache = self.cache();
+        match event {
+            TopicEvent::Message(entry) => {
+                // Skip unreadable entries, such as those of a newer version. No decision depends on them.
+                let line = entry.payload.and_then(|payload| serde_json::from_slice(&payload).ok());
+                cache.lines.extend::<Option<OperatorLogEntry>>(line);
+                if cache.lines.len() > LINES_MAX {
+                    cache.lines.pop_front();
+                }
+            }
+            TopicEvent::CaughtUp => {
+                cache.is_read = true;
+                cache.problem = None;
+            }
+            TopicEvent::Rewound => *cache = EntryCache::default(),
+            TopicEvent::Problem(reason) => cache.problem = Some(reason),
+        }
+    }
+
+    /// Appends `request` and its result to the operator log.
+    pub(super) async fn write(&self, request: &Request, by: &str, answer: &Result<Response, Problem>) {
+        let (status, details) = match answer {
+            Ok(response) => {
+                (response.status(), response.extensions().get::<RequestSummary>().map_or("", |about| &about.0))
+            }
+            Err(problem) => (problem.status(), problem.detail()),
+        };
+        let cut = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
+        let line = OperatorLogEntry {
+            at: Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string(),
+            by: by.to_owned(),
+            from: request.peer.from,
+            request: cut(&format!("{} {}", request.method, request.path.as_str())),
+            status: status.as_u16(),
+            what: cut(details),
+        };
+        tracing::info!(
+            by,
+            from = %line.from,
+            request = line.request,
+            status = line.status,
+            what = line.what,
+            "an operator requested a change"
+        );
+        // Serializing strings and numbers cannot fail.
+        let payload = serde_json::to_vec(&line).unwrap_or_default().into();
+        let message = OutgoingMessage { key: "request".to_owned(), properties: Vec::new(), payload };
+        match tokio::time::timeout(WRITE_MAX, self.0.writer.write(message)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                tracing::error!(
+                    %error,
+                    "cannot record an operator's request in the operator log in the broker; it is recorded only in \
+                     this process's log"
+                );
+            }
+            Err(_) => tracing::error!(
+                "timed out recording an operator's request in the operator log in the broker; it might be recorded \
+                 only in this process's log"
+            ),
+        }
+    }
+
+    /// Returns up to `limit` entries, newest first.
+    pub(super) fn newest(&self, limit: usize) -> Result<OperatorLogView, Problem> {
+        let cache = self.cache();
+        if !cache.is_read {
+            let reason = cache.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
+            return Err(Problem::unavailable(format!("the operator log is not available: {reason}")));
+        }
+        let items = cache.lines.iter().rev().take(limit).cloned().collect();
+        let truncated = cache.lines.len() >= LINES_MAX;
+        Ok(OperatorLogView { items, truncated })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_common::formats::{Sample, Unknown};
+
+    #[test]
+    fn entry_matches_its_sample() {
+        Sample::named("operator-log.json").check_json::<OperatorLogEntry>(Unknown::FieldsIgnored);
+    }
+}

@@ -1,0 +1,142 @@
+//! Replay routes of the operator API. `/trigger/consume` is an equivalent for scripts that takes query parameters
+//! instead of a body.
+
+use std::time::Duration;
+
+use tokio_stream::wrappers::ReceiverStream;
+use warp::http::{HeaderValue, StatusCode, header};
+use warp::reply::{Reply as _, Response};
+
+use super::body::parse_json;
+use super::response::{Problem, RequestSummary, json, json_with_summary};
+use super::{AuthorizedRequest, no_handler};
+use crate::replay::{RUNNING_MAX, ReplayJob, ReplayRequest, Replays, Target};
+use tidegate_api::List;
+use tidegate_common::observe::limit::Limit;
+
+/// `Retry-After` value of the response that rejects a replay because too many are running.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+const PATH: &str = "/v1/replays";
+
+pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    let by = request.by;
+    match (request.method, request.path) {
+        ("GET", ["replays"] | ["trigger", _]) => Ok(json(StatusCode::OK, &List { items: replays.list() })),
+        ("GET", ["replays", id]) => Ok(json(StatusCode::OK, &require_job(replays, id)?.view())),
+        ("POST", ["replays"]) => create(replays, &parse_json(body)?, by, StatusCode::CREATED),
+        ("POST", ["replays", id, action]) => {
+            let job = require_job(replays, id)?;
+            job.set_paused(*action == "pause");
+            Ok(json(StatusCode::OK, &job.view()))
+        }
+        ("DELETE", ["replays", id]) => stop(replays, id),
+        ("POST", ["trigger", _]) => {
+            let parameter = |name| request.query.get(name).map(str::to_owned);
+            let wrong = |_| Problem::bad_request("the query parameter `partition` must be a non-negative integer");
+            let partition = parameter("partition").map(|text| text.parse()).transpose().map_err(wrong)?;
+            let replay = ReplayRequest {
+                topic: parameter("topic"),
+                partition,
+                target: parameter("target"),
+                ..ReplayRequest::default()
+            };
+            create(replays, &replay, by, StatusCode::ACCEPTED)
+        }
+        ("DELETE", ["trigger", _]) => {
+            let missing =
+                || Problem::bad_request("the replay ID is missing; add ?id=… with an ID from the GET response");
+            stop(replays, request.query.get("id").ok_or_else(missing)?)
+        }
+        _ => Err(no_handler(request)),
+    }
+}
+
+fn create(replays: &Replays, replay: &ReplayRequest, by: &str, created: StatusCode) -> Result<Response, Problem> {
+    let plan =
+        replays.plan(replay).map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))?;
+    let full = || {
+        let text =
+            format!("the limit of {RUNNING_MAX} running replays is reached; wait for one to finish, or stop one");
+        Problem::too_many(Limit::Replays, text, RETRY_AFTER)
+    };
+    let (job, download) = replays.start(plan, by).ok_or_else(full)?;
+    let about = summary(&job);
+    let mut response = match download {
+        Some(pieces) => warp::reply::stream(ReceiverStream::new(pieces)).into_response(),
+        None => json(created, &job.view()),
+    };
+    response.extensions_mut().insert(RequestSummary(about));
+    let headers = response.headers_mut();
+    if matches!(job.plan.target, Target::Download) {
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
+    }
+    if let Ok(location) = HeaderValue::from_str(&format!("{PATH}/{}", job.id)) {
+        headers.insert(header::LOCATION, location);
+    }
+    Ok(response)
+}
+
+fn stop(replays: &Replays, id: &str) -> Result<Response, Problem> {
+    let job = require_job(replays, id)?;
+    job.stop();
+    Ok(json_with_summary(StatusCode::OK, &job.view(), summary(&job)))
+}
+
+fn require_job(replays: &Replays, id: &str) -> Result<std::sync::Arc<ReplayJob>, Problem> {
+    replays.find(id).ok_or_else(|| {
+        Problem::not_found(format!("replay {id:?} does not exist; GET {PATH} lists the replays of this process"))
+    })
+}
+
+/// Returns a summary of the replay for the operator log.
+fn summary(job: &ReplayJob) -> String {
+    format!("replay {} of {}", job.id, job.plan.topic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::response::Query;
+    use tidegate_common::sys::clock::Clock;
+    use tidegate_common::sys::tasks::Tasks;
+    use tidegate_config::CloudConfig;
+
+    fn replays() -> Replays {
+        let config = CloudConfig::default();
+        let senders = tidegate_store::senders::Senders::new(&config, Clock::system()).unwrap();
+        Replays::new(&Tasks::new(), &config, senders, Default::default(), &Clock::system()).unwrap()
+    }
+
+    fn whole_lane() -> ReplayRequest {
+        ReplayRequest { lane: Some("telemetry".to_owned()), ..ReplayRequest::default() }
+    }
+
+    #[tokio::test]
+    async fn operator_log_names_the_stopped_replay() {
+        let replays = replays();
+        create(&replays, &whole_lane(), "anna", StatusCode::CREATED).unwrap();
+        let id = replays.jobs()[0].id.clone();
+        let query = Query::parse(&format!("id={id}")).unwrap();
+        let asked = AuthorizedRequest { method: "DELETE", path: &["trigger", "consume"], query: &query, by: "anna" };
+        let answer = handle(&replays, &asked, b"").unwrap();
+        assert!(answer.extensions().get::<RequestSummary>().is_some_and(|about| about.0.contains(&id)));
+    }
+
+    /// No replay has run yet when the fifth is requested, so the test needs no broker.
+    #[tokio::test]
+    async fn at_most_four_replays_run_concurrently() {
+        let replays = replays();
+        let begin = || create(&replays, &whole_lane(), "anna", StatusCode::CREATED).map(drop);
+        (0..4).for_each(|_| begin().unwrap());
+        let refusal = begin().unwrap_err().response();
+        assert_eq!(refusal.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert!(refusal.headers().contains_key(header::RETRY_AFTER));
+        let first = replays.jobs()[0].clone();
+        stop(&replays, &first.id).unwrap();
+        while !first.is_finished() {
+            tokio::task::yield_now().await;
+        }
+        begin().unwrap();
+    }
+}

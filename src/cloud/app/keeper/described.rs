@@ -1,0 +1,139 @@
+//! Gives history the fleet's `[[series]]` tables, adds labels and alerts to its answers, and applies alert rules to what
+//! it has.
+
+use std::sync::{Arc, Mutex, TryLockError};
+use std::time::{Duration, Instant};
+
+use super::question::{AnswerError, TablesOutcome, TablesQuestion};
+use super::{dry_run, watched};
+use tidegate_alerts::{Alerts, mark_episodes};
+use tidegate_control::DescriptionsTopic;
+use tidegate_control::state::descriptions::Descriptions;
+use tidegate_history::context::{FleetContext, GatewayContext};
+use tidegate_history::listing::DeviceQuery;
+use tidegate_history::query::Selection;
+use tidegate_history::{History, HistoryError};
+use tidegate_api::history::{Chart, Comparison, DevicePage, DeviceView};
+use tidegate_api::rules::{DryRun, Watched};
+use tidegate_common::sys::clock::Clock;
+use tidegate_readings::rules::Rule;
+
+/// Time for which an operator's change waits until history applies it, and then for the search of its series. Both
+/// together are shorter than the time for which the relay waits.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of alerts of one device in a list of devices, and in a chart.
+const LISTED_ALERTS_MAX: usize = 3;
+const CHARTED_ALERTS_MAX: usize = 50;
+
+/// Cheap to clone. The methods that answer a question block on disk I/O.
+#[derive(Clone)]
+pub struct DescribedHistory {
+    pub history: Arc<History>,
+    pub topic: Arc<DescriptionsTopic>,
+    alerts: Arc<Alerts>,
+    clock: Clock,
+    /// Allows one dry run at a time, so that other questions are still answered.
+    dry_run_lock: Arc<Mutex<()>>,
+}
+
+impl DescribedHistory {
+    pub fn new(history: Arc<History>, topic: Arc<DescriptionsTopic>, alerts: Arc<Alerts>, clock: Clock) -> Self {
+        Self { history, topic, alerts, clock, dry_run_lock: Arc::default() }
+    }
+
+    /// Passes the fleet's tables on. While they are not known, history keeps those that it has saved.
+    pub fn update_tables(&self) -> Option<Descriptions> {
+        let current = self.topic.current().ok()?;
+        self.history.set_tables(current.tables.clone());
+        Some(current)
+    }
+
+    pub fn devices(&self, query: &DeviceQuery) -> Result<DevicePage, AnswerError> {
+        if query.group.is_some() || !query.labels.is_empty() {
+            // An empty list would be a wrong answer while the fleet is not known.
+            self.topic.rule_targets()?;
+        }
+        let mut page = self.history.devices(query, &self.fleet())?;
+        page.progress.cuts = self.history.cuts(query.gateway.as_deref())?;
+        self.add_alerts(&mut page.items, LISTED_ALERTS_MAX);
+        Ok(page)
+    }
+
+    pub fn chart(&self, selection: &Selection) -> Result<Option<Chart>, HistoryError> {
+        let Some(mut chart) = self.history.chart(selection, &self.fleet())? else { return Ok(None) };
+        chart.progress.cuts = self.history.cuts(Some(&chart.device.gateway))?;
+        let devices = std::slice::from_mut(&mut chart.device);
+        self.add_alerts(devices, CHARTED_ALERTS_MAX);
+        chart.has_all_episodes = mark_episodes(self.history.stored(), devices, &(chart.from_ms..chart.to_ms));
+        Ok(Some(chart))
+    }
+
+    pub fn compare(&self, selection: &Selection, devices: &[[String; 2]]) -> Result<Comparison, HistoryError> {
+        let mut chart = self.history.compare(selection, devices, &self.fleet())?;
+        chart.progress.cuts = self.history.cuts(None)?;
+        self.add_alerts(&mut chart.items, CHARTED_ALERTS_MAX);
+        chart.has_all_episodes = mark_episodes(self.history.stored(), &mut chart.items, &(chart.from_ms..chart.to_ms));
+        Ok(chart)
+    }
+
+    pub fn follow_change(&self, question: TablesQuestion) -> Result<TablesOutcome, HistoryError> {
+        let is_applied = self.wait_until_applied(question.version);
+        let started = Instant::now();
+        let mut unmatched = Vec::new();
+        for table in question.new_tables.into_iter().take_while(|_| started.elapsed() < WAIT_MAX) {
+            if !self.history.has_series_of(&table)? {
+                unmatched.push(table);
+            }
+        }
+        Ok(TablesOutcome { is_applied, unmatched, stored_from_ms: self.history.progress().stored_from_ms })
+    }
+
+    pub fn count_watched(&self, rules: &[Rule]) -> Result<Vec<Watched>, AnswerError> {
+        Ok(watched::count(&self.history, &self.topic.rule_targets()?, rules)?)
+    }
+
+    pub fn dry_run(&self, rules: &[Rule]) -> Result<DryRun, AnswerError> {
+        let turn = self.dry_run_lock.try_lock();
+        if matches!(turn, Err(TryLockError::WouldBlock)) {
+            return Err(AnswerError::DryRunInProgress);
+        }
+        Ok(dry_run::run(&self.history, &self.topic.rule_targets()?, rules, self.clock.unix_ms())?)
+    }
+
+    fn wait_until_applied(&self, version: u64) -> bool {
+        let started = Instant::now();
+        let is_applied = |current: Descriptions| current.version >= version && self.history.applies(&current.tables);
+        while !self.update_tables().is_some_and(is_applied) {
+            if started.elapsed() >= WAIT_MAX {
+                return false;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        true
+    }
+
+    fn fleet(&self) -> FleetContext {
+        let mut fleet = FleetContext::default();
+        if let Ok(current) = self.topic.current() {
+            fleet.labels = current.labels;
+            fleet.rules = current.rules;
+        }
+        for (name, target) in self.topic.rule_targets().map(|targets| targets.gateways).unwrap_or_default() {
+            fleet.gateways.insert(name, GatewayContext { profile: target.profile, ..GatewayContext::default() });
+        }
+        for name in self.topic.offline_gateways() {
+            fleet.gateways.entry(name).or_default().is_offline = true;
+        }
+        for (name, severities) in self.alerts.severities() {
+            fleet.gateways.entry(name).or_default().severities = severities;
+        }
+        fleet
+    }
+
+    fn add_alerts(&self, devices: &mut [DeviceView], limit: usize) {
+        for view in devices {
+            view.alerts = self.alerts.firing_for(&view.gateway, &view.device, limit);
+        }
+    }
+}

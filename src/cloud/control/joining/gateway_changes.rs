@@ -1,0 +1,404 @@
+//! Handles the operators' requests about which machine has which name.
+//!
+//! - A *claim* is a key's request for a name that is not free, as after a restore of the cloud. It needs approval.
+//! - A *mover* is a machine that takes another name. The cloud hands it a join token for that name.
+//! - To *exclude* is to take a name from its key. Revoking, replacing and removing all do that.
+//! - A *cut* is the current end of all lanes. The events that an excluded key has sent before it stay valid.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::approval::KeyApprovals;
+use super::permissions::Permissions;
+use super::tokens::{EXPIRES_IN, name_token};
+use super::{JoinError, JoinSecrets};
+use tidegate_audit::AuditAction;
+use crate::state::device_configs::ConfigsChange;
+use crate::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, TokenSpec};
+use crate::state::membership::{Registration, Standing};
+use crate::state::rollout::{EventKind, GatewayName, Stack, TargetDigest};
+use crate::state::target;
+use crate::topics::{
+    ControlTopics, DescriptionsTopic, DeviceConfigsTopic, KeysTopic, Replica, RequestError, RolloutLog,
+};
+use tidegate_store::lane_monitor::{GatewayPattern, LaneMonitor};
+use tidegate_api::descriptions::DescriptionsChange;
+use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
+use tidegate_common::sys::duration::millis;
+use tidegate_common::sys::random;
+use tidegate_config::gateway_name;
+use tidegate_config::layers::Layer;
+use tidegate_fleet::artifact::PublicKey;
+use tidegate_fleet::join::SharedSecret;
+
+/// Time for which a removal waits until the sinks have closed the gateway's streams.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// The service that describes, approves, revokes, replaces and removes gateways.
+pub struct GatewayChanges {
+    replica: Arc<Replica>,
+    log: Arc<RolloutLog>,
+    keys: Arc<KeysTopic>,
+    descriptions: Arc<DescriptionsTopic>,
+    device_configs: Arc<DeviceConfigsTopic>,
+    secrets: Option<Arc<JoinSecrets>>,
+    permissions: Arc<Permissions>,
+    approvals: Arc<KeyApprovals>,
+    lanes: Arc<[LaneMonitor]>,
+}
+
+impl GatewayChanges {
+    pub fn new(
+        topics: &ControlTopics,
+        secrets: Option<Arc<JoinSecrets>>,
+        permissions: Arc<Permissions>,
+        approvals: Arc<KeyApprovals>,
+        lanes: Arc<[LaneMonitor]>,
+    ) -> Self {
+        Self {
+            replica: topics.replica.clone(),
+            log: topics.log.clone(),
+            keys: topics.keys.clone(),
+            descriptions: topics.descriptions.clone(),
+            device_configs: topics.device_configs.clone(),
+            secrets,
+            permissions,
+            approvals,
+            lanes,
+        }
+    }
+
+    pub async fn set(
+        &self,
+        gateway: &GatewayName,
+        request: SetRequest,
+        by: &str,
+    ) -> Result<GatewayChange, RequestError> {
+        let SetRequest { groups, labels } = request;
+        Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::invalid)?;
+        self.keys.catch_up().await?;
+        let mut warnings = self.unknown_name_warning(gateway);
+        self.keys.change(by, Change::Described { gateway: gateway.clone(), groups, labels }).await?;
+        let problem = self.replica.with(|state| state.layers().next_change(gateway).err());
+        warnings.extend(problem.map(|reason| format!("{gateway} keeps its configuration, because {reason}")));
+        Ok(gateway_change(gateway, warnings))
+    }
+
+    /// Approves an unknown key, a claim, a pending gateway or one of its machines, or gives a machine another name.
+    pub async fn approve(
+        &self,
+        name: &GatewayName,
+        request: &ApproveRequest,
+        by: &str,
+    ) -> Result<GatewayChange, RequestError> {
+        self.keys.catch_up().await?;
+        let is_about_machine = request.machine.is_some() || request.new_name.is_some();
+        let warnings = if let Some(key_id) = &request.key {
+            if is_about_machine {
+                return Err(RequestError::invalid("key excludes machine and as; send only one of them"));
+            }
+            self.approve_key(name, key_id, by).await?
+        } else if !is_about_machine && let Some(key) = self.claimant(name) {
+            self.approve_claim(name, key, by).await?
+        } else {
+            self.approve_machine(name, request, by).await?
+        };
+        Ok(gateway_change(name, warnings))
+    }
+
+    async fn approve_key(&self, name: &GatewayName, key_id: &str, by: &str) -> Result<Vec<String>, RequestError> {
+        let mut warnings = self.unknown_name_warning(name);
+        self.keys.change(by, self.approvals.approval_of_key(name, key_id).await?).await?;
+        if self.replica.with(|state| state.members.groups(name).is_empty()) {
+            warnings.push(format!(
+                "{name} is in no group, so it refuses the devices of its former groups; add it to them with \
+                 \"tidegate gateways set {name} --group GROUP\""
+            ));
+        }
+        warnings.extend(self.permissions.wait_for_cleanup().await);
+        Ok(warnings)
+    }
+
+    /// Returns the key that claims the name, unless the name's own key waits for approval.
+    fn claimant(&self, name: &GatewayName) -> Option<PublicKey> {
+        self.replica.with(|state| {
+            let gateway = state.members.get(name).filter(|gateway| gateway.standing != Standing::Pending)?;
+            Some(gateway.claim.as_ref()?.join.key.clone())
+        })
+    }
+
+    async fn approve_claim(&self, name: &GatewayName, key: PublicKey, by: &str) -> Result<Vec<String>, RequestError> {
+        let mut warnings = vec![format!("{name} now has the key {}, and its former key is revoked", key.id())];
+        let cut = self.keys.cut().await?;
+        self.keys.change(by, Change::ClaimApproved { gateway: name.clone(), key, cut }).await?;
+        warnings.extend(self.permissions.wait_for_cleanup().await);
+        Ok(warnings)
+    }
+
+    /// Approves a pending gateway, or keeps only one of its machines. With a new name, renames the machine instead.
+    async fn approve_machine(
+        &self,
+        name: &GatewayName,
+        request: &ApproveRequest,
+        by: &str,
+    ) -> Result<Vec<String>, RequestError> {
+        let (standing, registration) = self.registered(name)?;
+        let has_clones = registration.machines.len() > 1;
+        let needs_choice = has_clones && (request.new_name.is_some() || standing == Standing::Joined);
+        if needs_choice && request.machine.is_none() {
+            return Err(RequestError::Conflict(format!(
+                "{name} has several machines; choose one with --machine (see \"tidegate gateways show {name}\")"
+            )));
+        }
+        if let Some(new_name) = &request.new_name {
+            // To rename the only machine is to rename the whole gateway.
+            let is_only_machine = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
+            let hardware = request.machine.clone().filter(|hardware| !is_only_machine(hardware));
+            let new_name = GatewayName::from(gateway_name(new_name).map_err(RequestError::invalid)?);
+            return self.rename(name, &registration, hardware, &new_name, by).await;
+        }
+        let cut = if self.keys.may_have_untagged_events(name) { Some(self.keys.cut().await?) } else { None };
+        self.keys.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
+        Ok(Vec::new())
+    }
+
+    /// Gives `new_name` to the machine `hardware`, or to the whole gateway if that is `None`. Returns warnings.
+    async fn rename(
+        &self,
+        name: &GatewayName,
+        registration: &Registration,
+        hardware: Option<String>,
+        new_name: &GatewayName,
+        by: &str,
+    ) -> Result<Vec<String>, RequestError> {
+        let mut warnings = Vec::new();
+        if hardware.is_some() {
+            warnings.push(format!(
+                "that machine has had the key of {name}, and can go on using a copy; unless you trust it, run \
+                 \"tidegate gateways replace {name}\" once it has its new name"
+            ));
+        }
+        let is_whole_gateway = hardware.is_none();
+        let mut stack = self.stack_to_inherit(name, new_name)?;
+        if let Some(stack) = stack.as_mut().filter(|stack| stack.get(&Layer::Gateway).is_some()) {
+            // A gateway's own layer is signed for its name.
+            let layer = if is_whole_gateway {
+                Some(self.layer_for_new_name(name, new_name)?)
+            } else {
+                warnings
+                    .push(format!("the layer of {name} stays with that name; push one for {new_name} if it needs it"));
+                None
+            };
+            *stack = stack.clone().with(Some(&Layer::Gateway), layer);
+        }
+        if let Some(token) = self.move_token(name, registration, hardware, new_name)? {
+            self.keys.change(by, Change::Renamed(token)).await?;
+        }
+        if is_whole_gateway {
+            warnings.extend(self.hand_over(name, new_name, stack, by).await?);
+        } else if let Some(target) = stack {
+            // The clone runs these documents already. Without an assignment, they would count as unknown ones.
+            let assigned = EventKind::Assigned { gateways: vec![new_name.clone()], target };
+            if let Err(rejection) = self.log.append_as_operator(by, assigned).await? {
+                warnings.push(format!("{new_name} does not get the documents of {name}: {rejection}"));
+            }
+        }
+        warnings.extend(self.permissions.wait_for_cleanup().await);
+        Ok(warnings)
+    }
+
+    /// Returns the documents of `from`, or `None` if it has no assignment or `to` has one.
+    ///
+    /// Fails during a rollout to `from`, because `to` would neither get its change nor be rolled back with it.
+    fn stack_to_inherit(&self, from: &GatewayName, to: &GatewayName) -> Result<Option<Stack>, RequestError> {
+        self.replica.with(|state| {
+            let assigned = state.rollouts.assignment(from).filter(|_| state.rollouts.assignment(to).is_none());
+            let Some(assigned) = assigned else { return Ok(None) };
+            if let Some(rollout) = state.rollouts.rollout_of(from) {
+                return Err(RequestError::Conflict(format!(
+                    "{from} takes part in the rollout {rollout}; wait until that has ended, or abort it"
+                )));
+            }
+            Ok(Some(state.rollouts.kept_document(from, None).unwrap_or(assigned.stack)))
+        })
+    }
+
+    /// Returns the newest document that is signed for `to`.
+    fn layer_for_new_name(&self, from: &GatewayName, to: &GatewayName) -> Result<TargetDigest, RequestError> {
+        self.replica.with(|state| {
+            let mut documents = state.documents.newest_first();
+            let Some(layer) = documents.find(|known| known.scope.gateways.iter().any(|name| name == to.as_str())) else {
+                return Err(RequestError::Conflict(format!(
+                    "{from} has a layer of its own, and no document is signed for {to}; use \"tidegate gateways rename\""
+                )));
+            };
+            Ok(target(layer.sha256))
+        })
+    }
+
+    /// Gives the name `to` the documents `stack`, the models of `from`, and the labels and configurations of its
+    /// devices. What operators have prepared for `to` stays. Returns warnings.
+    async fn hand_over(
+        &self,
+        from: &GatewayName,
+        to: &GatewayName,
+        stack: Option<Stack>,
+        by: &str,
+    ) -> Result<Vec<String>, RequestError> {
+        let copy = ConfigsChange::Copy { from: from.to_string(), to: to.to_string() };
+        let mut warnings = Vec::from_iter(self.device_configs.follow_gateway(from, copy, by).await);
+        let (events, labels) = self.replica.with(|state| {
+            let mut events = Vec::new();
+            if let Some(target) = stack
+                && let Some(assigned) = state.rollouts.assignment(from)
+            {
+                events.push(EventKind::Assigned { gateways: vec![to.clone()], target });
+                for model in assigned.models {
+                    events.push(EventKind::ModelAssigned { gateways: vec![to.clone()], model, reason: String::new() });
+                }
+            }
+            let labels = &state.descriptions.labels;
+            (events, labels.get(from.as_str()).filter(|_| !labels.contains_key(to.as_str())).cloned())
+        });
+        for event in events {
+            if let Err(rejection) = self.log.append_as_operator(by, event).await? {
+                warnings.push(format!("{to} does not get all that was assigned to {from}: {rejection}"));
+            }
+        }
+        if let Some(labels) = labels {
+            let change = DescriptionsChange { labels: [(to.to_string(), labels)].into(), ..Default::default() };
+            if let Err(error) = self.descriptions.change(&change, by).await {
+                warnings.push(format!("the labels of its devices stay with {from}: {error}"));
+            }
+        }
+        Ok(warnings)
+    }
+
+    pub async fn revoke(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
+        self.keys.catch_up().await?;
+        self.exclude(gateway, ExclusionKind::Revoke, by).await
+    }
+
+    pub async fn remove(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
+        self.keys.catch_up().await?;
+        let mut change = self.exclude(gateway, ExclusionKind::Remove, by).await?;
+        let forget = ConfigsChange::Forget { gateway: gateway.to_string() };
+        change.warnings.extend(self.device_configs.follow_gateway(gateway, forget, by).await);
+        // A stream that stays open shows in the audit, where the operator can close it.
+        let lanes = self.lanes.iter().filter(|lane| !lane.is_standby() && lane.unavailable_reason().is_none());
+        let closed = lanes.map(|lane| lane.request(AuditAction::CloseIfComplete, GatewayPattern(gateway.to_string())));
+        let _ = tokio::time::timeout(CLOSE_WAIT_MAX, join_all(closed)).await;
+        Ok(change)
+    }
+
+    /// Takes the name `gateway` from its key, and reserves it for a successor.
+    ///
+    /// The successor is the gateway `request.with`, or else the machine that joins with the returned token.
+    pub async fn replace(
+        &self,
+        gateway: &GatewayName,
+        request: &ReplaceRequest,
+        by: &str,
+    ) -> Result<GatewayChange, RequestError> {
+        self.keys.catch_up().await?;
+        if let Some(other) = &request.with {
+            let other = GatewayName::from(gateway_name(other).map_err(RequestError::invalid)?);
+            let (_, registration) = self.registered(&other)?;
+            return match self.move_token(&other, &registration, None, gateway)? {
+                Some(spec) => {
+                    self.renumber_above(gateway, &other, by).await?;
+                    self.exclude(gateway, ExclusionKind::Replace(Some(spec.into())), by).await
+                }
+                // An earlier request has already made this change.
+                None => Ok(gateway_change(gateway, self.permissions.wait_for_cleanup().await)),
+            };
+        }
+        let secret = SharedSecret::new(random::bytes());
+        let spec =
+            TokenSpec { expires_ms: Some(self.replica.now_ms() + millis(EXPIRES_IN)), ..name_token(&secret, gateway) };
+        let token = self.secrets.as_ref().map(|secrets| secrets.join_token(secret, Some(gateway)).reveal());
+        let spec = if token.is_some() { Some(Box::new(spec)) } else { None };
+        let change = self.exclude(gateway, ExclusionKind::Replace(spec), by).await?;
+        Ok(GatewayChange { token, ..change })
+    }
+
+    /// Assigns `gateway` its document again if `other` got a later assignment. The machine of `other` would otherwise
+    /// reject the assignment of `gateway` as outdated.
+    async fn renumber_above(&self, gateway: &GatewayName, other: &GatewayName, by: &str) -> Result<(), RequestError> {
+        let target = self.replica.with(|state| {
+            let assigned = state.rollouts.assignment(gateway)?;
+            if state.rollouts.assignment(other)?.number < assigned.number {
+                return None;
+            }
+            Some(state.rollouts.kept_document(gateway, None).unwrap_or(assigned.stack))
+        });
+        let Some(target) = target else { return Ok(()) };
+        let assigned = EventKind::Assigned { gateways: vec![gateway.clone()], target };
+        let _effect = self.log.append_as_operator(by, assigned).await?;
+        Ok(())
+    }
+
+    async fn exclude(
+        &self,
+        gateway: &GatewayName,
+        kind: ExclusionKind,
+        by: &str,
+    ) -> Result<GatewayChange, RequestError> {
+        let mut warnings = self.unknown_name_warning(gateway);
+        let exclusion = Exclusion { gateway: gateway.clone(), kind, cut: self.keys.cut().await? };
+        self.keys.change(by, Change::Excluded(Box::new(exclusion))).await?;
+        warnings.extend(self.permissions.wait_for_cleanup().await);
+        Ok(gateway_change(gateway, warnings))
+    }
+
+    /// Returns the token with which a machine of `from` takes the name `to`, or `None` if it has one already.
+    ///
+    /// `hardware` selects one of several machines. `None` renames the whole gateway.
+    fn move_token(
+        &self,
+        from: &GatewayName,
+        registration: &Registration,
+        hardware: Option<String>,
+        to: &GatewayName,
+    ) -> Result<Option<TokenSpec>, RequestError> {
+        let is_moving = self.replica.with(|state| {
+            let mut renames = state.members.renames(registration, self.replica.now_ms());
+            renames.any(|(name, mover)| name == to && mover.hardware == hardware)
+        });
+        let secrets = self.secrets.as_ref().ok_or_else(|| RequestError::conflict(JoinError::Off))?;
+        if is_moving {
+            return Ok(None);
+        }
+        let mover = Mover { gateway: from.clone(), key: registration.key.clone(), hardware, nonce: random::hex16() };
+        let secret = secrets.seal.rename_secret(&mover.nonce);
+        Ok(Some(TokenSpec { mover: Some(mover), ..name_token(&secret, to) }))
+    }
+
+    fn unknown_name_warning(&self, gateway: &GatewayName) -> Vec<String> {
+        let is_known = self.replica.with(|state| {
+            state.members.get(gateway).is_some()
+                || state.fleet.get(gateway).is_some()
+                || state.rollouts.assignment(gateway).is_some()
+        });
+        let text =
+            format!("the cloud did not know the name {gateway}, and has applied the change to it; check the spelling");
+        if is_known { Vec::new() } else { vec![text] }
+    }
+
+    fn registered(&self, name: &GatewayName) -> Result<(Standing, Registration), RequestError> {
+        let registered = self.replica.with(|state| {
+            let gateway = state.members.get(name)?;
+            Some((gateway.standing, gateway.registration.clone()?))
+        });
+        registered.ok_or_else(|| {
+            let unknown = format!("no gateway has joined as {name}; \"tidegate gateways list\" lists the gateways");
+            RequestError::NotFound(self.approvals.revoked_key_hint(name).unwrap_or(unknown))
+        })
+    }
+}
+
+fn gateway_change(gateway: &GatewayName, warnings: Vec<String>) -> GatewayChange {
+    GatewayChange { gateway: gateway.to_string(), token: None, clusters: Vec::new(), warnings }
+}

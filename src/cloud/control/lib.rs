@@ -1,0 +1,227 @@
+//! The cloud side of the control plane. Tracks fleet state, accepts operator requests, and runs rollouts in one leader
+//! process.
+//!
+//! ```text
+//!  operators ─ api ──► rollouts ─► writer ─► rollouts/config ────► reader ─► state (Rollouts)
+//!                          └─────► writer ─► rollouts/documents ─► reader ─► state (Documents)  ▲ every process
+//!  gateways ─ api ──► joining ───► writer ─► rollouts/keys ──────► reader ─► state (Members)    │ has all state
+//!                                            reports/gateways-… ─► reader ─► state (Fleet)      ▼
+//!                                                                              │
+//!  rollouts/lead ─► leader ─► controller: decides, appends, reads back ◄───────┤
+//!                             └► sender: signs assignments ─► control/inbox-… ◄┘
+//! ```
+//! The rooms, from the bottom up. Each imports only those before it, and this file only starts and holds their parts.
+//!
+//! | room | job |
+//! |---|---|
+//! | `state` | Folds the messages of the topics into members, reports, documents, descriptions and rollouts. Pure. |
+//! | `topics` | Reads and writes the topics, saves snapshots, and follows the trust bundle. |
+//! | `joining` | Gives gateways and operators their names, credentials and permissions, and takes them away. |
+//! | `rollouts` | Accepts documents and rollouts, and runs the rollouts in the leader. |
+//! | `requests` | Sends gateways commands, requests, alert rules, trust bundles, and what concerns their devices. |
+//! | `models` | Publishes models, and assigns them. |
+//! | `views` | Builds the API's responses and the gauges. |
+//!
+//! The rollout log is the only state, and its order is authoritative (`state::rollout`). A process acts on an event
+//! only after reading it back. A process may crash at any point, and the next one resumes from the log. The control
+//! plane is not on the data path: without its topics, the cloud still stores and streams events.
+//!
+//! With several Pulsar clusters, these topics are written in only one. The module `clusters` chooses it.
+//!
+//! Architecture invariants:
+//! - The cloud holds only controller keys. It can choose among signed documents, but never create one.
+//! - An inbox message is sent only while both the broker and the log confirm that this process is the leader, and only
+//!   with the number that the log assigns.
+//! - Reports are read only after the rollout log and the keys, and no body is read before its sender is authenticated.
+//!   The leader acts on reports only after it has read them all.
+
+pub mod joining;
+pub mod models;
+pub mod requests;
+pub mod rollouts;
+pub mod state;
+mod topics;
+pub mod views;
+
+use std::sync::Arc;
+
+use self::joining::approval::KeyApprovals;
+use self::joining::gateway_changes::GatewayChanges;
+use self::joining::operators::FleetOperators;
+use self::joining::permissions::Permissions;
+use self::joining::restores::UnheardGateways;
+use self::joining::tokens::JoinTokens;
+use self::joining::{JoinSecrets, Joining, tag_secrets};
+use self::models::Models;
+use self::requests::alert_rules::RuleSender;
+use self::requests::bundles::BundleSender;
+use self::requests::commands::GatewayRequests;
+use self::requests::device_configs::ConfigSender;
+use self::requests::device_lists::DeviceLists;
+use self::requests::missing_events::MissingEvents;
+use self::rollouts::controller::Controller;
+use self::rollouts::document_checks::{self, DocumentChecks};
+use self::rollouts::election::Election;
+use self::rollouts::operator_requests::RolloutRequests;
+use self::rollouts::sender::Sender;
+use self::rollouts::uploads::DocumentUploads;
+use self::topics::{ControlTopics, DeviceConfigsTopic, ErasuresTopic, Replica, TopicInputs};
+pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, TopicState, saved_operator_names};
+use self::views::Views;
+use self::views::metrics::FleetGauges;
+use self::views::models::ModelViews;
+use tidegate_store::lane_monitor::LaneMonitor;
+use tidegate_store::senders::Senders;
+use tidegate_topics::FanoutWriter;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::CloudConfig;
+
+/// The running services of the control plane. Cheap to clone.
+#[derive(Clone)]
+pub struct Control {
+    pub(crate) replica: Arc<Replica>,
+    /// The table of tag secrets, which follows the keys topic.
+    pub senders: Senders,
+    pub joining: Arc<Joining>,
+    pub(crate) tokens: Arc<JoinTokens>,
+    pub(crate) approvals: Arc<KeyApprovals>,
+    pub(crate) gateways: Arc<GatewayChanges>,
+    pub(crate) unheard: Arc<UnheardGateways>,
+    keys: Arc<topics::KeysTopic>,
+    pub(crate) documents: Arc<DocumentUploads>,
+    pub(crate) rollouts: Arc<RolloutRequests>,
+    pub(crate) requests: Arc<GatewayRequests>,
+    pub(crate) device_lists: Arc<DeviceLists>,
+    pub(crate) descriptions: Arc<DescriptionsTopic>,
+    pub(crate) erasures: Arc<ErasuresTopic>,
+    pub(crate) device_configs: Arc<DeviceConfigsTopic>,
+    pub(crate) operators: Arc<FleetOperators>,
+    pub(crate) models: Models,
+    pub(crate) views: Arc<Views>,
+    pub(crate) model_views: Arc<ModelViews>,
+}
+
+impl Control {
+    /// Starts reading the control topics and competing for leadership, until `tasks` stops.
+    pub fn start(
+        tasks: &Tasks,
+        config: &CloudConfig,
+        lanes: Arc<[LaneMonitor]>,
+        clock: &Clock,
+        metrics: &Metrics,
+    ) -> Result<Self, SetupError> {
+        let controller_key = config.control.controller_key.as_deref().map(topics::read_controller_key).transpose()?;
+        check_policy(config)?;
+        let secrets = JoinSecrets::read(config)?.map(Arc::new);
+        let inputs = TopicInputs {
+            controller_key,
+            bundle_file: secrets.as_ref().map(|secrets| secrets.bundle_file.clone()),
+            generation: secrets.as_ref().map(|secrets| secrets.generation.clone()),
+            lanes: lanes.clone(),
+        };
+        let topics = ControlTopics::open(tasks, config, inputs, clock, metrics)?;
+        let inboxes = FanoutWriter::new(tasks, topics.replica.cluster.clone(), clock.clone());
+        let is_granting = secrets.as_ref().is_some_and(|secrets| secrets.has_broker_tokens());
+        let permissions = Arc::new(Permissions::new(&topics, config, is_granting));
+        let approvals = Arc::new(KeyApprovals::new(&topics, permissions.clone()));
+        let checks = Arc::new(DocumentChecks::new(&topics, config, is_granting));
+        let requests = Arc::new(GatewayRequests::new(&topics, inboxes.clone()));
+        let device_lists = Arc::new(DeviceLists::new(&topics, requests.clone()));
+        let election = Arc::new(Election::default());
+        let sender = Sender::new(&topics, inboxes, metrics);
+
+        let stop = tasks.stopping();
+        tasks.spawn_contained("control readers", topics::read(topics.clone(), stop.clone()));
+        if topics.trust.controller_key().is_some() {
+            let leases = election.clone().start(tasks, &topics.replica);
+            tasks.spawn_contained("controller", Controller::new(&topics, config).run(leases, stop.clone()));
+            tasks.spawn_contained("control device lists", device_lists.clone().run(stop.clone()));
+            start_senders(tasks, &topics, &requests, secrets.clone(), &lanes);
+            let snapshots = topics::save_log_snapshots(topics.replica.clone(), config.pulsar.clone(), tasks.clone());
+            tasks.spawn_contained("control log snapshots", snapshots);
+            tasks.spawn_contained("control sender", sender.run(stop.clone()));
+        } else {
+            tracing::info!(
+                "control.controller_key is not set; this process shows rollouts but cannot send configurations or \
+                 models to gateways"
+            );
+        }
+        tasks.spawn_contained("control trust bundle", BundleSender::new(&topics, requests.clone()).run(stop.clone()));
+        tasks.spawn_contained("control erasures", topics.erasures.clone().maintain(stop.clone()));
+        tasks.spawn_contained("control operators", topics.operators.clone().maintain(stop.clone()));
+        let gauges = FleetGauges::register(topics.replica.clone(), metrics);
+        tasks.spawn_contained("control permissions", permissions.clone().run(stop.clone()));
+        tasks.spawn_contained("control tag secrets", tag_secrets::run(topics.keys.clone(), stop.clone()));
+        tasks.spawn_contained("control snapshots", topics.reports.clone().save_snapshots(stop.clone()));
+        tasks.spawn_contained("control metrics", gauges.run(stop.clone()));
+        let views = Arc::new(Views::new(&topics, election, permissions.clone()));
+        tasks.spawn_contained("control problems", views.clone().watch_problems(stop.clone()));
+        let unheard = Arc::new(UnheardGateways::new(&topics));
+        tasks.spawn_contained("control restores", unheard.clone().run(stop.clone()));
+        let models = Models::start(tasks, config, &topics, metrics);
+
+        Ok(Self {
+            replica: topics.replica.clone(),
+            senders: topics.keys.senders.clone(),
+            joining: Arc::new(Joining::new(&topics, secrets.clone(), permissions.clone(), approvals.clone(), metrics)),
+            tokens: Arc::new(JoinTokens::new(&topics, secrets.clone(), permissions.clone())),
+            operators: Arc::new(FleetOperators::new(&topics, secrets.clone(), config.http.listen.port())),
+            gateways: Arc::new(GatewayChanges::new(&topics, secrets, permissions, approvals.clone(), lanes)),
+            approvals,
+            unheard,
+            keys: topics.keys.clone(),
+            documents: Arc::new(DocumentUploads::new(&topics, checks.clone())),
+            rollouts: Arc::new(RolloutRequests::new(&topics, checks)),
+            requests,
+            device_lists,
+            descriptions: topics.descriptions.clone(),
+            erasures: topics.erasures.clone(),
+            device_configs: topics.device_configs.clone(),
+            views,
+            model_views: Arc::new(ModelViews::new(&topics, &models)),
+            models,
+        })
+    }
+
+    /// Has the permissions in all clusters compared with the keys topic, and corrected.
+    pub(crate) fn reconcile_permissions(&self) {
+        self.keys.cleanups_due.notify_one();
+    }
+
+    /// Returns the function with which the embedded broker says that a gateway has subscribed to a topic (`true`), or
+    /// has lost its connection (`false`).
+    pub fn connection_observer(&self) -> impl Fn(&str, bool) + Send + Sync + use<> {
+        let replica = self.replica.clone();
+        move |topic, is_connected| replica.record_connection(topic, is_connected)
+    }
+}
+
+/// Starts the tasks that send gateways their alert rules and their devices' configurations, and ask for missing events.
+fn start_senders(
+    tasks: &Tasks,
+    topics: &ControlTopics,
+    requests: &Arc<GatewayRequests>,
+    secrets: Option<Arc<JoinSecrets>>,
+    lanes: &[LaneMonitor],
+) {
+    let stop = tasks.stopping();
+    tasks.spawn_contained("control alert rules", RuleSender::new(topics, requests.clone()).run(stop.clone()));
+    if let Some(secrets) = secrets {
+        let sender = ConfigSender::new(topics, requests.clone(), secrets);
+        tasks.spawn_contained("control device configurations", sender.run(stop.clone()));
+    }
+    for monitor in lanes {
+        let missing = MissingEvents::new(topics, requests.clone(), monitor.clone());
+        tasks.spawn_contained("control missing events", missing.run(stop.clone()));
+    }
+}
+
+/// Fails at the start if the policy is invalid. Each check of a document reads the file again.
+fn check_policy(config: &CloudConfig) -> Result<(), SetupError> {
+    if let Some(path) = &config.control.policy {
+        document_checks::read_policy(path).map_err(|error| SetupError::Policy(error.into()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,159 @@
+//! Asks gateways for the events that a sink's audit misses. They keep delivered events for a week.
+//!
+//! An event also counts as missing while it waits in the broker, or while its gateway sends it again by itself. So a
+//! gateway is asked only if its number of missing events has stayed the same for a while, and the sink has meanwhile
+//! read all that the broker had.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::commands::GatewayRequests;
+use super::{RESEND_DELAY, RESEND_DELAY_MAX, WINDOW};
+use tidegate_audit::{self, Summary};
+use crate::topics::{ControlTopics, Replica};
+use tidegate_store::lane_monitor::LaneMonitor;
+use tidegate_topics::{self, EntryId, TopicError};
+use tidegate_fleet::artifact::Action;
+use tidegate_fleet::artifact::request::{RANGES_MAX, RunRange};
+use tidegate_pulsar::{murmur, names};
+
+/// Interval between two looks at the audit.
+const TICK: Duration = Duration::from_secs(2);
+
+/// Time for which the number of missing events must stay the same before the first request.
+const QUIET: Duration = Duration::from_secs(10);
+
+/// Time after which the ends of the partitions are asked for again. An entry there may never be delivered.
+const ENDS_VALID: Duration = Duration::from_secs(60);
+
+/// The task for one lane in one sink.
+pub struct MissingEvents {
+    replica: Arc<Replica>,
+    requests: Arc<GatewayRequests>,
+    monitor: LaneMonitor,
+    /// By gateway. Only those that are online have one, so a gateway that returns is asked soon.
+    schedules: BTreeMap<String, Schedule>,
+    ends: Option<TopicEnds>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Schedule {
+    missing: u64,
+    due: Instant,
+    /// The time from the next request to the one after it.
+    delay: Duration,
+}
+
+/// The last entry of each partition that this process stores, at one time.
+struct TopicEnds {
+    at: Instant,
+    entries: Vec<(u32, EntryId)>,
+}
+
+impl MissingEvents {
+    pub fn new(topics: &ControlTopics, requests: Arc<GatewayRequests>, monitor: LaneMonitor) -> Self {
+        Self { replica: topics.replica.clone(), requests, monitor, schedules: BTreeMap::new(), ends: None }
+    }
+
+    /// Runs until `stop` is canceled.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let work = async {
+            loop {
+                sleep(TICK).await;
+                if let Err(error) = Box::pin(self.ask_due_gateways()).await {
+                    tracing::debug!(lane = &**self.monitor.lane(), %error, "cannot find the end of a lane; retrying");
+                }
+            }
+        };
+        stop.run_until_cancelled(work).await;
+    }
+
+    async fn ask_due_gateways(&mut self) -> Result<(), TopicError> {
+        let streams = self.streams_to_fill();
+        let now = Instant::now();
+        self.schedules.retain(|gateway, schedule| streams.get(gateway).is_some_and(|s| s.missing == schedule.missing));
+        for (gateway, stream) in &streams {
+            let first = Schedule { missing: stream.missing, due: now + QUIET, delay: RESEND_DELAY };
+            self.schedules.entry(gateway.clone()).or_insert(first);
+        }
+
+        let is_read =
+            |ends: &mut TopicEnds| ends.entries.iter().all(|(index, end)| self.monitor.has_stored(*index, *end));
+        if let Some(TopicEnds { at, .. }) = self.ends.take_if(is_read) {
+            let mut due = Vec::new();
+            for (gateway, schedule) in self.schedules.iter_mut().filter(|(_, schedule)| schedule.due <= at) {
+                schedule.due = now + schedule.delay;
+                schedule.delay = RESEND_DELAY_MAX.min(2 * schedule.delay);
+                due.push(gateway.clone());
+            }
+            let asking: Vec<_> = due.iter().map(|gateway| self.ask(gateway, &streams[gateway])).collect();
+            futures_util::stream::iter(asking).buffer_unordered(WINDOW).count().await;
+        }
+        let has_ends = self.ends.as_ref().is_some_and(|ends| ends.at.elapsed() < ENDS_VALID);
+        if !has_ends && self.schedules.values().any(|schedule| schedule.due <= now) {
+            self.ends = Some(self.find_ends(now).await?);
+        }
+        Ok(())
+    }
+
+    /// Returns the streams with missing events whose gateway is online, and whose partition this process stores.
+    fn streams_to_fill(&self) -> BTreeMap<String, Summary> {
+        let mut streams = self.monitor.missing_by_gateway();
+        if streams.is_empty() {
+            return streams;
+        }
+        let status = self.monitor.status();
+        let partitions = status.partitions.filter(|_| status.ready && !status.standby).unwrap_or(0);
+        let own_partitions = self.monitor.own_partitions();
+        let now_ms = self.replica.now_ms();
+        self.replica.with(|state| {
+            streams.retain(|gateway, _| {
+                let partition = murmur::java(gateway.as_bytes()).checked_rem(partitions);
+                let reported = state.fleet.get(&gateway.as_str().into());
+                partition.is_some_and(|partition| own_partitions.contains(&partition))
+                    && reported.is_some_and(|reported| reported.is_online(now_ms, self.replica.present_ms))
+            });
+        });
+        streams
+    }
+
+    async fn find_ends(&self, at: Instant) -> Result<TopicEnds, TopicError> {
+        let topic = names::lane_topic(&self.replica.tenant, self.monitor.lane());
+        let mut entries = Vec::new();
+        for index in self.monitor.own_partitions() {
+            let end = topics::newest(&self.replica.cluster, &names::partition(&topic, index)).await?;
+            entries.extend(end.map(|end| (index, end)));
+        }
+        Ok(TopicEnds { at, entries })
+    }
+
+    async fn ask(&self, gateway: &str, stream: &Summary) {
+        let lane = &**self.monitor.lane();
+        let action = Action::Resend { lane: lane.to_owned(), ranges: missing_ranges(stream) };
+        match self.requests.send_request(gateway, action, None, "the cloud").await {
+            Ok(_) => tracing::info!(gateway, lane, events = stream.missing, "asked a gateway for its missing events"),
+            Err(error) => {
+                tracing::warn!(gateway, %error, "cannot ask a gateway for its missing events; retrying later")
+            }
+        }
+    }
+}
+
+/// Returns ranges that cover the missing events of the listed runs.
+fn missing_ranges(stream: &Summary) -> Vec<RunRange> {
+    let mut ranges = Vec::new();
+    for run in &stream.runs {
+        for (index, (first, last)) in run.missing_ranges.iter().enumerate() {
+            // The audit lists only the first gaps, and the gateway may have lost exactly those.
+            let last = if index + 1 == audit::RANGES_MAX { run.last } else { *last };
+            ranges.push(RunRange { run: run.run.to_string(), first: *first, last });
+        }
+    }
+    ranges.truncate(RANGES_MAX);
+    ranges
+}

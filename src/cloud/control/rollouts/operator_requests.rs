@@ -1,0 +1,379 @@
+//! Creates and steers rollouts for operators. Each request is validated, appended to the log and read back. All
+//! requests are idempotent.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::document_checks::{DocumentChecks, LayerUpdate};
+use crate::state::reports::sanitize;
+use crate::state::rollout::{
+    Audience, BATCH_MAX, EventKind, EventRejection, GatewayName, MEMBERS_MAX, Progress, RolloutId, Stage,
+};
+use crate::state::{ControlState, is_gateway, target};
+use crate::topics::{ControlTopics, Replica, RequestError, RolloutLog, Topic};
+use tidegate_api::rollouts::{RolloutActionRequest, RolloutRequest};
+use tidegate_config::layers::Layer;
+
+/// Maximum number of gateways named in one request, equal to the maximum size of a rollout.
+pub const NAMED_MAX: usize = MEMBERS_MAX;
+
+/// Maximum number of gateways named in the message about gateways that are busy with another rollout.
+const BUSY_SHOWN: usize = 5;
+
+/// Poll interval while waiting to see a change made by another cloud process.
+///
+/// Changes normally arrive within milliseconds, unless the Pulsar connection is down.
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const WAIT_POLLS_MAX: u32 = 30;
+
+#[derive(Default)]
+struct ResolvedGateways {
+    /// The selected gateways that can take part, because no other active rollout includes them.
+    gateways: Vec<GatewayName>,
+    warnings: Vec<String>,
+}
+
+/// Valid values of `{action}` in `POST /v1/rollouts/{id}/{action}`.
+pub const ACTIONS: [&str; 7] = ["start", "pause", "resume", "abort", "approve", "pass", "retire"];
+
+/// The service that creates and steers rollouts.
+pub struct RolloutRequests {
+    replica: Arc<Replica>,
+    log: Arc<RolloutLog>,
+    checks: Arc<DocumentChecks>,
+}
+
+impl RolloutRequests {
+    pub fn new(topics: &ControlTopics, checks: Arc<DocumentChecks>) -> Self {
+        Self { replica: topics.replica.clone(), log: topics.log.clone(), checks }
+    }
+
+    /// Creates a draft rollout, enrolls its gateways, and starts it if requested. Returns whether it is new, and any
+    /// warnings.
+    pub async fn create(&self, request: &RolloutRequest, by: &str) -> Result<(bool, Vec<String>), RequestError> {
+        self.replica.require_read(Topic::Log)?;
+        check_rollout(request)?;
+        let id = RolloutId::from(request.id.as_str());
+        let is_finished = self.progress(&id).is_some_and(|progress| !progress.stage.is_active());
+        let ResolvedGateways { gateways, warnings } =
+            if is_finished { ResolvedGateways::default() } else { self.resolve_gateways(request)? };
+        let request = &self.with_layer_of_document(request).await?;
+        let layer = request.layer.as_ref().map(|layer| (layer, request.document.map(target)));
+        // A rollout without a layer says that it replaces all of them.
+        if (layer.is_some() || request.model.is_some())
+            && let Some(obstacle) = self.replica.with(|state| state.ahead().obstacle(&gateways, layer))
+        {
+            return Err(RequestError::Conflict(obstacle));
+        }
+        if request.model.is_none() {
+            self.check_audience(request)?;
+            let update = LayerUpdate { layer: request.layer.clone(), document: request.document.map(target) };
+            self.checks.prepare_targets(&gateways, &update, by).await?;
+        }
+        let is_new = self.draft(&id, request, by).await?;
+        if !self.progress(&id).is_some_and(|progress| progress.stage.is_active()) {
+            return Ok((is_new, warnings));
+        }
+        let started = self.enroll_and_start(request, &gateways, by).await;
+        if request.start
+            && let Err(RequestError::Conflict(cause) | RequestError::Invalid(cause)) = &started
+        {
+            // The start failed because of a concurrent change. Abort the draft, so that it does not keep its gateways
+            // busy. A request for a rollout that was running before does not get here: enrolling skips busy gateways
+            // without an error, and a repeated start succeeds.
+            let reason = sanitize(format!("not started: {cause}"));
+            let _ = self.log.append_as_operator(by, EventKind::Aborted { rollout: id, reason }).await;
+        }
+        started.map(|()| (is_new, warnings))
+    }
+
+    /// Returns `request` with the layer that its document states. Fails if that document is not stored.
+    async fn with_layer_of_document(&self, request: &RolloutRequest) -> Result<RolloutRequest, RequestError> {
+        let mut completed = request.clone();
+        if let Some(sha256) = request.document {
+            if !self.wait_for(|state| state.documents.get(sha256).is_some()).await {
+                let text = format!("there is no document {sha256}; upload it first (POST /v1/documents)");
+                return Err(RequestError::NotFound(text));
+            }
+            completed.layer = self.replica.with(|state| Some(state.documents.get(sha256)?.scope.layer.clone()));
+        }
+        Ok(completed)
+    }
+
+    /// Enrolls gateways in a draft or running rollout, and starts it if requested.
+    async fn enroll_and_start(
+        &self,
+        request: &RolloutRequest,
+        gateways: &[GatewayName],
+        by: &str,
+    ) -> Result<(), RequestError> {
+        let id = RolloutId::from(request.id.as_str());
+        let is_in = |gateway: &GatewayName| self.replica.with(|state| state.rollouts.rollout_of(gateway) == Some(&id));
+        let gateways: Vec<GatewayName> = gateways.iter().filter(|gateway| !is_in(gateway)).cloned().collect();
+        for gateways in gateways.chunks(BATCH_MAX) {
+            let enrolled = EventKind::Enrolled { rollout: id.clone(), gateways: gateways.to_vec() };
+            self.log.append_as_operator(by, enrolled).await??;
+        }
+        if request.start { self.act(&request.id, "start", &RolloutActionRequest::default(), by).await } else { Ok(()) }
+    }
+
+    /// Creates a draft rollout, unless an identical earlier request already did. Returns whether it is new.
+    async fn draft(&self, id: &RolloutId, request: &RolloutRequest, by: &str) -> Result<bool, RequestError> {
+        let is_same = self.replica.with(|state| {
+            let known = state.rollouts.created(id)?;
+            Some(
+                known.target == request.document.map(target)
+                    && known.layer == request.layer.as_ref()
+                    && known.model == request.model.as_ref()
+                    && known.rollback == request.rollback
+                    && *known.plan == request.plan
+                    && *known.audience == request.audience(),
+            )
+        });
+        match is_same {
+            Some(true) => return Ok(false),
+            Some(false) => return Err(EventRejection::Exists(id.clone()).into()),
+            None => {}
+        }
+        match self.log.append_as_operator(by, created_event(request)).await? {
+            Ok(()) => Ok(true),
+            // A concurrent request has created the same rollout.
+            Err(EventRejection::Stage(_)) => Ok(false),
+            Err(rejection) => Err(rejection.into()),
+        }
+    }
+
+    /// Returns the gateways that a rollout request selects.
+    ///
+    /// A request to start immediately fails if it selects no gateways or too many rollouts are active. This check runs
+    /// before anything is stored.
+    fn resolve_gateways(&self, request: &RolloutRequest) -> Result<ResolvedGateways, RequestError> {
+        if !request.audience().is_empty() {
+            self.replica.require_read(Topic::Reports)?;
+        }
+        self.replica.with(|state| select_gateways(state, request))
+    }
+
+    /// Checks that a rollout changes the layer of a group or a gateway only there.
+    fn check_audience(&self, request: &RolloutRequest) -> Result<(), RequestError> {
+        let selects_only = |group: &str| {
+            let is_member = |gateway: &String| {
+                let gateway = GatewayName::from(gateway.as_str());
+                self.replica.with(|state| state.members.groups(&gateway).iter().any(|name| name == group))
+            };
+            request.groups.iter().all(|name| name == group) && request.gateways.iter().all(is_member)
+        };
+        let text = match &request.layer {
+            Some(Layer::Group(group)) if request.all || !selects_only(group) => {
+                format!("the document is only for the gateways of the group {group}; use --group {group}")
+            }
+            Some(Layer::Gateway) if request.all || !request.groups.is_empty() => {
+                "the document is only for the gateways that it names; use --gateway".to_owned()
+            }
+            _ => return Ok(()),
+        };
+        Err(RequestError::Invalid(text))
+    }
+
+    /// Applies one of the [`ACTIONS`] to a rollout. Succeeds without a change if the action has already taken effect.
+    pub async fn act(
+        &self,
+        id: &str,
+        action: &str,
+        request: &RolloutActionRequest,
+        by: &str,
+    ) -> Result<(), RequestError> {
+        self.replica.require_read(Topic::Log)?;
+        let rollout = RolloutId::from(id);
+        self.wait_for(|state| state.rollouts.progress(&rollout).is_some()).await;
+        let Some(before) = self.progress(&rollout) else { return Err(EventRejection::Unknown(rollout).into()) };
+        let event = event_of_action(rollout.clone(), action, request, &before)?;
+        if is_repetition(&event, &before) {
+            return Ok(());
+        }
+        // A completed rollout still serves gateways that join later, so it can still be retired.
+        if !before.stage.is_active() && !matches!(event, EventKind::Retired { .. }) {
+            let stage = if before.stage == Stage::Completed { "completed" } else { "aborted" };
+            let text = format!("rollout {id} is {stage} and cannot be changed; create a new one");
+            return Err(RequestError::Conflict(text));
+        }
+        event.check().map_err(RequestError::invalid)?;
+        if matches!(event, EventKind::Started { .. }) {
+            self.check_draft(&rollout, by).await?;
+        }
+        match self.log.append_as_operator(by, event).await? {
+            // A stage error means that a concurrent request did the same.
+            Ok(()) | Err(EventRejection::Stage(_)) => Ok(()),
+            Err(rejection) => Err(rejection.into()),
+        }
+    }
+
+    /// Checks the targets of a document's rollout again. Keys, labels and the policy may have changed since the draft.
+    async fn check_draft(&self, rollout: &RolloutId, by: &str) -> Result<(), RequestError> {
+        let draft = self.replica.with(|state| {
+            let spec = state.rollouts.created(rollout).filter(|spec| spec.model.is_none())?;
+            Some((state.rollouts.members(rollout), LayerUpdate { layer: spec.layer.cloned(), document: spec.target }))
+        });
+        let Some((members, update)) = draft else { return Ok(()) };
+        self.checks.prepare_targets(&members, &update, by).await
+    }
+
+    fn progress(&self, rollout: &RolloutId) -> Option<Progress> {
+        self.replica.with(|state| state.rollouts.progress(rollout))
+    }
+
+    /// Waits briefly for `condition` to hold. An operator's previous request may have gone to another cloud process and
+    /// not have reached this one yet.
+    async fn wait_for(&self, condition: impl Fn(&ControlState) -> bool) -> bool {
+        for _ in 0..WAIT_POLLS_MAX {
+            if self.replica.with(&condition) {
+                return true;
+            }
+            tokio::time::sleep(WAIT_POLL_INTERVAL).await;
+        }
+        self.replica.with(condition)
+    }
+}
+
+fn created_event(request: &RolloutRequest) -> EventKind {
+    EventKind::Created {
+        rollout: RolloutId::from(request.id.as_str()),
+        target: request.document.map(target),
+        layer: request.layer.clone(),
+        model: request.model.clone(),
+        plan: request.plan.clone(),
+        reason: request.reason.clone(),
+        audience: request.audience(),
+        rollback: request.rollback,
+    }
+}
+
+fn check_rollout(request: &RolloutRequest) -> Result<(), RequestError> {
+    let refused = |text: String| Err(RequestError::Invalid(text));
+    created_event(request).check().map_err(RequestError::invalid)?;
+    if request.id.chars().any(|c| !(c.is_ascii_alphanumeric() || "-_.".contains(c))) {
+        return refused(format!("invalid rollout ID {:?}; use only letters, digits and -_.", request.id));
+    }
+    if request.gateways.len() > NAMED_MAX {
+        return refused(format!(
+            "the request names {} gateways, the limit for a rollout is {NAMED_MAX}",
+            request.gateways.len()
+        ));
+    }
+    check_names(&request.gateways)?;
+    if request.gateways.is_empty() && request.groups.is_empty() && !request.all {
+        return refused("the request selects no gateway; specify gateways, groups, or all".to_owned());
+    }
+    Ok(())
+}
+
+/// Fails unless all `names` are valid names of gateways.
+pub(crate) fn check_names(names: &[String]) -> Result<(), RequestError> {
+    let Some(name) = names.iter().find(|name| !is_gateway(name)) else { return Ok(()) };
+    let shown: String = name.chars().take(64).collect();
+    Err(RequestError::Invalid(format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _")))
+}
+
+fn select_gateways(state: &ControlState, request: &RolloutRequest) -> Result<ResolvedGateways, RequestError> {
+    let id = RolloutId::from(request.id.as_str());
+    let named: BTreeSet<GatewayName> = request.gateways.iter().map(|name| GatewayName::from(name.as_str())).collect();
+    let selected: BTreeSet<GatewayName> = state.audience(&request.audience()).chain(&named).cloned().collect();
+    let is_busy = |gateway: &GatewayName| state.rollouts.rollout_of(gateway).is_some_and(|other| *other != id);
+    let (busy, gateways): (Vec<GatewayName>, Vec<GatewayName>) = selected.into_iter().partition(is_busy);
+
+    let busy_named: Vec<GatewayName> = busy.iter().filter(|gateway| named.contains(*gateway)).cloned().collect();
+    if !busy_named.is_empty() && !request.skip_busy {
+        return Err(RequestError::Conflict(format!(
+            "some gateways are in active rollouts: {}; abort those rollouts (\"tidegate rollout abort\"), wait for \
+             them, or skip these gateways with --skip-busy",
+            describe_busy(state, &busy_named)
+        )));
+    }
+    let mut warnings = Vec::new();
+    let never_reported = named.iter().filter(|gateway| state.fleet.get(gateway).is_none()).count();
+    if never_reported > 0 {
+        warnings.push(format!(
+            "{never_reported} of the named gateways have never reported; check their names, or whether they are \
+             installed"
+        ));
+    }
+    if !busy.is_empty() {
+        let busy = describe_busy(state, &busy);
+        warnings.push(format!("skipped gateways that are in active rollouts: {busy}; push to them later"));
+    }
+    if request.start && gateways.is_empty() {
+        let none = "the rollout has no gateways, because none of the selected ones has reported yet; \"tidegate \
+                    gateways list\" lists the known ones";
+        return Err(RequestError::Conflict(if busy.is_empty() { none.to_owned() } else { warnings.join("\n") }));
+    }
+    if request.start && state.rollouts.progress(&id).is_none_or(|progress| progress.stage == Stage::Draft) {
+        state.rollouts.check_capacity(request.rollback)?;
+    }
+    Ok(ResolvedGateways { gateways, warnings })
+}
+
+/// Lists the first gateways with the rollouts that they are in.
+fn describe_busy(state: &ControlState, gateways: &[GatewayName]) -> String {
+    let describe = |gateway| Some(format!("{gateway} in {}", state.rollouts.rollout_of(gateway)?));
+    let shown: Vec<String> = gateways.iter().take(BUSY_SHOWN).filter_map(describe).collect();
+    match gateways.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+fn event_of_action(
+    rollout: RolloutId,
+    action: &str,
+    request: &RolloutActionRequest,
+    progress: &Progress,
+) -> Result<EventKind, RequestError> {
+    Ok(match action {
+        "start" => EventKind::Started { rollout },
+        "pause" => EventKind::Paused { rollout, reason: request.reason.clone() },
+        "resume" => EventKind::Resumed { rollout },
+        "abort" => EventKind::Aborted { rollout, reason: request.reason.clone() },
+        "approve" => EventKind::Approved { rollout, wave: request.wave.unwrap_or(progress.wave + 1) },
+        "pass" => EventKind::Passed { rollout, wave: request.wave.unwrap_or(progress.wave) },
+        "retire" => EventKind::Retired { rollout, audience: Audience { all: false, groups: request.groups.clone() } },
+        _ => {
+            let text = format!("unknown action {action:?}; the actions are {}", ACTIONS.join(", "));
+            return Err(RequestError::NotFound(text));
+        }
+    })
+}
+
+/// Returns whether the rollout is already where `event` would bring it, so that the request succeeds without a change.
+fn is_repetition(event: &EventKind, progress: &Progress) -> bool {
+    let is_aborted = matches!(progress.stage, Stage::Aborted { .. });
+    match event {
+        // A draft that was aborted has never started, and so has exposed no gateway.
+        EventKind::Started { .. } if is_aborted => progress.exposed > 0,
+        EventKind::Started { .. } => progress.stage != Stage::Draft,
+        // To retire a rollout is to stop giving it to gateways that join later. An abort does that too.
+        EventKind::Aborted { .. } | EventKind::Retired { .. } => is_aborted,
+        // The other actions fail once the rollout has ended.
+        _ if !progress.stage.is_active() => false,
+        EventKind::Paused { .. } => progress.paused.is_some(),
+        EventKind::Resumed { .. } => progress.paused.is_none(),
+        // A draft is also at wave 0, but has not begun it.
+        EventKind::Approved { wave, .. } => *wave <= progress.wave && progress.exposed > 0,
+        EventKind::Passed { wave, .. } => *wave < progress.wave,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_of_aborted_draft_is_no_repetition() {
+        let start = EventKind::Started { rollout: RolloutId::from("r") };
+        let aborted =
+            |exposed| Progress { stage: Stage::Aborted { reason: String::new() }, exposed, ..Progress::default() };
+        assert!(!is_repetition(&start, &aborted(0)));
+        assert!(is_repetition(&start, &aborted(1)));
+    }
+}

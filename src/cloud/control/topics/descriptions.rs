@@ -1,0 +1,233 @@
+//! Appends changes of tables, labels, alert rules and receivers to their topic, and applies those that are read.
+//!
+//! The topic has the receivers' secrets. Like the keys topic, it is in a namespace that no gateway may read.
+//!
+//! A message's key says what it holds, and all kinds share one version. A reader skips a key that it does not know. After
+//! a message of an unknown version, it accepts no further changes.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use super::error::{AppendError, RequestError};
+use super::progress::Topic;
+use super::replica::{Replica, SharedState};
+use crate::state::alert_rules::RuleTargets;
+use crate::state::descriptions::{ChangeOrigin, Descriptions, DescriptionsError, NewerChangeError};
+use crate::state::membership::Standing;
+use crate::state::reports::ReportedState;
+use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
+use tidegate_api::descriptions::DescriptionsChange;
+use tidegate_api::rules::GatewayNames;
+
+/// Message property with the name of the operator who made the change.
+pub(super) const BY: &str = "tg_by";
+/// Message property with the version of the topic's format. A Tidegate raises it for a message that no reader may skip,
+/// and for a new field of a table, a rule or a receiver.
+const FORMAT: &str = "tg_format";
+const FORMAT_VERSION: &str = "2";
+/// The first format has neither rules nor receivers.
+const READABLE_FORMATS: [&str; 2] = ["1", FORMAT_VERSION];
+/// Message properties with the other fields of [`ChangeOrigin`], as JSON.
+const AT_MS: &str = "tg_at_ms";
+const REPLACED: &str = "tg_replaced";
+
+/// The content of a message of the topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MessageKind {
+    Change,
+    Erasure,
+    DeviceConfigs,
+    Operator,
+}
+
+impl MessageKind {
+    const ALL: [Self; 4] = [Self::Change, Self::Erasure, Self::DeviceConfigs, Self::Operator];
+
+    /// Returns `None` for a kind that a later release has added.
+    pub(super) fn of(entry: &Entry) -> Result<Option<Self>, NewerChangeError> {
+        if entry.property(FORMAT).is_some_and(|format| !READABLE_FORMATS.contains(&format)) {
+            return Err(NewerChangeError);
+        }
+        Ok(Self::ALL.into_iter().find(|kind| entry.key.as_deref() == Some(kind.key())))
+    }
+
+    pub(super) fn message(
+        self,
+        content: &impl Serialize,
+        mut properties: Vec<(&'static str, String)>,
+    ) -> Result<OutgoingMessage, RequestError> {
+        properties.push((FORMAT, FORMAT_VERSION.to_owned()));
+        let payload = serde_json::to_vec(content).map_err(RequestError::invalid)?.into();
+        Ok(OutgoingMessage { key: self.key().to_owned(), properties, payload })
+    }
+
+    fn key(self) -> &'static str {
+        match self {
+            Self::Change => "change",
+            Self::Erasure => "erasure",
+            Self::DeviceConfigs => "device-configs",
+            Self::Operator => "operator",
+        }
+    }
+}
+
+pub struct DescriptionsTopic {
+    replica: Arc<Replica>,
+    writer: ReadBackWriter<Result<Descriptions, DescriptionsError>>,
+}
+
+impl DescriptionsTopic {
+    pub(super) fn new(replica: Arc<Replica>, writer: Writer) -> Self {
+        Self { replica, writer: ReadBackWriter::new(writer) }
+    }
+
+    /// Fails like [`require_understood`].
+    pub fn current(&self) -> Result<Descriptions, RequestError> {
+        let shared = self.replica.lock();
+        require_understood(&shared)?;
+        Ok(shared.state.descriptions.clone())
+    }
+
+    /// Fails like [`Self::current`], and until this process knows the gateways.
+    pub fn rule_targets(&self) -> Result<RuleTargets, RequestError> {
+        self.current()?;
+        self.replica.require_read(Topic::Keys)?;
+        let now_ms = self.replica.now_ms();
+        let is_current =
+            |reported: &ReportedState| reported.is_online(now_ms, self.replica.present_ms) && !reported.has_backlog();
+        Ok(self.replica.with(|state| state.alert_rules().targets(|name| state.fleet.get(name).is_some_and(is_current))))
+    }
+
+    /// Returns the gateways that have joined or reported, and are not online now. A restored server has no reports.
+    pub fn offline_gateways(&self) -> Vec<String> {
+        let now_ms = self.replica.now_ms();
+        let is_online = |reported: &ReportedState| reported.is_online(now_ms, self.replica.present_ms);
+        self.replica.with(|state| {
+            let offline = state.fleet.after(None).filter(|(_, reported)| !is_online(reported));
+            let joined = state.members.after(None).filter(|(_, gateway)| gateway.standing == Standing::Joined);
+            let unreported = joined.map(|(name, _)| name).filter(|name| state.fleet.get(name).is_none());
+            offline.map(|(name, _)| name).chain(unreported).map(ToString::to_string).collect()
+        })
+    }
+
+    /// Returns the gateways that keep rules which this cloud does not know, until the next change of the rules.
+    pub fn held_gateways(&self) -> GatewayNames {
+        self.replica.with(|state| state.alert_rules().held())
+    }
+
+    /// Appends `change` unless it has no effect, and waits until this process has read it back. Returns the result.
+    pub async fn change(&self, change: &DescriptionsChange, by: &str) -> Result<Descriptions, RequestError> {
+        let current = self.current()?;
+        let mut origin = ChangeOrigin { by: by.to_owned(), at_ms: self.replica.clock.unix_ms(), ..Default::default() };
+        if change.rules.is_some() {
+            origin.replaced = self.replica.with(|state| state.alert_rules().unknown_versions());
+        }
+        match current.effect_of(change, &origin) {
+            Ok(Some(_)) => {}
+            // The caller has read a newer version from another process, so only the topic's order can decide.
+            Ok(None) | Err(DescriptionsError::Outdated { .. }) if change.version > Some(current.version) => {}
+            Ok(None) => return Ok(current),
+            Err(error) => return Err(error.into()),
+        }
+        let message = MessageKind::Change.message(change, properties_of(origin))?;
+        Ok(self.writer.write(message, AppendError::NotReadBack).await??)
+    }
+
+    pub(super) fn record_newer_change(&self) {
+        tracing::error!("{NewerChangeError}");
+        self.replica.lock().state.descriptions.has_newer_change = true;
+    }
+
+    pub(super) fn apply(&self, entry: &Entry) {
+        let change = serde_json::from_slice::<DescriptionsChange>(entry.payload.as_deref().unwrap_or_default());
+        let mut shared = self.replica.lock();
+        shared.progress.descriptions.problem = None;
+        let state = &mut shared.state;
+        match change {
+            Ok(change) => {
+                let applied = state.apply_descriptions(&change, origin_of(entry));
+                self.writer.notify(entry, applied.map(|()| state.descriptions.clone()));
+            }
+            // The error's text can quote a secret.
+            Err(error) => {
+                tracing::warn!(column = error.column(), "skipping an invalid message in the descriptions topic")
+            }
+        }
+    }
+}
+
+/// Fails unless this process has read the topic once, and understood all of it.
+pub(super) fn require_understood(shared: &SharedState) -> Result<(), RequestError> {
+    shared.progress.require_read(Topic::Descriptions)?;
+    if shared.state.descriptions.has_newer_change {
+        return Err(RequestError::unavailable(NewerChangeError));
+    }
+    Ok(())
+}
+
+fn properties_of(origin: ChangeOrigin) -> Vec<(&'static str, String)> {
+    // Serializing numbers cannot fail.
+    let replaced = serde_json::to_string(&origin.replaced).unwrap_or_default();
+    vec![(BY, origin.by), (AT_MS, origin.at_ms.to_string()), (REPLACED, replaced)]
+}
+
+fn origin_of(entry: &Entry) -> ChangeOrigin {
+    ChangeOrigin {
+        by: entry.property(BY).unwrap_or_default().to_owned(),
+        at_ms: entry.property(AT_MS).and_then(|text| text.parse().ok()).unwrap_or_default(),
+        replaced: entry.property(REPLACED).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default(),
+    }
+}
+
+impl From<DescriptionsError> for RequestError {
+    fn from(error: DescriptionsError) -> Self {
+        match error {
+            DescriptionsError::Outdated { .. } => Self::conflict(error),
+            _ => Self::invalid(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_topics::EntryId;
+    use serde_json::json;
+    use tidegate_common::formats::{Sample, Unknown};
+
+    fn entry(key: &str, properties: &[(&str, String)]) -> Entry {
+        let properties = properties.iter().map(|(name, value)| (name.to_string(), value.clone())).collect();
+        let position = EntryId { ledger: 1, entry: 1 };
+        Entry { position, key: Some(key.to_owned()), properties, published_ms: 0, sequence_id: 0, payload: None }
+    }
+
+    #[test]
+    fn change_matches_its_sample() {
+        Sample::named("descriptions.json").check_json::<DescriptionsChange>(Unknown::Refused);
+    }
+
+    #[test]
+    fn keys_and_properties_match_their_sample() {
+        let origin = ChangeOrigin { by: "ada".to_owned(), at_ms: 5, replaced: [3, 4].into() };
+        let mut lines = String::new();
+        for kind in MessageKind::ALL {
+            let properties = if kind == MessageKind::Change { properties_of(origin.clone()) } else { Vec::new() };
+            let message = kind.message(&(), properties).unwrap();
+            assert_eq!(MessageKind::of(&entry(&message.key, &message.properties)), Ok(Some(kind)));
+            lines += &format!("{}\n", json!([message.key, message.properties]));
+        }
+        Sample::named("descriptions-messages.json").check_bytes(lines);
+        let ChangeOrigin { by, at_ms, replaced } = origin_of(&entry("change", &properties_of(origin.clone())));
+        assert_eq!((by, at_ms, replaced), (origin.by, origin.at_ms, origin.replaced));
+    }
+
+    #[test]
+    fn unknown_key_is_skipped_but_unknown_version_never_is() {
+        let kind_of = |key, version: &str| MessageKind::of(&entry(key, &[(FORMAT, version.to_owned())]));
+        assert_eq!(kind_of("later", FORMAT_VERSION), Ok(None));
+        for key in MessageKind::ALL.map(MessageKind::key).into_iter().chain(["later"]) {
+            assert_eq!(kind_of(key, "3"), Err(NewerChangeError));
+        }
+    }
+}

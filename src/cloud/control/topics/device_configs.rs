@@ -1,0 +1,72 @@
+//! Appends changes of the devices' configurations to the descriptions topic, and applies those that are read.
+
+use std::sync::Arc;
+
+use super::descriptions::{BY, MessageKind, require_understood};
+use super::error::{AppendError, RequestError};
+use super::replica::Replica;
+use crate::state::device_configs::{ConfigsChange, ConfigsError, ConfigsRecord};
+use crate::state::rollout::GatewayName;
+use tidegate_topics::{Entry, ReadBackWriter, Writer};
+
+pub struct DeviceConfigsTopic {
+    replica: Arc<Replica>,
+    writer: ReadBackWriter<Result<usize, ConfigsError>>,
+}
+
+impl DeviceConfigsTopic {
+    pub(super) fn new(replica: Arc<Replica>, writer: Writer) -> Self {
+        Self { replica, writer: ReadBackWriter::new(writer) }
+    }
+
+    /// Appends `change` unless it has no effect, and waits until this process has read it back. Returns the number of
+    /// devices that it has changed.
+    pub async fn change(&self, change: ConfigsChange, by: &str) -> Result<usize, RequestError> {
+        require_understood(&self.replica.lock())?;
+        let record = ConfigsRecord { by: by.to_owned(), at_ms: self.replica.clock.unix_ms(), change };
+        // The topic must also tell of a recovery that changes nothing.
+        if !matches!(record.change, ConfigsChange::Recover { .. }) {
+            let effect = self.replica.with(|state| state.device_configs.effect_of(&record));
+            if effect.map_err(RequestError::invalid)?.changed == 0 {
+                return Ok(0);
+            }
+        }
+        let message = MessageKind::DeviceConfigs.message(&record, vec![(BY, record.by.clone())])?;
+        self.writer.write(message, AppendError::NotReadBack).await?.map_err(RequestError::invalid)
+    }
+
+    /// Like [`Self::change`], for a change that matters only if `gateway` has configurations. Returns a warning if it
+    /// fails.
+    pub async fn follow_gateway(&self, gateway: &GatewayName, change: ConfigsChange, by: &str) -> Option<String> {
+        if self.replica.with(|state| state.device_configs.of(gateway.as_str()).devices.is_empty()) {
+            return None;
+        }
+        let error = self.change(change, by).await.err()?;
+        Some(format!("the configurations of its devices are still listed only for {gateway}: {error}"))
+    }
+
+    pub(super) fn apply(&self, entry: &Entry) {
+        let Ok(record) = serde_json::from_slice::<ConfigsRecord>(entry.payload.as_deref().unwrap_or_default()) else {
+            return tracing::warn!("skipping an invalid change of device configurations in the descriptions topic");
+        };
+        let state = &mut self.replica.lock().state;
+        let applied = state.device_configs.apply(&record);
+        let changed = applied.iter().flat_map(|(gateways, _)| gateways);
+        let recovered = if let ConfigsChange::Recover { gateway, .. } = &record.change { Some(gateway) } else { None };
+        state.configs_to_check.extend(changed.chain(recovered).map(|gateway| GatewayName::from(gateway.as_str())));
+        self.writer.notify(entry, applied.map(|(_, changed)| changed));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_common::formats::{Sample, Unknown};
+
+    #[test]
+    fn records_match_their_sample() {
+        Sample::named("device-configs-topic.json")
+            .except(&["Content refuses unknown fields"])
+            .check_json::<ConfigsRecord>(Unknown::FieldsIgnored);
+    }
+}

@@ -1,0 +1,70 @@
+//! Appends events to the rollout log, and applies those that are read.
+
+use std::sync::Arc;
+
+use super::error::AppendError;
+use super::replica::Replica;
+use crate::state::ApplyResult;
+use crate::state::rollout::{Author, Event, EventKind, EventRejection};
+use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
+use tidegate_common::sys::random;
+
+pub struct RolloutLog {
+    replica: Arc<Replica>,
+    writer: ReadBackWriter<ApplyResult>,
+}
+
+impl RolloutLog {
+    pub(super) fn new(replica: Arc<Replica>, writer: Writer) -> Self {
+        Self { replica, writer: ReadBackWriter::new(writer) }
+    }
+
+    /// Appends an event, and waits until it has been read back. The inner error says why it had no effect.
+    ///
+    /// If the log is empty, [`EventKind::Begun`] is appended first, and in a new term [`EventKind::Moved`].
+    pub async fn append(&self, event: Event) -> Result<Result<(), EventRejection>, AppendError> {
+        if self.replica.with(|state| state.rollouts.index()) == 0 {
+            // If two processes race here, the log rejects the second of these events.
+            let what = EventKind::Begun { id: random::hex16() };
+            self.write(&Event { at_ms: event.at_ms, by: event.by.clone(), what }).await?;
+        }
+        let term = self.replica.cluster.term();
+        if self.replica.with(|state| state.rollouts.moved_in()) != term {
+            self.write(&Event { at_ms: event.at_ms, by: event.by.clone(), what: EventKind::Moved { term } }).await?;
+        }
+        Ok(self.write(&event).await?.result)
+    }
+
+    /// Like [`Self::append`], for an event of the operator `by`.
+    pub async fn append_as_operator(
+        &self,
+        by: &str,
+        what: EventKind,
+    ) -> Result<Result<(), EventRejection>, AppendError> {
+        self.append(Event { at_ms: self.replica.now_ms(), by: Author::Operator { name: by.to_owned() }, what }).await
+    }
+
+    async fn write(&self, event: &Event) -> Result<ApplyResult, AppendError> {
+        // Serializing strings, numbers and lists cannot fail.
+        let payload = serde_json::to_vec(event).unwrap_or_default().into();
+        let message = OutgoingMessage { key: "event".to_owned(), properties: Vec::new(), payload };
+        self.writer.write(message, AppendError::NotReadBack).await
+    }
+
+    pub(super) fn apply(&self, entry: &Entry) {
+        let mut shared = self.replica.lock();
+        shared.progress.log.problem = None;
+        let previous_unknown = shared.state.unknown_event;
+        let applied = shared.state.apply_event(entry.payload.as_deref());
+        if shared.state.unknown_event != previous_unknown {
+            tracing::error!(
+                index = applied.index,
+                "the rollout log has an event from a newer Tidegate version, so this process cannot manage rollouts; \
+                 upgrade it"
+            );
+        }
+        shared.discard_sends_unless_leader();
+        shared.unsaved_events.add(entry);
+        self.writer.notify(entry, applied);
+    }
+}

@@ -1,0 +1,169 @@
+//! Keeps each device's last values, and each series at several resolutions. docs/reference/history.md describes the
+//! behavior and the limits.
+//!
+//! ```text
+//! files of a sink ─► follower ─► batch ─► database ─► drawing ─► chart, listing
+//!        │                                   ▲           ▲
+//!        └─► reread ─► repair ───────────────┘           │
+//!               └────────────────────────────────────────┘
+//! ```
+//! The *follower* is the thread that reads the sink's files. A *bookmark* says which events of a lane it has read.
+//!
+//! Architecture invariant: history only reads what a sink has committed. No sink knows of it, or waits for it.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use self::axis::AxisError;
+use self::database::Database;
+use tidegate_store::erasure::Erasures;
+use tidegate_store::forecast::history::HistoryGrowth;
+use tidegate_store::stored::FileError;
+use tidegate_store::stored::scan::StoredEvents;
+use tidegate_api::history::Progress;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::quarantine::QuarantineError;
+use tidegate_config::history::History as Settings;
+use tidegate_readings::series::SeriesTables;
+
+mod axis;
+pub mod batch;
+mod chart;
+pub mod context;
+mod database;
+mod device;
+mod drawing;
+mod erasure;
+mod events;
+pub mod follower;
+mod level;
+pub mod listing;
+mod name_map;
+pub mod query;
+mod repair;
+mod reread;
+mod room;
+#[cfg(test)]
+mod tests;
+mod windows;
+
+#[derive(Debug, thiserror::Error)]
+pub enum HistoryError {
+    #[error("cannot use the history's database: {0}")]
+    Database(#[from] rusqlite::Error),
+    #[error("cannot read the stored events: {0}")]
+    Files(#[from] std::io::Error),
+    #[error(
+        "{} has schema version {version}, but this Tidegate reads only version {}; run the Tidegate that wrote it, or \
+         move the file and its -wal file away to derive history from the stored events",
+        path.display(), database::VERSION
+    )]
+    Version { path: PathBuf, version: i64 },
+    #[error("the history's database is damaged: {0}")]
+    Quarantine(#[from] QuarantineError),
+    #[error(transparent)]
+    Axis(#[from] AxisError),
+    #[error("the history is not available: it is being opened")]
+    Opening,
+    /// `problem` is the follower's last error, as the console shows it.
+    #[error("the history is not available: {problem}")]
+    Stopped { problem: String },
+}
+
+impl From<FileError> for HistoryError {
+    fn from(error: FileError) -> Self {
+        Self::Files(error.into())
+    }
+}
+
+/// The state that the follower writes and the queries read. The methods block on disk I/O.
+pub struct History {
+    /// The directory of the database.
+    dir: PathBuf,
+    /// The files of the sink that history follows.
+    stored: Arc<StoredEvents>,
+    settings: Settings,
+    clock: Clock,
+    /// `None` until the follower has opened it, and after the follower has failed.
+    database: Mutex<Option<Database>>,
+    progress: Mutex<Progress>,
+    /// The fleet's tables. Until they are known, the database's copy applies.
+    wanted_tables: Mutex<Option<Arc<SeriesTables>>>,
+}
+
+impl History {
+    pub fn new(dir: PathBuf, sink_dir: PathBuf, settings: Settings, clock: Clock) -> Self {
+        Self {
+            dir,
+            stored: Arc::new(StoredEvents::new(sink_dir)),
+            settings,
+            clock,
+            database: Mutex::default(),
+            progress: Mutex::default(),
+            wanted_tables: Mutex::default(),
+        }
+    }
+
+    /// Makes history carry out `erasures`, and leave out the stored events that they cover.
+    pub fn with_erasures(self, erasures: Erasures) -> Self {
+        let mut stored = StoredEvents::new(self.stored.dir().to_owned());
+        stored.erasures = erasures;
+        Self { stored: Arc::new(stored), ..self }
+    }
+
+    /// Sets the `[[series]]` tables. They apply once the follower has noticed them, usually within a second.
+    pub fn set_tables(&self, tables: Arc<SeriesTables>) {
+        *self.wanted_tables.lock().unwrap_or_else(PoisonError::into_inner) = Some(tables);
+    }
+
+    pub fn progress(&self) -> Progress {
+        self.lock_progress().clone()
+    }
+
+    pub fn stored(&self) -> &Arc<StoredEvents> {
+        &self.stored
+    }
+
+    fn open_database(&self) -> Result<(), HistoryError> {
+        let database = Database::open(&self.dir, &self.settings, &self.clock)?;
+        *self.lock_database() = Some(database);
+        Ok(())
+    }
+
+    /// Discards the changes since the last commit.
+    fn close_database(&self) {
+        *self.lock_database() = None;
+    }
+
+    /// Runs `work` while no other thread uses the database.
+    fn with_database<T>(&self, work: impl FnOnce(&mut Database) -> rusqlite::Result<T>) -> Result<T, HistoryError> {
+        if let Some(database) = self.lock_database().as_mut() {
+            return Ok(work(database)?);
+        }
+        match self.progress().problem {
+            Some(problem) => Err(HistoryError::Stopped { problem }),
+            None => Err(HistoryError::Opening),
+        }
+    }
+
+    fn wanted_tables(&self) -> Option<Arc<SeriesTables>> {
+        self.wanted_tables.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn lock_database(&self) -> MutexGuard<'_, Option<Database>> {
+        self.database.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a sentence for each way in which the size limit cuts the history of `gateway`, or of any gateway.
+    pub fn cuts(&self, gateway: Option<&str>) -> Result<Vec<String>, HistoryError> {
+        room::cuts(self, gateway)
+    }
+
+    pub fn growth(&self) -> Result<HistoryGrowth, HistoryError> {
+        room::growth(self)
+    }
+}

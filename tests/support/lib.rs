@@ -1,0 +1,117 @@
+//! Helpers for end-to-end tests and benchmarks: real servers, simulated devices, delivery checks, a fault-injecting
+//! proxy and seeded randomness.
+//!
+//! Start with [`gateway::Gateway`] for a test of one gateway, and with [`site::Site`] if it also needs a broker and a
+//! cloud. Each server uses free ports and its own directory, and stops when dropped.
+#![allow(dead_code, clippy::unwrap_used)] // a bench uses only a part
+
+pub mod broker;
+pub mod certificates;
+pub mod clickhouse;
+pub mod cloud;
+pub mod collector;
+pub mod control_link;
+pub mod count;
+pub mod fake_cloud;
+pub mod files;
+pub mod gateway;
+pub mod http_devices;
+pub mod joining;
+pub mod keys;
+pub mod lane_producer;
+pub mod modbus;
+pub mod models;
+pub mod mosquitto;
+pub mod mqtt;
+pub mod mqtt_devices;
+pub mod mqtt_mutator;
+pub mod mqtt_oracle;
+pub mod mqtt_subscriber;
+pub mod namespace;
+pub mod nodejs;
+pub mod openapi;
+pub mod oracle;
+pub mod outbox;
+pub mod pgbouncer;
+pub mod ports;
+pub mod postgres;
+pub mod process;
+pub mod provision;
+pub mod proxy;
+pub mod pulsar_client;
+pub mod python;
+pub mod random;
+pub mod raw_producer;
+pub mod receiver;
+pub mod resource_usage;
+pub mod running_time;
+pub mod s3;
+pub mod server;
+pub mod setup;
+pub mod simulated_gateway;
+pub mod site;
+pub mod tokens;
+pub mod topic;
+pub mod trial;
+pub mod uplink;
+pub mod witness;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// The program under test.
+pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+
+/// Polls `state` until it satisfies `done`. On timeout, panics with `what` and the last state.
+pub async fn eventually<S: std::fmt::Debug>(
+    what: &str,
+    within: Duration,
+    mut state: impl FnMut() -> S,
+    done: impl Fn(&S) -> bool,
+) -> S {
+    let begun = Instant::now();
+    loop {
+        let now = state();
+        if done(&now) {
+            return now;
+        }
+        assert!(begun.elapsed() < within, "not within {within:?}: {what}; last seen: {now:?}");
+        tokio::time::sleep(process::pause_since(begun)).await;
+    }
+}
+
+/// Waits until `count` exceeds `enough`. Within a fixed time, a busy machine might do too little for the test to prove
+/// anything.
+pub fn wait_for_count(what: &str, enough: u64, count: impl Fn() -> u64) {
+    let begun = Instant::now();
+    loop {
+        let counted_at = Instant::now();
+        let reached = count();
+        if reached > enough {
+            return;
+        }
+        assert!(begun.elapsed() < Duration::from_secs(120), "{reached} of {enough} {what}");
+        // A count that runs the program or reads files must leave time for what it awaits.
+        std::thread::sleep(counted_at.elapsed().max(Duration::from_millis(10)));
+    }
+}
+
+/// Reads a number from the environment, for the long versions of tests.
+pub fn setting(name: &str, default: u64) -> u64 {
+    match std::env::var(name) {
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")),
+        Err(_) => default,
+    }
+}
+
+/// Returns `short`, or `full` if `TIDEGATE_TEST_FULL_SIZES=1` is set, as it is in the nightly workflow.
+pub fn size<T>(short: T, full: T) -> T {
+    if setting("TIDEGATE_TEST_FULL_SIZES", 0) == 0 { short } else { full }
+}
+
+/// Returns the path in the environment variable `name`, or `default` in the repository. Panics if it does not exist.
+fn installed(name: &str, default: &str) -> PathBuf {
+    let path = std::env::var_os(name).map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join(default), Into::into);
+    assert!(path.exists(), "{} is missing; run scripts/test.sh --install", path.display());
+    path
+}

@@ -1,0 +1,117 @@
+//! Runs S3Proxy, an S3 server that checks signatures and stores objects as files, until dropped.
+
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use super::ports::free_port;
+use super::process::output_file;
+
+/// Startup timeout.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+const KEY: &str = "tidegate-test";
+const SECRET: &str = "not-a-secret";
+const BUCKET: &str = "events";
+
+/// An S3 server that keeps its data across kills and restarts.
+pub struct S3 {
+    dir: tempfile::TempDir,
+    port: u16,
+    server: Option<Child>,
+}
+
+impl S3 {
+    pub fn start() -> Self {
+        let mut this = Self { dir: tempfile::tempdir().unwrap(), port: free_port(), server: None };
+        std::fs::create_dir_all(this.objects()).unwrap();
+        std::fs::write(this.dir.path().join("secret"), SECRET).unwrap();
+        let properties = format!(
+            "s3proxy.endpoint=http://127.0.0.1:{}\ns3proxy.authorization=aws-v4\ns3proxy.identity={KEY}\ns3proxy.credential={SECRET}\n\
+             jclouds.provider=filesystem\njclouds.identity=x\njclouds.credential=x\njclouds.filesystem.basedir={}\n",
+            this.port,
+            this.dir.path().join("buckets").display()
+        );
+        std::fs::write(this.dir.path().join("properties"), properties).unwrap();
+        this.restart();
+        this
+    }
+
+    /// Keys of a `[[sink]]` for its bucket.
+    pub fn keys(&self) -> String {
+        format!(
+            "bucket = \"http://127.0.0.1:{}/{BUCKET}/plant-7\"\naccess_key = \"{KEY}\"\nsecret_key_file = \"{}\"\n",
+            self.port,
+            self.dir.path().join("secret").display()
+        )
+    }
+
+    /// The bucket's objects, as files.
+    pub fn objects(&self) -> PathBuf {
+        self.dir.path().join("buckets").join(BUCKET)
+    }
+
+    /// Starts it (again) and waits until it answers.
+    pub fn restart(&mut self) {
+        assert!(self.server.is_none(), "the server still runs");
+        let log = output_file(&self.dir.path().join("log"));
+        let mut command = Command::new("java");
+        let logging = self.dir.path().join("logback.xml");
+        std::fs::write(&logging, "<configuration><root level=\"WARN\"/></configuration>").unwrap();
+        command.arg(format!("-Dlogback.configurationFile={}", logging.display()));
+        // These options save processor time in a server that lives for seconds.
+        command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
+        command.arg("-cp").arg(jars().join("*")).args(["org.gaul.s3proxy.Main", "--properties"]);
+        command.arg(self.dir.path().join("properties")).stdin(Stdio::null());
+        self.server = Some(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+        let begun = Instant::now();
+        while std::net::TcpStream::connect(("127.0.0.1", self.port)).is_err() {
+            let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
+            assert!(begun.elapsed() < PATIENCE, "the S3 server does not answer\n{log}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Kills the server and deletes its unfinished uploads, which it writes as NAME-UUID before renaming them.
+    pub fn kill9(&mut self) {
+        if let Some(mut server) = self.server.take() {
+            let _ = server.kill();
+            let _ = server.wait();
+            remove_unfinished(&self.objects());
+        }
+    }
+}
+
+fn remove_unfinished(dir: &Path) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            remove_unfinished(&path);
+        } else if path.extension().is_some_and(|e| e != "zst" && e != "parquet") {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
+}
+
+impl Drop for S3 {
+    fn drop(&mut self) {
+        self.kill9();
+    }
+}
+
+/// Returns the directory of the server's JAR files, downloading them on first use.
+fn jars() -> PathBuf {
+    let dir = crate::scratch_dir().join("s3proxy-4.1.0");
+    let lock = std::fs::File::create(dir.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+    if !dir.join("complete").exists() {
+        let pom = concat!(env!("CARGO_MANIFEST_DIR"), "/s3/pom.xml");
+        let mut maven = Command::new("mvn");
+        maven.args(["-q", "-B", "-f", pom, "dependency:copy-dependencies"]);
+        let out = maven.arg(format!("-DoutputDirectory={}", dir.display())).output();
+        let got = out.as_ref().is_ok_and(|out| out.status.success());
+        assert!(got, "Maven (Debian: apt-get install maven) cannot fetch S3Proxy: {out:?}");
+        std::fs::write(dir.join("complete"), "").unwrap();
+    }
+    dir
+}
