@@ -8,18 +8,15 @@
 
 #![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 
-#[path = "../tests/support/lib.rs"]
-mod support;
-
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use support::broker::Broker;
-use support::cloud::Cloud;
-use support::lane_producer::PARTITIONS;
-use support::postgres::Postgres;
-use support::uplink::{InProcessUplink, config};
+use tidegate_support::broker::Broker;
+use tidegate_support::cloud::Cloud;
+use tidegate_support::lane_producer::PARTITIONS;
+use tidegate_support::postgres::Postgres;
+use tidegate_support::uplink::{InProcessUplink, config};
 
 const DEVICES: u64 = 50;
 
@@ -27,8 +24,8 @@ const DEVICES: u64 = 50;
 const REPORTED: [(u64, f64); 3] = [(100, 2_200.0), (500, 4_100.0), (5000, 4_100.0)];
 
 fn main() {
-    let client =
-        std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: scripts/bench.sh builds it and sets this");
+    let client = std::env::var("TIDEGATE_BENCH_CLIENT")
+        .expect("TIDEGATE_BENCH_CLIENT: scripts/bench.sh builds it and sets this");
     let (events, bytes, rows) =
         (argument("--events", 1_000_000), argument("--bytes", 256), argument("--rows", 200_000));
     let (broker, dir) = (Broker::pulsar(), tempfile::tempdir().unwrap());

@@ -6,8 +6,6 @@
 
 #[path = "compare/builds.rs"]
 mod builds;
-#[path = "../tests/support/lib.rs"]
-mod support;
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -17,12 +15,12 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use support::broker::Broker;
-use support::process::Tidegate;
-use support::resource_usage::Usage;
-use support::setup;
-use support::uplink::{InProcessUplink, config, event};
 use tidegate_config::joined::{self, Joined};
+use tidegate_support::broker::Broker;
+use tidegate_support::process::Tidegate;
+use tidegate_support::resource_usage::Usage;
+use tidegate_support::setup;
+use tidegate_support::uplink::{InProcessUplink, config, event};
 
 const BATCH: u64 = 1000;
 const SENDERS: u64 = 4;
@@ -55,8 +53,8 @@ fn main() {
         bytes: argument("--bytes", 256),
         devices: argument("--devices", 10_000),
     };
-    let client =
-        std::env::var("TIDEGATE_BENCH_CLIENT").expect("TIDEGATE_BENCH_CLIENT: scripts/bench.sh builds it and sets this");
+    let client = std::env::var("TIDEGATE_BENCH_CLIENT")
+        .expect("TIDEGATE_BENCH_CLIENT: scripts/bench.sh builds it and sets this");
     let dir = tempfile::tempdir().expect("a temporary directory");
     let broker = Broker::pulsar();
     setup::provision_lanes(&builds::current(), dir.path(), &broker, &["telemetry", "official"], 1);

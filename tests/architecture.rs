@@ -18,7 +18,10 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),
     ("src/edge/app/agents", &["crate::app", "crate::ingest"]),
-    ("src/edge/analytics/alerts", &["crate::agents", "crate::app", "crate::ingest", "tidegate_uplink", "tidegate_pulsar"]),
+    (
+        "src/edge/analytics/alerts",
+        &["crate::agents", "crate::app", "crate::ingest", "tidegate_uplink", "tidegate_pulsar"],
+    ),
     ("src/edge/decode", &["tidegate_identity", "tidegate_storage::outbox::Outbox", "tokio::net"]),
     (
         "src/edge/analytics/inference",

@@ -20,5 +20,6 @@ mod models;
 mod mqtt;
 mod security;
 mod summaries;
-mod support;
 mod uplink;
+
+use tidegate_support as support;

@@ -12,16 +12,6 @@ mod load;
 mod servers;
 mod slow_core;
 mod table;
-#[path = "../../tests/support"]
-#[allow(dead_code)]
-mod support {
-    pub mod broker;
-    pub mod ports;
-    pub mod process;
-    pub mod proxy;
-    pub mod resource_usage;
-    pub mod setup;
-}
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -29,8 +19,8 @@ use std::time::{Duration, Instant};
 use load::{Load, LoadResult};
 use servers::{Deliveries, Kind, Reader, Server};
 use slow_core::SlowCore;
-use support::broker::Broker;
 use table::Rounds;
+use tidegate_support::broker::Broker;
 
 /// As in benches/http_ingest.rs.
 const CONNECTIONS: u64 = 64;

@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::builds;
-use super::support::broker::Broker;
-use super::support::ports::free_port;
-use super::support::process::Tidegate;
-use super::support::resource_usage::Usage;
-use super::support::setup;
+use tidegate_support::broker::Broker;
+use tidegate_support::ports::free_port;
+use tidegate_support::process::Tidegate;
+use tidegate_support::resource_usage::Usage;
+use tidegate_support::setup;
 
 /// Startup timeout.
 const READY_MAX: Duration = Duration::from_secs(30);

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::START_MAX;
-use super::support::ports::{free_port, free_ports};
-use super::support::process::Tidegate;
+use tidegate_support::ports::{free_port, free_ports};
+use tidegate_support::process::Tidegate;
 
 const PULSAR_SCRIPT: &str = "deploy/pulsar/pulsar.sh";
 

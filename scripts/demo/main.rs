@@ -5,15 +5,6 @@
 
 mod broker;
 mod readings;
-#[path = "../../tests/support"]
-#[allow(dead_code, clippy::unwrap_used)] // shared with the tests
-mod support {
-    pub mod files;
-    pub mod http_devices;
-    pub mod oracle;
-    pub mod ports;
-    pub mod process;
-}
 
 use std::fs::File;
 use std::io::Read as _;
@@ -24,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use broker::Broker;
 use clap::Parser;
-use support::http_devices::{HttpDevices, Plan, simulated};
-use support::oracle::{Verdict, judge};
-use support::process::Tidegate;
+use tidegate_support::http_devices::{HttpDevices, Plan, simulated};
+use tidegate_support::oracle::{Verdict, judge};
+use tidegate_support::process::Tidegate;
 
 /// Time limit for a cold start of the broker.
 const BROKER_START_MAX: Duration = Duration::from_secs(120);
@@ -121,7 +112,7 @@ fn demonstrate(options: &Options) -> Result<Verdict, String> {
     let watched = watch(&mut system, &fleet, total)?;
     let timings = Timings { longest_wait: fleet.longest_wait(), repeated: fleet.refused(), ..watched };
     let ledger = fleet.stop();
-    let arrivals = support::files::read_events(&system.events_dir)?;
+    let arrivals = tidegate_support::files::read_events(&system.events_dir)?;
     let verdict = judge(&ledger, arrivals);
     print_table(&verdict, &timings, &system);
     if verdict.is_clean() && !options.exit {
@@ -211,7 +202,7 @@ fn start_cloud(program: &Path, dir: &Path, config: &str) -> Result<Tidegate, Str
 
 /// Runs a command of `program`, and returns its standard output.
 fn succeed(program: &Path, words: &[&str]) -> Result<String, String> {
-    let (code, out, err) = support::process::run(program, words);
+    let (code, out, err) = tidegate_support::process::run(program, words);
     if code == 0 { Ok(out) } else { Err(format!("tidegate {} exited with code {code}:\n{out}{err}", words[0])) }
 }
 

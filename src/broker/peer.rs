@@ -1,11 +1,12 @@
 //! The side of a client connection that topics see: its output queue, and a check that it is still alive.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use prost::Message;
 use pulsar::message::proto::{
     CommandActiveConsumerChange, CommandMessage, CommandPing, MessageIdData, base_command::Type,

@@ -5,9 +5,10 @@
 //! recent ones, and an honest role waits at most that long.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use pulsar::message::proto::ServerError;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;

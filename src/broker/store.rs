@@ -4,8 +4,9 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 
+use parking_lot::{Mutex, MutexGuard};
 use pulsar::message::proto::ServerError;
 use tokio::sync::{Notify, oneshot};
 
@@ -63,7 +64,7 @@ impl Store {
 
 /// Locks a mutex even after a panic, which must cost only the connection that caused it.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Counts the bytes of segment files against `broker.disk_max` and against the free space of their disk.

@@ -10,7 +10,7 @@ use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::run::defer_reloads;
 use tidegate_config::{Env, LocalConfig};
 use tidegate_edge::agents::startup::ConfigInput;
-use tidegate_edge::{app, upgrade};
+use tidegate_edge::upgrade;
 
 pub const AFTER: &str = "\
 First steps, without a configuration file or a broker:
@@ -64,5 +64,5 @@ pub fn run(args: &EdgeArgs) -> Result<(), CliError> {
         has_launcher: true,
         diagnostics,
     };
-    app::edge(source, logs).map_err(CliError::from)
+    tidegate_edge::run::edge(source, logs).map_err(CliError::from)
 }

@@ -51,8 +51,10 @@ pub(super) fn set_groups(groups: &[u32]) -> std::io::Result<()> {
 /// Injects failures into this process's file system calls. The test binary overrides the C functions that the standard
 /// library and sled call. Unless a fault is armed, they forward to the kernel.
 pub mod faults {
+    use std::sync::OnceLock;
     use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
-    use std::sync::{Mutex, OnceLock};
+
+    use parking_lot::Mutex;
 
     /// Number of file system calls until one fails; 0 if no fault is armed.
     static LEFT: AtomicU64 = AtomicU64::new(0);
@@ -68,7 +70,7 @@ pub mod faults {
     /// Disarms the fault and returns the name of the call that failed, if any.
     pub fn disarm() -> Option<&'static str> {
         LEFT.store(0, Ordering::Release);
-        FAILED.lock().unwrap().take()
+        FAILED.lock().take()
     }
 
     /// Inode of the file whose `fdatasync` fails, as on a failing disk; 0 for none.
@@ -84,7 +86,7 @@ pub mod faults {
         if left != Ok(1) {
             return false;
         }
-        *FAILED.lock().unwrap() = Some(call);
+        *FAILED.lock() = Some(call);
         // SAFETY: errno is thread-local.
         unsafe { *libc::__errno_location() = ERRNO.load(Ordering::Acquire) };
         true

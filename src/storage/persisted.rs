@@ -4,9 +4,9 @@
 //! response that depends on the state waits until all earlier records are durable. If the journal fails, the state is
 //! rewritten from memory.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::journal::running_timeline::{Millis, RunningTimeline};
@@ -102,7 +102,7 @@ impl<S: JournaledState> PersistentState<S> {
 
     pub fn lock(&self) -> MutexGuard<'_, S> {
         // Poisoning is harmless: every change is applied in one step, so a panic cannot leave a partial one.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Changes the state and appends the records to the journal, without waiting for the disk.

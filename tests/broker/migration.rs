@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::stored_in;
 use crate::support::files::read_events;
@@ -24,7 +25,6 @@ use crate::support::process::{Tidegate, run};
 use crate::support::{topic, wait_for_count};
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_pulsar::names;
-use crate::support::binary;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const TENANT: &str = "plant";

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
 use crate::support::joining::{fake_token, start_gateway};
@@ -15,7 +16,6 @@ use crate::support::uplink::{InProcessUplink, config};
 use crate::support::{eventually, setup, topic};
 use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
-use crate::support::binary;
 
 const WITHIN: Duration = Duration::from_secs(90);
 
@@ -46,8 +46,7 @@ fn stored(broker: &Broker) -> Vec<u64> {
 fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
     let (file, toml) = (dir.join("dry-run.toml"), setup::cloud_toml(broker, &["telemetry"], PARTITIONS));
     std::fs::write(&file, toml.replace("[pulsar]\n", &format!("[pulsar]\ntenant = {tenant:?}\n"))).unwrap();
-    let (code, out, err) =
-        run(binary(), &["broker", "provision", "--dry-run", "--config", &file.to_string_lossy()]);
+    let (code, out, err) = run(binary(), &["broker", "provision", "--dry-run", "--config", &file.to_string_lossy()]);
     (code, out + &err)
 }
 

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use tidegate_fleet::artifact::PublicKey;
 
+use crate::support::binary;
 use crate::support::joining::{fake_token_with, join};
 use crate::support::keys::Keys;
 use crate::support::process::run;
-use crate::support::binary;
 
 /// A temporary directory in which CLI commands run.
 struct ConfigWorkspace(tempfile::TempDir);

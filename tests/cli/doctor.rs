@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
-use super::{binary, DoctorOutput, examined};
+use super::{DoctorOutput, binary, examined};
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 

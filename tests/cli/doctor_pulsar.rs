@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::{binary, DoctorOutput, examined};
+use super::{DoctorOutput, binary, examined};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::ports::free_port;

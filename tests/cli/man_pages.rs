@@ -16,8 +16,9 @@ fn completions_are_generated_for_every_shell() {
     }
     // Run the completion script in bash itself.
     let script = format!(
-        "source <({BINARY} --completions bash); COMP_WORDS=(tidegate doc); COMP_CWORD=1; _tidegate tidegate doc \
-         tidegate; echo \"${{COMPREPLY[@]}}\""
+        "source <({:?} --completions bash); COMP_WORDS=(tidegate doc); COMP_CWORD=1; _tidegate tidegate doc \
+         tidegate; echo \"${{COMPREPLY[@]}}\"",
+        binary()
     );
     let out = Command::new("bash").args(["-c", &script]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&out.stdout).trim(), "doctor", "{out:?}");

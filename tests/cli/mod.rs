@@ -12,10 +12,9 @@ mod support_bundle;
 
 use std::path::Path;
 
+use crate::support::binary;
 use crate::support::process::run;
 use serde_json::Value;
-use crate::support::binary;
-
 
 /// Exit code and findings of `tidegate doctor`.
 struct DoctorOutput {

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::ports::free_port;
 use crate::support::binary;
+use crate::support::ports::free_port;
 
 const SOON: Duration = Duration::from_secs(60);
 

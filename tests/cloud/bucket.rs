@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use tidegate_common::sys::clock::Clock;
 use tidegate_store::checkpoint::{Checkpoint, Position};
 use tidegate_store::sinks::{self, LaneLock, LaneSink, OpenOutcome};
 use tidegate_topics::EntryId;
-use tidegate_common::sys::clock::Clock;
 
 use super::contiguity::send_unreadable;
 use crate::support::broker::Broker;

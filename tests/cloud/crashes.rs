@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::cloud::Cloud;
@@ -18,7 +19,6 @@ use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
 use pulsar::producer::Message;
 use serde_json::json;
-use crate::support::binary;
 
 const TELEMETRY: &str = "t/telemetry/telemetry";
 const GOOD: &str = "t/telemetry/good";

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::live_stream::client::Listener;
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::cloud::{Cloud, files_in};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
@@ -22,8 +23,6 @@ use crate::support::process::{Running, Tidegate, run};
 use crate::support::random::Random;
 use crate::support::{eventually, setting, setup, size, wait_for_count};
 use tidegate_pulsar::murmur;
-use crate::support::binary;
-
 
 /// Events in one request.
 const BATCH: u64 = 1000;

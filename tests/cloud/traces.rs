@@ -6,13 +6,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
 use crate::support::collector::{Collector, Span};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use crate::support::{eventually, setup, topic};
-use crate::support::binary;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

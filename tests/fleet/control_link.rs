@@ -1,7 +1,7 @@
 //! Tests the control link against a real broker under faults: the newest inbox message wins, commands are redelivered
 //! until acknowledged, and reports are stored.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
@@ -12,6 +12,7 @@ use crate::support::raw_producer::{Checksum, RawProducer};
 use crate::support::{eventually, topic};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use prost::Message as _;
 use pulsar::message::proto::MessageMetadata;
 use tidegate_common::security::jwt::issuer::sign_hs256;
@@ -23,7 +24,7 @@ use tidegate_pulsar::wire::Connector;
 fn create_namespace(broker: &Broker, tenant: &str) {
     // The broker fails one of two concurrent requests.
     static ONE: Mutex<()> = Mutex::new(());
-    let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _one = ONE.lock();
     let topics = r#"{"allowAutoTopicCreation":true,"topicType":"non-partitioned"}"#;
     for namespace in ["control", "reports"] {
         broker.create_namespace(&format!("{tenant}/{namespace}"));

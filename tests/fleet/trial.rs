@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::count::count;
 use crate::support::fake_cloud::{assignment, document_envelope, in_seconds, versioned};
@@ -14,7 +15,6 @@ use crate::support::site::Site;
 use crate::support::trial::Step;
 use tidegate_fleet::artifact::{Command, InboxMessage, TrustBundle};
 use tidegate_fleet::report::{Outcome, ReportBody};
-use crate::support::binary;
 
 const SOON: Duration = Duration::from_secs(90);
 

@@ -8,11 +8,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::binary;
 use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::process::{Tidegate, run};
 use crate::support::wait_for_count;
-use crate::support::binary;
-
 
 struct Answer {
     status: u16,
@@ -186,7 +185,7 @@ fn enabling_mqtt_halves_http_connection_limit_derived_from_open_file_limit() {
         let dir = tempfile::tempdir().unwrap();
         let limited = dir.path().join("limited");
         // A shell writes the script. If this process did, a concurrent fork could keep it open and make it "busy".
-        let script = format!("#!/bin/sh\nulimit -n 2000 && exec {BINARY:?} \"$@\"");
+        let script = format!("#!/bin/sh\nulimit -n 2000 && exec {:?} \"$@\"", binary());
         let write = ["-c", "echo \"$1\" >\"$0\" && chmod +x \"$0\"", limited.to_str().unwrap(), &script];
         assert!(Command::new("sh").args(write).status().unwrap().success());
         let config = format!("[gateway]\ndata_dir = {:?}\n[mqtt]\nlisten = {mqtt:?}\n", dir.path().join("data"));

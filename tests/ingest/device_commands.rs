@@ -6,11 +6,11 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
 use crate::support::{pulsar_client, setup, wait_for_count};
 use serde_json::{Value, json};
-use crate::support::binary;
 
 const SOON: Duration = Duration::from_secs(30);
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::keys::ARTIFACT;
 use crate::support::keys::key;
@@ -24,7 +25,6 @@ use tidegate_fleet::hash::Hash;
 use tidegate_fleet::inputs::{Missing, ModelInputs};
 use tidegate_fleet::manifest::{Format, Manifest, ModelName};
 use tidegate_models::store::active::ActiveRecord;
-use crate::support::binary;
 
 const SOON: Duration = Duration::from_secs(60);
 

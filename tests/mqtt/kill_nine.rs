@@ -10,6 +10,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, split};
@@ -23,7 +24,6 @@ use crate::support::wait_for_count;
 use crate::support::witness::Witness;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use crate::support::binary;
 
 const TOPIC: &str = "persistent://tidegate/telemetry/telemetry";
 const ROUNDS_IN_CI: u64 = 6;

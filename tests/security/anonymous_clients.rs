@@ -12,9 +12,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_fleet::artifact::Sha256Digest;
 
+use crate::support::binary;
 use crate::support::ports::{address_in_network, free_port};
 use crate::support::process::{Tidegate, run};
-use crate::support::binary;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PROXIED: &str = "x-forwarded-for: 203.0.113.9\r\n";

@@ -12,7 +12,7 @@ use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
-use crate::security::identity::harness::{binary, Http, SOON, bearer, closed_gateway, device, tidegate, token};
+use crate::security::identity::harness::{Http, SOON, bearer, binary, closed_gateway, device, tidegate, token};
 use crate::support::mqtt::{Client, Options};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;

@@ -5,13 +5,15 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use prost::encoding::{bytes as message, string, uint64};
 use pulsar::message::proto::{BaseCommand, CommandConnected, base_command::Type};
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::eventually;
 use crate::support::fake_cloud::{FakeCloud, versioned};
@@ -22,7 +24,6 @@ use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::report::Outcome;
 use tidegate_pulsar::wire::frame;
-use crate::support::binary;
 
 const SOON: Duration = Duration::from_secs(90);
 const SECRET: &str = "not-for-strangers";
@@ -51,7 +52,7 @@ impl Server {
                 std::thread::spawn(move || {
                     let mut request = [0; 4096];
                     while let Ok(length @ 1..) = stream.read(&mut request) {
-                        heard.lock().unwrap().push_str(&String::from_utf8_lossy(&request[..length]));
+                        heard.lock().push_str(&String::from_utf8_lossy(&request[..length]));
                         let _ = stream.write_all(&answer(&request[..length]));
                     }
                 });
@@ -61,7 +62,7 @@ impl Server {
     }
 
     fn heard(&self) -> String {
-        self.heard.lock().unwrap().clone()
+        self.heard.lock().clone()
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::security::identity::harness::{
-    binary, SOON, bearer, closed_gateway, device, start_gateway, subscribe, text, tidegate, with_token,
+    SOON, bearer, binary, closed_gateway, device, start_gateway, subscribe, text, tidegate, with_token,
 };
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, Reply};

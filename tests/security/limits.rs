@@ -7,7 +7,7 @@ use tidegate_fleet::artifact::Sha256Digest;
 use tokio::net::TcpStream;
 
 use crate::security::identity::harness::{
-    binary, Http, SOON, bearer, closed_gateway, device, eventually, publish, start_gateway, with_password, with_token,
+    Http, SOON, bearer, binary, closed_gateway, device, eventually, publish, start_gateway, with_password, with_token,
 };
 use crate::support::mqtt::{Client, Options};
 use crate::support::ports::free_port;

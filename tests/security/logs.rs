@@ -8,7 +8,7 @@ use serde_json::Value;
 use tidegate_common::sys::text::is_unprintable;
 
 use crate::security::identity::harness::{
-    binary, SOON, bearer, closed_gateway, device, publish, start_gateway, text, tidegate, token,
+    SOON, bearer, binary, closed_gateway, device, publish, start_gateway, text, tidegate, token,
 };
 use crate::security::identity::harness::{with_password, with_token};
 use crate::security::identity::http::{gateway_with_jwt, jwt};
@@ -135,7 +135,7 @@ async fn event_cannot_inject_terminal_escapes_into_outbox_inspection() {
     }
     assert!(outbox(&gateway, &["export"]).contains(&data.to_string()), "a file gets the exact bytes");
     // script(1) gives the command a terminal.
-    let command = format!("'{BINARY}' outbox export --config '{}'", gateway.process.config());
+    let command = format!("{:?} outbox export --config '{}'", binary(), gateway.process.config());
     let shown = Command::new("script").args(["-qec", &command, text(&gateway.path("typescript"))]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap().replace("\r\n", "\n");
     assert!(shown.contains("FORGED"), "{shown}");

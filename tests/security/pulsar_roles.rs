@@ -3,9 +3,10 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
 use tidegate_config::secret::Secret;
 use tidegate_pulsar::credentials::Credentials;
@@ -14,6 +15,7 @@ use tidegate_pulsar::wire::{Address, Connector, requests};
 use tokio::sync::mpsc;
 
 use crate::security::access_table;
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::joining::{fake_token, start_gateway};
@@ -22,7 +24,6 @@ use crate::support::python::python;
 use crate::support::server::SecuredPulsar;
 use crate::support::setup;
 use crate::support::tokens::{authentication, token};
-use crate::support::binary;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -37,7 +38,7 @@ impl Secured {
     /// Returns the broker that the tests of this file share while they run together.
     fn shared() -> Arc<Self> {
         static SHARED: Mutex<Weak<Secured>> = Mutex::new(Weak::new());
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = SHARED.lock();
         shared.upgrade().unwrap_or_else(|| {
             let (dir, admin) = (tempfile::tempdir().unwrap(), token("admin", 3600));
             let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::security::identity::harness::{binary, SOON, text, tidegate};
+use crate::security::identity::harness::{SOON, binary, text, tidegate};
 use crate::support::process::{Tidegate, run};
 
 const SERVICE: u32 = 10_001;

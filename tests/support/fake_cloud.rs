@@ -1,10 +1,11 @@
 //! A fake cloud that signs inbox messages and commands, writes them directly to Pulsar, and collects gateway reports.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use pulsar::consumer::InitialPosition;
 
 use super::broker::Broker;
@@ -83,7 +84,7 @@ impl FakeCloud {
                 let claim = UnverifiedReport::parse(&message.payload.data).expect("a gateway proves what it reports");
                 assert!(claim.has_valid_signature());
                 let report = serde_json::from_slice(claim.report).unwrap();
-                kept.lock().unwrap().push(report);
+                kept.lock().push(report);
                 let _ = reports.ack(&message).await;
             }
         });
@@ -149,7 +150,7 @@ impl FakeCloud {
 
     /// Allocates the next assignment number for `gateway`.
     pub fn next(&self, gateway: &str) -> u64 {
-        let mut numbers = self.numbers.lock().unwrap();
+        let mut numbers = self.numbers.lock();
         let number = numbers.entry(gateway.to_owned()).or_default();
         *number += 1;
         *number
@@ -215,7 +216,7 @@ impl FakeCloud {
     }
 
     pub fn reports(&self, gateway: &str) -> Vec<GatewayReport> {
-        self.heard.lock().unwrap().iter().filter(|report| report.gateway == gateway).cloned().collect()
+        self.heard.lock().iter().filter(|report| report.gateway == gateway).cloned().collect()
     }
 
     /// Returns the first decision that `gateway` reported for assignment `number`.

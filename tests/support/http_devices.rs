@@ -2,10 +2,12 @@
 //! acknowledgments.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Load parameters of the simulated devices.
 #[derive(Clone)]
@@ -110,7 +112,7 @@ impl HttpDevices {
         for thread in self.threads {
             thread.join().expect("a device panicked");
         }
-        std::mem::take(&mut *self.shared.ledger.lock().unwrap())
+        std::mem::take(&mut *self.shared.ledger.lock())
     }
 }
 
@@ -166,7 +168,7 @@ fn device(plan: &Plan, d: usize, shared: &Shared) {
         let waited = u64::try_from(offered.elapsed().as_millis()).unwrap_or(u64::MAX);
         shared.longest_wait_ms.fetch_max(waited, Ordering::Relaxed);
     }
-    shared.ledger.lock().unwrap().insert(name, mine);
+    shared.ledger.lock().insert(name, mine);
 }
 
 /// Waits until event `n` of device `d` is due at the plan's rate.

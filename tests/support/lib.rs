@@ -3,7 +3,8 @@
 //!
 //! Start with [`gateway::Gateway`] for a test of one gateway, and with [`site::Site`] if it also needs a broker and a
 //! cloud. Each server uses free ports and its own directory, and stops when dropped.
-#![allow(dead_code, clippy::unwrap_used)] // a bench uses only a part
+#![allow(clippy::unwrap_used)] // tests fail by panicking
+#![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
 
 pub mod broker;
 pub mod certificates;
@@ -57,10 +58,36 @@ pub mod uplink;
 pub mod witness;
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// The program under test.
-pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+/// Returns the program under test, which Cargo has built together with the calling test, benchmark or demo.
+pub fn binary() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
+        // Cargo has set this for running tests only since 1.94.
+        if let Some(path) = std::env::var_os("CARGO_BIN_EXE_tidegate") {
+            return path.into();
+        }
+        // The caller is in `deps` or `examples`, beside the program.
+        std::env::current_exe().unwrap().parent().unwrap().with_file_name("tidegate")
+    });
+    &PATH
+}
+
+/// Returns `target/tmp`, which is on a disk also where `/tmp` is in memory.
+pub fn scratch_dir() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
+        let path = binary().parent().unwrap().with_file_name("tmp");
+        std::fs::create_dir_all(&path).unwrap();
+        path
+    });
+    &PATH
+}
+
+/// Returns the top folder of the repository.
+pub fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+}
 
 /// Polls `state` until it satisfies `done`. On timeout, panics with `what` and the last state.
 pub async fn eventually<S: std::fmt::Debug>(
@@ -111,7 +138,7 @@ pub fn size<T>(short: T, full: T) -> T {
 
 /// Returns the path in the environment variable `name`, or `default` in the repository. Panics if it does not exist.
 fn installed(name: &str, default: &str) -> PathBuf {
-    let path = std::env::var_os(name).map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join(default), Into::into);
+    let path = std::env::var_os(name).map_or_else(|| repository().join(default), Into::into);
     assert!(path.exists(), "{} is missing; run scripts/test.sh --install", path.display());
     path
 }

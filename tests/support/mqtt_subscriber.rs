@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -78,14 +79,14 @@ impl Subscriber {
     /// Stops once `all` is satisfied, or after `bound`.
     pub async fn stop(self, all: impl Fn(&BTreeMap<usize, Vec<u32>>) -> bool, bound: Duration) -> ReceivedMessages {
         let end = Instant::now() + bound;
-        while Instant::now() < end && !all(&self.shared.received.lock().unwrap().messages) {
+        while Instant::now() < end && !all(&self.shared.received.lock().messages) {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         // Wait a little longer to catch duplicates.
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.shared.stop.store(true, Ordering::Relaxed);
         timeout(Duration::from_secs(30), self.task).await.unwrap().unwrap();
-        std::mem::take(&mut *self.shared.received.lock().unwrap())
+        std::mem::take(&mut *self.shared.received.lock())
     }
 }
 
@@ -101,7 +102,7 @@ impl State {
             other => panic!("not a CONNACK: {other:?}"),
         };
         if self.subscribed {
-            self.shared.received.lock().unwrap().sessions_lost += u64::from(!present);
+            self.shared.received.lock().sessions_lost += u64::from(!present);
             return Ok((stream, read));
         }
         let mut body = vec![0, 1];
@@ -146,7 +147,7 @@ impl State {
     }
 
     fn take(&self, topic: &str, bytes: &[u8], with: u8) {
-        let mut received = self.shared.received.lock().unwrap();
+        let mut received = self.shared.received.lock();
         let device = topic.strip_prefix("devices/press-").and_then(|t| t.strip_suffix("/reading")?.parse().ok());
         let n = bytes.first_chunk().map(|n| u32::from_be_bytes(*n));
         match (device, n) {

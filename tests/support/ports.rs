@@ -6,8 +6,8 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
 const FIRST: u16 = 10_000;
@@ -19,7 +19,7 @@ static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
 
 /// Returns a port that was free a moment ago.
 pub fn free_port() -> u16 {
-    let mut unused = UNUSED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut unused = UNUSED.lock();
     loop {
         match unused.find(|port| probe(*port).is_some()) {
             Some(port) => return port,

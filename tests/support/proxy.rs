@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Forwards 127.0.0.1:port to a broker.
 pub struct Proxy {
@@ -60,7 +62,7 @@ impl Proxy {
                 if shared.ended.load(Ordering::Relaxed) {
                     return;
                 }
-                let fate = shared.fates.lock().unwrap().pop_front();
+                let fate = shared.fates.lock().pop_front();
                 if fate == Some(false) || shared.closed.load(Ordering::Relaxed) {
                     shared.refused.fetch_add(1, Ordering::Relaxed);
                     continue;
@@ -71,13 +73,13 @@ impl Proxy {
                 }
                 let Some(to) = destination(&client) else { continue };
                 let Ok(broker) = TcpStream::connect(("127.0.0.1", to)) else { continue };
-                let mut open = shared.open.lock().unwrap();
+                let mut open = shared.open.lock();
                 open.retain(|s| s.peer_addr().is_ok());
                 for (from, into, up) in [(&client, &broker, true), (&broker, &client, false)] {
                     let (from, into) = (from.try_clone().unwrap(), into.try_clone().unwrap());
                     open.push(from.try_clone().unwrap());
                     let state = shared.clone();
-                    if up && shared.line.lock().unwrap().is_some() {
+                    if up && shared.line.lock().is_some() {
                         spawn(move || queue(from, into, &state));
                     } else {
                         spawn(move || forward(from, into, &state));
@@ -94,14 +96,14 @@ impl Proxy {
 
     /// Closes all current connections, but accepts new ones.
     pub fn cut(&self) {
-        for stream in self.state.open.lock().unwrap().drain(..) {
+        for stream in self.state.open.lock().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
     /// Accepts or closes the next connections according to `fates`. Later ones are accepted.
     pub fn let_through(&self, fates: &[bool]) {
-        *self.state.fates.lock().unwrap() = fates.iter().copied().collect();
+        *self.state.fates.lock() = fates.iter().copied().collect();
     }
 
     /// Closes all connections and refuses new ones.
@@ -148,12 +150,12 @@ impl Proxy {
 
     /// Makes new connections share one queue to the broker, with rate `bytes_per_s` and a maximum delay of `depth`.
     pub fn share_line(&self, bytes_per_s: u64, depth: Duration) {
-        *self.state.line.lock().unwrap() = Some(Line { bytes_per_s, depth, free: Instant::now() });
+        *self.state.line.lock() = Some(Line { bytes_per_s, depth, free: Instant::now() });
     }
 
     /// Number of connections that are open now.
     pub fn connections(&self) -> usize {
-        self.state.open.lock().unwrap().iter().filter(|end| end.peer_addr().is_ok()).count().div_ceil(2)
+        self.state.open.lock().iter().filter(|end| end.peer_addr().is_ok()).count().div_ceil(2)
     }
 
     /// Bytes forwarded so far, both ways.
@@ -229,7 +231,7 @@ fn queue(mut from: TcpStream, mut into: TcpStream, state: &State) {
     let mut packet = [0; 1460];
     while let Ok(n) = from.read(&mut packet) {
         let full_until = {
-            let mut shared = state.line.lock().unwrap();
+            let mut shared = state.line.lock();
             let shared = shared.as_mut().unwrap();
             shared.free =
                 shared.free.max(Instant::now()) + Duration::from_micros(n as u64 * 1_000_000 / shared.bytes_per_s);

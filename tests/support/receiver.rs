@@ -2,9 +2,10 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::process::pause_since;
@@ -34,7 +35,7 @@ impl Receiver {
                 let Some(body) = read_body(&stream) else { continue };
                 let status = answer(&body);
                 if status.starts_with('2') {
-                    accepted.lock().unwrap().push(body);
+                    accepted.lock().push(body);
                 }
                 // The cloud may have been killed.
                 let _ = write!(stream, "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
@@ -50,7 +51,7 @@ impl Receiver {
     }
 
     pub fn bodies(&self) -> Vec<String> {
-        self.bodies.lock().unwrap().clone()
+        self.bodies.lock().clone()
     }
 
     /// Returns the lines of all bodies that contain `text`.

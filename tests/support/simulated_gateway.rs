@@ -6,14 +6,16 @@
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 
+use tidegate_analytics::inference::Inference;
 use tidegate_commands::{Commands, EventStore, EventStoreError, Publisher, Retained};
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
@@ -29,7 +31,6 @@ use tidegate_downlink::trial::slots::Slots;
 use tidegate_edge::agents::config::device_access::{AccessCounts, DeviceAccess};
 use tidegate_edge::agents::config::gateway::{ProbeRequest, Reconfigurable};
 use tidegate_edge::agents::startup::{AgentContext, ConfigInput, StartupPlan};
-use tidegate_analytics::inference::Inference;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, LaneProgress, ReportBody, RunningConfig};
 use tidegate_pulsar::wire::Multiplexer;
 use tidegate_storage::journal;
@@ -67,7 +68,7 @@ impl TrialTimes {
 }
 
 fn first(all: &Mutex<Vec<(usize, Instant)>>, max_batch: usize) -> Option<Instant> {
-    all.lock().unwrap().iter().find(|(of, _)| *of == max_batch).map(|(_, at)| *at)
+    all.lock().iter().find(|(of, _)| *of == max_batch).map(|(_, at)| *at)
 }
 
 /// Settings shared by all simulated gateways.
@@ -254,7 +255,7 @@ impl Reconfigurable for Devices {
     }
 
     async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, Infallible> {
-        self.seen.tried.lock().unwrap().push((new.http.max_batch, Instant::now()));
+        self.seen.tried.lock().push((new.http.max_batch, Instant::now()));
         self.apply(new, AddressAllowlist::All).await
     }
 
@@ -267,7 +268,7 @@ impl Reconfigurable for Devices {
     }
 
     async fn commit(&mut self) -> Result<(), Infallible> {
-        self.seen.kept.lock().unwrap().push((self.config.http.max_batch, Instant::now()));
+        self.seen.kept.lock().push((self.config.http.max_batch, Instant::now()));
         Ok(())
     }
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tidegate_topics::Cluster;
 use tidegate_fleet::report::{ModelOutcome, Outcome};
+use tidegate_topics::Cluster;
 
 use super::binary;
 use super::broker::Broker;

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
 use crate::support::http_devices::{HttpDevices, Plan};
@@ -16,8 +17,6 @@ use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::wait_for_count;
 use crate::support::{setting, setup, size};
-use crate::support::binary;
-
 
 /// Partition count of both clusters' topics; matches the cloud's configuration.
 const PARTITIONS: u32 = crate::support::lane_producer::PARTITIONS;

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
 use crate::support::eventually;
@@ -11,7 +12,6 @@ use crate::support::postgres::Postgres;
 use crate::support::setup;
 use crate::support::uplink::{InProcessUplink, config};
 use tidegate_config::edge::Standby;
-use crate::support::binary;
 
 const WITHIN: Duration = Duration::from_secs(90);
 

@@ -1,6 +1,7 @@
 //! Demonstrates the Pulsar deduplication trap behind the resume rule: first with a naive producer on a real broker,
 //! then with the uplink.
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::count::count;
 use crate::support::eventually;
@@ -14,7 +15,6 @@ use tidegate_uplink::SequenceIds;
 use tidegate_uplink::wire::{self, OutgoingEvent};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use crate::support::binary;
 
 /// A naive producer that ignores the resume rule.
 struct Raw {

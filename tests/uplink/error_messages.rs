@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::count::count;
 use crate::support::eventually;
@@ -12,7 +13,6 @@ use crate::support::uplink::{InProcessUplink, config};
 use tidegate_common::observe::status::LinkState;
 use tidegate_storage::outbox::Codec;
 use tidegate_storage::outbox::dead_letters::DeadLetterDir;
-use crate::support::binary;
 
 const WITHIN: Duration = Duration::from_secs(30);
 

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::joining::{fake_token, start_gateway};
 use crate::support::process::{Tidegate, run};
 use crate::support::uplink::{InProcessUplink, config};
 use crate::support::{eventually, setup, topic};
 use tidegate_config::edge::Standby;
-use crate::support::binary;
 
 const TOPIC: &str = "persistent://two/telemetry/telemetry";
 const WITHIN: Duration = Duration::from_secs(60);

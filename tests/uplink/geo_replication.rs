@@ -5,14 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
 use crate::support::process::Tidegate;
 use crate::support::setup;
 use crate::support::witness::{Witness, arrivals};
-use crate::support::binary;
-
 
 #[test]
 #[ignore = "needs Pulsar"]

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::process::Tidegate;
 use crate::support::python::python;
-use crate::support::binary;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 /// All devices of a gateway go to one worker, so it takes several gateways to use several workers.

@@ -8,6 +8,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
@@ -15,8 +16,6 @@ use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
 use crate::support::{setting, setup, size, wait_for_count};
-use crate::support::binary;
-
 
 const EMBEDDED_ROUNDS_IN_CI: u64 = 4;
 const DEVICES: usize = 16;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
@@ -21,8 +22,6 @@ use crate::support::tokens::{authentication, token};
 use crate::support::wait_for_count;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
 use crate::support::{setting, setup, size};
-use crate::support::binary;
-
 
 /// Token lifetime in seconds, longer than any run.
 const A_DAY: u32 = 86_400;

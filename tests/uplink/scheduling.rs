@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::process::Tidegate;
 use crate::support::uplink::{InProcessUplink, config, event};
 use crate::support::{setting, setup};
 use tidegate_common::event::Event;
 use tidegate_config::edge::{Compression, Lane};
-use crate::support::binary;
 
 /// 1 Mbit/s.
 const LINK: u64 = 125_000;
@@ -137,8 +137,7 @@ async fn uplink_sends_alarms_ahead_of_backlog_on_bandwidth_limited_connection() 
 #[test]
 fn backlog_drains_within_its_predicted_time() {
     const EVENTS: u64 = 16_000;
-    let (binary, dir, broker) =
-        (binary(), tempfile::tempdir().unwrap(), Broker::shared());
+    let (binary, dir, broker) = (binary(), tempfile::tempdir().unwrap(), Broker::shared());
     setup::provision(binary, dir.path(), &broker, 4);
     let with_uplink = setup::edge_toml(dir.path(), &broker);
     let mut edge = Tidegate::start(binary, "edge", dir.path(), with_uplink.split("[uplink]").next().unwrap());

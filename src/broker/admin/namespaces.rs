@@ -1,9 +1,9 @@
 //! The admin API's tenants, namespaces, policies and permissions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 
 use hyper::StatusCode;
+use parking_lot::Mutex;
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 

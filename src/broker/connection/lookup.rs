@@ -1,9 +1,8 @@
 //! Answers questions about topics: their broker, partitions and schemas, and the topics of a namespace.
 
-use std::sync::Mutex;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use prost::Message as _;
 use pulsar::message::proto::{
     CommandGetOrCreateSchema, CommandGetOrCreateSchemaResponse, CommandGetSchema, CommandGetSchemaResponse,

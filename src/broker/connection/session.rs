@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use pulsar::message::proto::{CommandCloseProducer, CommandProducer, CommandSend, ProducerAccessMode};
 use pulsar::message::proto::{
     CommandNewTxn, CommandNewTxnResponse, CommandPong, CommandTcClientConnectRequest, CommandTcClientConnectResponse,

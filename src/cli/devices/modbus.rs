@@ -12,10 +12,10 @@ use crate::shared::table::table;
 use crate::shared::terminal::print;
 use tidegate_config::modbus::{ByteOrder, DataType, Modbus, Parity, SerialSettings, Span, Table, Value};
 use tidegate_config::units::parse_duration;
-use tidegate_ingest::modbus::registers::decode;
-use tidegate_ingest::modbus::{self, Line};
 use tidegate_fleet::artifact::Action;
 use tidegate_fleet::artifact::request::MODBUS_COUNT_MAX;
+use tidegate_ingest::modbus::registers::decode;
+use tidegate_ingest::modbus::{self, Line};
 
 const AFTER: &str = "\
 Find the value that the device's display shows, and copy its address, type and order into the `values` of a [[modbus]]

@@ -19,8 +19,6 @@ use tidegate_api::alerts::{AlertsView, ReceiverView};
 use tidegate_api::history::DevicePage;
 use tidegate_api::status::{BackupStatus, Health, HealthStatus, Prediction, PredictionSubject, Status};
 use tidegate_api::{List, ProblemDocument};
-use tidegate_store::forecast::Forecast;
-use tidegate_store::sinks::{clickhouse, mqtt, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{MqttSink, PostgresSink, Sink};
@@ -31,6 +29,8 @@ use tidegate_pulsar::provision::desired::ClusterEndpoint;
 use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::wire::Connector;
 use tidegate_pulsar::{locked, names};
+use tidegate_store::forecast::Forecast;
+use tidegate_store::sinks::{clickhouse, mqtt, postgres};
 
 /// Maximum number of missing provisioning steps that are listed individually.
 const STEPS_MAX: usize = 5;

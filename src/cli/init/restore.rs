@@ -23,11 +23,11 @@ use crate::shared::{bundle, clusters, embedded, operators};
 use tidegate_backup::BackupError;
 use tidegate_backup::restore::{CONFIG_FILE, OpenBackup, dir_in_use};
 use tidegate_clusters::Sites;
-use tidegate_control::joining::restores::record_restore;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{self, Sink};
+use tidegate_control::joining::restores::record_restore;
 use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::shard::GATEWAYS_PLANNED;
 

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use crate::shared::error::CliError;
 use crate::shared::files::read;
-use tidegate_common::event::repair::repair;
 use tidegate_analytics::inference::engine::{self, BUILT_IN};
 use tidegate_analytics::inference::self_test;
+use tidegate_common::event::repair::repair;
 use tidegate_fleet::manifest::{Format, Manifest};
 use tidegate_fleet::self_test::SelfTest;
 

@@ -11,12 +11,12 @@ use crate::shared::data_dir::DataDirArgs;
 use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::{self, print};
+use tidegate_analytics::summaries::SummaryProgress;
 use tidegate_common::event::data::{DECODE_ERROR, Data, Readable, classify, is_json};
 use tidegate_common::event::repair::repair;
 use tidegate_common::event::time::WINDOW;
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
 use tidegate_config::RAW_LANE;
-use tidegate_analytics::summaries::SummaryProgress;
 use tidegate_storage::outbox::{Codec, Damage, EventSelection, OfflineOutbox, Seq, StoredEvent};
 
 /// Maximum number of characters of event data shown in the table.

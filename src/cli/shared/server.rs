@@ -7,8 +7,8 @@ use super::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
 use super::server_certificate::Renewal;
 use super::terminal::print_warnings;
 use tidegate_broker::{RunningBroker, SharedPort};
+use tidegate_cloud::api;
 use tidegate_cloud::run::RunningCloud;
-use tidegate_cloud::{api, clusters};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
@@ -45,7 +45,7 @@ pub struct Server {
 impl Server {
     /// Starts the broker before the cloud side, whose first connections then succeed without a retry.
     pub async fn start(config: &CloudConfig, mut listener: api::Listener) -> Result<Self, AppError> {
-        let config = &Box::pin(clusters::place(config)).await.map_err(setup)?;
+        let config = &Box::pin(tidegate_clusters::place(config)).await.map_err(setup)?;
         let renewal = Renewal::at_start(config);
         // The cloud dates the tokens that the broker judges, so both must count on from the same time in 1970.
         let clock = Clock::system();

@@ -9,21 +9,21 @@ use std::time::{Duration, Instant};
 
 use super::engine::{Findings, Gateways};
 use super::message::to_whole_second;
+use tidegate_api::alerts::Key;
+use tidegate_api::status::Prediction;
 use tidegate_backup::BackupMonitor;
 use tidegate_clusters::ClusterMonitor;
+use tidegate_common::sys::text::{escape, shorten};
+use tidegate_config::cloud::Sink;
+use tidegate_config::{CloudConfig, EPISODES_LANE};
 use tidegate_control::Control;
+use tidegate_fleet::health::{PROBLEMS_MAX, Problem};
 use tidegate_history::History;
+use tidegate_readings::rules::{Rule, When};
 use tidegate_store::compaction;
 use tidegate_store::forecast::{Forecast, broker};
 use tidegate_store::lane_monitor::{LaneMonitor, blocking_problem};
 use tidegate_store::retention;
-use tidegate_api::alerts::Key;
-use tidegate_api::status::Prediction;
-use tidegate_common::sys::text::{escape, shorten};
-use tidegate_config::cloud::Sink;
-use tidegate_config::{CloudConfig, EPISODES_LANE};
-use tidegate_fleet::health::{PROBLEMS_MAX, Problem};
-use tidegate_readings::rules::{Rule, When};
 
 const FORECAST_INTERVAL: Duration = Duration::from_secs(60);
 const SUMMARY_BYTES_MAX: usize = 500;

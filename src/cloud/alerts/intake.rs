@@ -8,13 +8,13 @@ use serde::Deserialize;
 
 use super::Alerts;
 use super::engine::Transition;
+use tidegate_common::event::Timestamp;
+use tidegate_config::EPISODES_LANE;
 use tidegate_control::views::Views;
+use tidegate_readings::rules::{EVENT_TYPE, Episode};
 use tidegate_store::senders::UNTAGGED;
 use tidegate_store::stored::follow::{Bookmark, Consumer, LaneFollower};
 use tidegate_store::stored::{FileError, StoredEvent, StoredFile, listing};
-use tidegate_common::event::Timestamp;
-use tidegate_config::EPISODES_LANE;
-use tidegate_readings::rules::{EVENT_TYPE, Episode};
 
 /// A gateway's own lines have under 2 KB.
 const LINE_BYTES_MAX: usize = 16 << 10;

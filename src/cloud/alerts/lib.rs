@@ -10,11 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -25,8 +26,6 @@ use self::intake::{Intake, IntakeError};
 pub use self::marks::mark_episodes;
 pub use self::receiver::send_samples;
 use self::sender::Sender;
-use tidegate_control::{Control, DescriptionsTopic};
-use tidegate_history::History;
 use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, OpenAlert, ReceiverView, Silence};
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::Clock;
@@ -35,6 +34,8 @@ use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::text::escape;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
+use tidegate_control::{Control, DescriptionsTopic};
+use tidegate_history::History;
 use tidegate_readings::rules::Severity;
 
 mod conditions;
@@ -293,7 +294,7 @@ impl Alerts {
         if !is_fleet_known {
             return;
         }
-        let polled = self.intake.lock().unwrap_or_else(PoisonError::into_inner).poll(self, &control.views);
+        let polled = self.intake.lock().poll(self, &control.views);
         let intake = match polled {
             Ok(ControlFlow::Continue(())) => IntakeState::CaughtUp(Instant::now()),
             Ok(ControlFlow::Break(())) => return,
@@ -392,7 +393,7 @@ impl Alerts {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 #[cfg(test)]

@@ -7,13 +7,13 @@ use std::io;
 use std::ops::Range;
 
 use super::intake;
-use tidegate_store::stored::scan::{Scan, Selection, StoredEvents};
 use tidegate_api::alerts::OpenAlert;
 use tidegate_api::history::{DeviceView, EpisodeMark};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::text::escape;
 use tidegate_config::EPISODES_LANE;
 use tidegate_readings::rules::Episode;
+use tidegate_store::stored::scan::{Scan, Selection, StoredEvents};
 
 /// An episode's end is stored at the time when it happens. It is looked for until this long after a chart's end.
 const LOOK_AHEAD_MS: i64 = 31 * 86_400_000;

@@ -9,24 +9,12 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::api;
-use tidegate_backup::BackupMonitor;
-use tidegate_clusters::ClusterMonitor;
 use crate::export::Exports;
-use tidegate_control::{self, Control};
 use crate::keeper::Keeper;
 use crate::replay::Replays;
-use tidegate_store::dead_letters::DeadLetters;
-use tidegate_store::erasure::{Erasures, eraser};
-use tidegate_store::lane_monitor::{LaneMonitor, LaneStatus, blocking_problem};
-use tidegate_store::metrics::{CloudMetrics, StoringCollector};
-use tidegate_store::observer::Observers;
-use tidegate_store::partition_consumer::{LaneContext, Purpose};
-use tidegate_store::senders::Senders;
-use tidegate_store::sinks::LaneLock;
-use tidegate_store::sinks::bucket::Uploader;
-use tidegate_store::{compaction, lane, retention, standby};
 use crate::stream::LiveStream;
-use tidegate_topics::{Cluster, TopicError, lock_watch};
+use tidegate_backup::BackupMonitor;
+use tidegate_clusters::ClusterMonitor;
 use tidegate_common::net::ProxyRule;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
@@ -41,7 +29,19 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, machine, random};
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{self, Sink, Trace};
+use tidegate_control::Control;
 use tidegate_pulsar::names;
+use tidegate_store::dead_letters::DeadLetters;
+use tidegate_store::erasure::{Erasures, eraser};
+use tidegate_store::lane_monitor::{LaneMonitor, LaneStatus, blocking_problem};
+use tidegate_store::metrics::{CloudMetrics, StoringCollector};
+use tidegate_store::observer::Observers;
+use tidegate_store::partition_consumer::{LaneContext, Purpose};
+use tidegate_store::senders::Senders;
+use tidegate_store::sinks::LaneLock;
+use tidegate_store::sinks::bucket::Uploader;
+use tidegate_store::{compaction, lane, retention, standby};
+use tidegate_topics::{Cluster, TopicError, lock_watch};
 
 /// Time limit at shutdown for committing and acknowledging the events in memory.
 const STOP_CLOUD_MAX: Duration = Duration::from_secs(15);
@@ -58,7 +58,7 @@ pub enum StartError {
     #[error("cannot use directory {} for the sink's output files: {source}", dir.display())]
     Directory { dir: PathBuf, source: std::io::Error },
     #[error(transparent)]
-    Control(#[from] fleet::SetupError),
+    Control(#[from] tidegate_control::SetupError),
     #[error("invalid pulsar.service: {0}")]
     Service(#[from] TopicError),
     #[error(transparent)]

@@ -7,10 +7,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::snapshot::FileVersion;
-use tidegate_store::sinks::state;
-use tidegate_store::stored::{FileError, StoredFile, listing};
 use tidegate_common::sys::files;
 use tidegate_config::CONFIG_DIR;
+use tidegate_store::sinks::state;
+use tidegate_store::stored::{FileError, StoredFile, listing};
 
 /// The name of the configuration file in a backup.
 pub const CONFIG_FILE: &str = "cloud.toml";

@@ -27,21 +27,22 @@ pub mod store;
 mod topics;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
 use self::round::{Progress, Rounds};
-use tidegate_store::sinks::bucket::BucketError;
-use tidegate_store::stored::FileError;
-use tidegate_topics::TopicError;
 use tidegate_api::status::BackupStatus;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::tasks::{self, Tasks};
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin_error::AdminError;
+use tidegate_store::sinks::bucket::BucketError;
+use tidegate_store::stored::FileError;
+use tidegate_topics::TopicError;
 
 /// Time beyond the interval after which a backup without an error counts as hanging.
 const HANGS_AFTER: Duration = Duration::from_secs(600);
@@ -186,6 +187,6 @@ impl Monitored {
     }
 
     fn state(&self) -> MutexGuard<'_, MonitorState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -15,11 +15,11 @@ use super::round::{BackupState, SNAPSHOT_FORMAT};
 use super::snapshot::{self, EarlierSnapshot, FileCopy, Files, Snapshot};
 use super::store::Store;
 use super::{BackupError, topics};
-use tidegate_store::stored::{FileError, listing};
-use tidegate_topics::Cluster;
 use tidegate_common::sys::files;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{Pulsar, Sink};
+use tidegate_store::stored::{FileError, listing};
+use tidegate_topics::Cluster;
 
 /// No restored file may be executed, or written by others.
 const MODE_MAX: u32 = 0o644;

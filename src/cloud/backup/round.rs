@@ -15,11 +15,11 @@ use super::pieces::PieceWriter;
 use super::snapshot::{self, Content, FileCopy, Files, Snapshot, number_of};
 use super::store::Store;
 use super::{BackupError, topics};
-use tidegate_store::stored::{FileError, listing};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{random, retention_clock};
 use tidegate_config::CloudConfig;
+use tidegate_store::stored::{FileError, listing};
 
 const STATE_FILE: &str = "backup";
 const STATE_FORMAT: StateFormat = StateFormat::new("backup", 1, 1 << 30);

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use tidegate_topics::EntryId;
 use tidegate_pulsar::shard::Shard;
+use tidegate_topics::EntryId;
 
 /// Number of days of which a snapshot is kept.
 const EARLIER_MAX: usize = 7;

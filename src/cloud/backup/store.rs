@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use super::BackupError;
-use tidegate_store::sinks::s3::S3Client;
-use tidegate_store::stored::FileError;
 use tidegate_common::sys::files;
 use tidegate_config::cloud::Backup;
+use tidegate_store::sinks::s3::S3Client;
+use tidegate_store::stored::FileError;
 
 const LATEST: &str = "latest";
 const OBJECTS: &str = "objects";

@@ -14,12 +14,12 @@ use tokio::runtime::Handle;
 use super::BackupError;
 use super::pieces::{PIECE_BYTES, PieceWriter};
 use super::snapshot::TopicCopy;
-use tidegate_store::checkpoint::fingerprint;
-use tidegate_topics::{Cluster, MirrorWriter, Start, TopicRange, replicate_to};
 use tidegate_config::cloud::Pulsar;
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::names::{self, Shard};
 use tidegate_pulsar::wire::Payload;
+use tidegate_store::checkpoint::fingerprint;
+use tidegate_topics::{Cluster, MirrorWriter, Start, TopicRange, replicate_to};
 
 /// Each round with a change adds a piece. Beyond this many small ones, the topic is copied anew.
 const SMALL_PIECES_MAX: usize = 200;

@@ -1,12 +1,12 @@
 //! Describes the operators' changes among the messages of the fleet's topics. [pure]
 
+use tidegate_api::operators::OperatorLogEntry;
+use tidegate_common::sys::text::{escape, shorten};
 use tidegate_control::state::membership::record::{Change, ExclusionKind, Record, token_id};
 use tidegate_control::state::rollout::{Author, Event, EventKind};
 use tidegate_control::state::time;
-use tidegate_topics::Entry;
-use tidegate_api::operators::OperatorLogEntry;
-use tidegate_common::sys::text::{escape, shorten};
 use tidegate_pulsar::names;
+use tidegate_topics::Entry;
 
 const LINE_BYTES_MAX: usize = 200;
 

@@ -9,11 +9,11 @@ use std::fmt;
 use super::changes;
 use super::sites::{Site, admin_path};
 use super::term::Term;
-use tidegate_topics::{self, Entry, EntryId, PipelinedWriter, Start, TopicError, TopicRange};
 use tidegate_pulsar::admin::encode;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::Payload;
+use tidegate_topics::{Entry, EntryId, PipelinedWriter, Start, TopicError, TopicRange};
 
 /// Maximum number of changes in a [`Surplus`] that are described, and of those that a problem quotes.
 const DESCRIBED_MAX: usize = 1000;
@@ -183,14 +183,14 @@ impl Mirror {
 
     async fn compare(&mut self, topic: &str) -> Result<Comparison, TopicError> {
         let source = &self.source.cluster;
-        let Some((_, last)) = topics::last_entry(&self.target.cluster, topic).await? else {
-            let is_empty = topics::newest(source, topic).await?.is_none();
+        let Some((_, last)) = tidegate_topics::last_entry(&self.target.cluster, topic).await? else {
+            let is_empty = tidegate_topics::newest(source, topic).await?.is_none();
             return Ok(if is_empty { Comparison::Equal } else { Comparison::Behind(None) });
         };
         let wanted = identity(&last);
         let known = match self.copied_through.get(topic) {
             Some(position) => Some(*position),
-            None => topics::newest(source, topic).await?,
+            None => tidegate_topics::newest(source, topic).await?,
         };
         for start in known.map(Start::At).into_iter().chain([Start::First]) {
             let mut range = TopicRange::open(source, topic, start).await?;

@@ -1,10 +1,11 @@
 //! Follows the terms in a running cloud process, keeps the standbys up to date, and says what is wrong with them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -13,17 +14,17 @@ use super::mirror::{Mirror, MirrorError};
 use super::replication::stuck_messages;
 use super::sites::{Site, Sites, Survey, admin_path, parse_term};
 use super::term::{ClusterView, Holding, Placement, Term};
-use tidegate_control::Control;
-use tidegate_store::lane_monitor::LaneMonitor;
-use tidegate_topics::{self, TopicError, TopicEvent};
 use tidegate_api::status::{ClustersStatus, Problem};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::ControlPlane;
+use tidegate_control::Control;
 use tidegate_pulsar::admin::{Change, Verb, encode};
 use tidegate_pulsar::names;
+use tidegate_store::lane_monitor::LaneMonitor;
+use tidegate_topics::{TopicError, TopicEvent};
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -258,7 +259,7 @@ impl Monitored {
             is_read = !matches!(holding, Holding::Unreachable(_));
             self.set_holding(index, holding);
         };
-        topics::tail(site.cluster.clone(), names::terms_topic(&site.pulsar.tenant), stop, take).await;
+        tidegate_topics::tail(site.cluster.clone(), names::terms_topic(&site.pulsar.tenant), stop, take).await;
     }
 
     fn set_holding(&self, index: usize, holding: Holding) {
@@ -343,11 +344,11 @@ impl Monitored {
     async fn queue_changes(&self, topic: &str) {
         let queue = |_| {
             for queue in self.queues.values() {
-                queue.changed.lock().unwrap_or_else(PoisonError::into_inner).insert(topic.to_owned());
+                queue.changed.lock().insert(topic.to_owned());
                 queue.has_changes.notify_one();
             }
         };
-        topics::listen(&self.current.cluster, topic, queue).await;
+        tidegate_topics::listen(&self.current.cluster, topic, queue).await;
     }
 
     async fn keep_copy(&self, standby: &Site, control: &Control) {
@@ -363,7 +364,7 @@ impl Monitored {
                 compared_at = None;
                 continue;
             }
-            let changed = std::mem::take(&mut *queue.changed.lock().unwrap_or_else(PoisonError::into_inner));
+            let changed = std::mem::take(&mut *queue.changed.lock());
             let is_whole = compared_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
             if is_whole {
                 compared_at = Some(Instant::now());
@@ -473,7 +474,7 @@ impl Monitored {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -13,12 +13,12 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::sites::{Site, admin_path};
-use tidegate_topics::{self, EntryId, OutgoingMessage, TopicError, TopicRange};
 use tidegate_common::sys::random;
 use tidegate_pulsar::admin::{Change, Verb, encode};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
 use tidegate_pulsar::provision::observe::Replicator;
+use tidegate_topics::{EntryId, OutgoingMessage, TopicError, TopicRange};
 
 /// Number of topics that are probed at the same time. Each takes a connection.
 const CONCURRENT_MAX: usize = 16;
@@ -158,7 +158,8 @@ async fn probe_all(from: &Site, to: &Site, partitions: &[String], wait: Duration
 }
 
 async fn probe(from: &Site, to: &Site, topic: String, wait: Duration) -> Result<(), ReplicationError> {
-    let mut read_through = topics::newest(&to.cluster, &topic).await?.filter(|end| *end != topics::UNNAMED);
+    let mut read_through =
+        tidegate_topics::newest(&to.cluster, &topic).await?.filter(|end| *end != tidegate_topics::UNNAMED);
     let id = random::hex16();
     from.write(&topic, &probe_message(&id, &from.name)).await?;
     let started = Instant::now();

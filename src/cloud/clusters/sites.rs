@@ -9,7 +9,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::term::{self, ClusterView, Holding, Placement, Term};
-use tidegate_topics::{self, Cluster, Entry, OutgoingMessage, PipelinedWriter, Start, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
@@ -18,6 +17,7 @@ use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
 use tidegate_pulsar::provision::access;
+use tidegate_topics::{Cluster, Entry, OutgoingMessage, PipelinedWriter, Start, TopicError};
 
 /// Time after which a cluster that does not answer a question counts as unreachable.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -166,7 +166,7 @@ impl Site {
         let mut newest = None;
         let topic = names::terms_topic(&self.pulsar.tenant);
         let take = |entry: Entry| newest = newest.take().max(parse_term(&entry));
-        Box::pin(topics::read_from(&self.cluster, &topic, Start::First, take)).await?;
+        Box::pin(tidegate_topics::read_from(&self.cluster, &topic, Start::First, take)).await?;
         Ok(newest)
     }
 
@@ -202,8 +202,10 @@ impl Site {
     /// Returns whether the newest entry of any lane was sent to this cluster, and not replicated to it.
     async fn has_gateways(&self) -> Result<bool, TopicError> {
         for partition in self.lane_partitions().await?.unwrap_or_default() {
-            let last = Box::pin(topics::last_entry(&self.cluster, &partition)).await?;
-            if last.is_some_and(|(_, entry)| entry.metadata.replicated_from.is_none() && !topics::is_probe(&entry)) {
+            let last = Box::pin(tidegate_topics::last_entry(&self.cluster, &partition)).await?;
+            if last.is_some_and(|(_, entry)| {
+                entry.metadata.replicated_from.is_none() && !tidegate_topics::is_probe(&entry)
+            }) {
                 return Ok(true);
             }
         }

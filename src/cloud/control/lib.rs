@@ -70,37 +70,37 @@ pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, Topic
 use self::views::Views;
 use self::views::metrics::FleetGauges;
 use self::views::models::ModelViews;
-use tidegate_store::lane_monitor::LaneMonitor;
-use tidegate_store::senders::Senders;
-use tidegate_topics::FanoutWriter;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
+use tidegate_store::lane_monitor::LaneMonitor;
+use tidegate_store::senders::Senders;
+use tidegate_topics::FanoutWriter;
 
 /// The running services of the control plane. Cheap to clone.
 #[derive(Clone)]
 pub struct Control {
-    pub(crate) replica: Arc<Replica>,
+    pub replica: Arc<Replica>,
     /// The table of tag secrets, which follows the keys topic.
     pub senders: Senders,
     pub joining: Arc<Joining>,
-    pub(crate) tokens: Arc<JoinTokens>,
-    pub(crate) approvals: Arc<KeyApprovals>,
-    pub(crate) gateways: Arc<GatewayChanges>,
-    pub(crate) unheard: Arc<UnheardGateways>,
+    pub tokens: Arc<JoinTokens>,
+    pub approvals: Arc<KeyApprovals>,
+    pub gateways: Arc<GatewayChanges>,
+    pub unheard: Arc<UnheardGateways>,
     keys: Arc<topics::KeysTopic>,
-    pub(crate) documents: Arc<DocumentUploads>,
-    pub(crate) rollouts: Arc<RolloutRequests>,
-    pub(crate) requests: Arc<GatewayRequests>,
-    pub(crate) device_lists: Arc<DeviceLists>,
-    pub(crate) descriptions: Arc<DescriptionsTopic>,
-    pub(crate) erasures: Arc<ErasuresTopic>,
-    pub(crate) device_configs: Arc<DeviceConfigsTopic>,
-    pub(crate) operators: Arc<FleetOperators>,
-    pub(crate) models: Models,
-    pub(crate) views: Arc<Views>,
-    pub(crate) model_views: Arc<ModelViews>,
+    pub documents: Arc<DocumentUploads>,
+    pub rollouts: Arc<RolloutRequests>,
+    pub requests: Arc<GatewayRequests>,
+    pub device_lists: Arc<DeviceLists>,
+    pub descriptions: Arc<DescriptionsTopic>,
+    pub erasures: Arc<ErasuresTopic>,
+    pub device_configs: Arc<DeviceConfigsTopic>,
+    pub operators: Arc<FleetOperators>,
+    pub models: Models,
+    pub views: Arc<Views>,
+    pub model_views: Arc<ModelViews>,
 }
 
 impl Control {
@@ -186,7 +186,7 @@ impl Control {
     }
 
     /// Has the permissions in all clusters compared with the keys topic, and corrected.
-    pub(crate) fn reconcile_permissions(&self) {
+    pub fn reconcile_permissions(&self) {
         self.keys.cleanups_due.notify_one();
     }
 

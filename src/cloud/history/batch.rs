@@ -4,7 +4,6 @@
 
 use super::name_map::NameMap;
 use super::windows::{self, SAMPLES_PER_SUMMARY};
-use tidegate_store::stored::StoredEvent;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::text::truncate;
@@ -13,6 +12,7 @@ use tidegate_readings::series::{
 };
 use tidegate_readings::steps::{Activity, STATE_BYTES_MAX, Sample, Summary, TimeSpan};
 use tidegate_readings::summaries::{DeviceSummary, SeriesSummary, Window};
+use tidegate_store::stored::StoredEvent;
 
 const UNIT_BYTES_MAX: usize = 24;
 pub const NAME_BYTES_MAX: usize = 1024;

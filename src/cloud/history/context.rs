@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidegate_control::state::membership::record::Profile;
 use tidegate_api::history::RuleLimit;
 use tidegate_common::sys::text::escape;
 use tidegate_config::labels::{self, DeviceLabels, Labels};
+use tidegate_control::state::membership::record::Profile;
 use tidegate_readings::rules::{Rule, Severity};
 use tidegate_readings::series::SeriesKey;
 

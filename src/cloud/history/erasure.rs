@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use super::database::Database;
 use super::database::erasure::{self, ErasureWriter};
 use super::{History, HistoryError};
-use tidegate_store::erasure::HISTORY;
-use tidegate_store::erasure::set::range_ms;
 use tidegate_api::erasures::Erasure;
 use tidegate_common::event::Timestamp;
+use tidegate_store::erasure::HISTORY;
+use tidegate_store::erasure::set::range_ms;
 
 /// Pause after the database could not be copied, as on a full disk.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);

@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use tidegate_store::stored::FrameId;
 use tidegate_api::history::{EventPage, LargeEvent};
 use tidegate_common::event::Timestamp;
+use tidegate_store::stored::FrameId;
 
 const EVENTS_PER_PAGE: usize = 20;
 

@@ -13,13 +13,13 @@ use super::database::retention::{TrimCause, TrimRound};
 use super::database::{self, Database};
 use super::erasure::Eraser;
 use super::{History, HistoryError, repair};
-use tidegate_store::erasure::ErasureSet;
-use tidegate_store::stored::follow::{Bookmark, Consumer, LaneFollower};
-use tidegate_store::stored::{self, StoredEvent, StoredFile, listing};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::{quarantine, random};
 use tidegate_readings::series::SeriesTables;
+use tidegate_store::erasure::ErasureSet;
+use tidegate_store::stored::follow::{Bookmark, Consumer, LaneFollower};
+use tidegate_store::stored::{self, StoredEvent, StoredFile, listing};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two searches for the oldest stored file, and for quarantined files.

@@ -12,19 +12,20 @@
 //! Architecture invariant: history only reads what a sink has committed. No sink knows of it, or waits for it.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use self::axis::AxisError;
 use self::database::Database;
-use tidegate_store::erasure::Erasures;
-use tidegate_store::forecast::history::HistoryGrowth;
-use tidegate_store::stored::FileError;
-use tidegate_store::stored::scan::StoredEvents;
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_api::history::Progress;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::QuarantineError;
 use tidegate_config::history::History as Settings;
 use tidegate_readings::series::SeriesTables;
+use tidegate_store::erasure::Erasures;
+use tidegate_store::forecast::history::HistoryGrowth;
+use tidegate_store::stored::FileError;
+use tidegate_store::stored::scan::StoredEvents;
 
 mod axis;
 pub mod batch;
@@ -113,7 +114,7 @@ impl History {
 
     /// Sets the `[[series]]` tables. They apply once the follower has noticed them, usually within a second.
     pub fn set_tables(&self, tables: Arc<SeriesTables>) {
-        *self.wanted_tables.lock().unwrap_or_else(PoisonError::into_inner) = Some(tables);
+        *self.wanted_tables.lock() = Some(tables);
     }
 
     pub fn progress(&self) -> Progress {
@@ -147,15 +148,15 @@ impl History {
     }
 
     fn wanted_tables(&self) -> Option<Arc<SeriesTables>> {
-        self.wanted_tables.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.wanted_tables.lock().clone()
     }
 
     fn lock_database(&self) -> MutexGuard<'_, Option<Database>> {
-        self.database.lock().unwrap_or_else(PoisonError::into_inner)
+        self.database.lock()
     }
 
     fn lock_progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     /// Returns a sentence for each way in which the size limit cuts the history of `gateway`, or of any gateway.

@@ -12,9 +12,9 @@ use super::events::{EventOrder, NewestEvents};
 use super::level::{DAY_MS, MINUTE_MS};
 use super::listing::{self, DEVICES_PER_PAGE, DeviceQuery};
 use super::{History, HistoryError};
-use tidegate_store::stored::scan::{self, Scan};
 use tidegate_api::history::{DevicePage, EventPage};
 use tidegate_readings::series::{SeriesTable, SeriesTables};
+use tidegate_store::stored::scan::{self, Scan};
 
 /// The search for a device's last events looks this far back from its last value, and then this many times as far.
 const FIRST_WINDOW_MS: i64 = 60 * MINUTE_MS;

@@ -12,9 +12,9 @@ use super::level::{DAY_MS, Level};
 use super::reread::{self, Found, Request, SAMPLES_MAX};
 use super::windows::{self, Readings, Unsummarized};
 use super::{History, HistoryError};
+use tidegate_readings::series::SeriesTables;
 use tidegate_store::stored::FrameId;
 use tidegate_store::stored::scan::FoundEvent;
-use tidegate_readings::series::SeriesTables;
 
 const SERIES_PER_ROUND: i64 = 100;
 /// Number of hours of one series that a round looks at.

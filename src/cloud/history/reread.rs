@@ -9,12 +9,12 @@ use serde::Deserialize;
 
 use super::batch::NAME_BYTES_MAX;
 use super::windows::{self, Readings, SAMPLES_PER_SUMMARY, StoredWindows, Unsummarized};
-use tidegate_store::stored::StoredEvent;
-use tidegate_store::stored::scan::{FoundEvent, Scan, Selection, StoredEvents};
 use tidegate_common::sys::text::truncate;
 use tidegate_readings::series::{self, Definition, SeriesKey};
 use tidegate_readings::steps::{Sample, Summary};
 use tidegate_readings::summaries::DeviceSummary;
+use tidegate_store::stored::StoredEvent;
+use tidegate_store::stored::scan::{FoundEvent, Scan, Selection, StoredEvents};
 
 /// Maximum number of samples that are read at once. They take about 40 MB.
 pub const SAMPLES_MAX: i64 = 1_000_000;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use tidegate_audit::{LaneAudit, SnapshotError};
-use tidegate_topics::EntryId;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_pulsar::wire::Payload;
+use tidegate_topics::EntryId;
 
 const SNAPSHOT_VERSION: u8 = 2;
 

@@ -3,20 +3,21 @@
 //! The copy is made in the background and within a budget, so that a forger can neither slow down the lane nor fill the
 //! broker. Events that are not copied stay in the lane's topic for as long as it retains them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use pulsar::message::proto::KeyValue;
 use tokio::sync::mpsc;
 
 use super::senders::ForgeryReason;
-use tidegate_topics::{Cluster, PipelinedWriter, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::Payload;
+use tidegate_topics::{Cluster, PipelinedWriter, TopicError};
 
 /// Bytes that a lane may copy per day: about two days of a gateway with one event per second.
 const BYTES_PER_DAY: u64 = 64 << 20;
@@ -54,7 +55,7 @@ impl DeadLetters {
     /// Queues the messages of one entry, unless the budget or the queue is used up.
     pub fn add(&self, mut messages: Vec<Payload>, reason: ForgeryReason) {
         let bytes = messages.iter().map(|message| (message.metadata.encoded_len() + message.data.len()) as u64).sum();
-        let mut budget = self.budget.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut budget = self.budget.lock();
         budget.refill(self.started.elapsed());
         if budget.wait(bytes).is_zero() {
             budget.take(bytes);

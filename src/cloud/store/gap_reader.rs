@@ -7,8 +7,8 @@
 use std::ops::Range;
 
 use super::checkpoint::{Position, fingerprint};
-use tidegate_topics::{Cluster, EntryId, RawEntry, Start, TopicError, TopicRange, entry_at};
 use tidegate_config::cloud;
+use tidegate_topics::{Cluster, EntryId, RawEntry, Start, TopicError, TopicRange, entry_at};
 
 /// Returns whether `topic` has the entry of `position`, and not another one with the same ID.
 pub async fn contains(cluster: &Cluster, topic: &str, position: Position) -> Result<bool, TopicError> {

@@ -21,12 +21,12 @@ use super::lane_writer::{LaneWriter, MessageChunk};
 use super::observer::Observers;
 use super::partition_consumer::{self, Purpose, consume_partition};
 use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
-use tidegate_topics::{Cluster, TopicError};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{random, tasks};
 use tidegate_config::cloud::Sink;
 use tidegate_pulsar::wire::LinkError;
+use tidegate_topics::{Cluster, TopicError};
 
 /// Capacity of the channel from the Pulsar consumers to the task that writes to the sink, in chunks of messages. A full
 /// channel holds about 10 MB, enough to keep the writer busy.

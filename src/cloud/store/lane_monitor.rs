@@ -1,8 +1,9 @@
 //! Holds the status of each lane in each sink. Consumers and lane writers update it, and the API reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -11,12 +12,12 @@ use super::commit_limit::CommitLimit;
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
 use super::{compaction, retention};
-use tidegate_audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary, gateway_of};
-use tidegate_topics::EntryId;
 pub use tidegate_api::status::{LaneStatus, Problem};
+use tidegate_audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary, gateway_of};
 use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::murmur;
+use tidegate_topics::EntryId;
 
 /// Time without a problem after which the status no longer has the last one.
 const CURED_AFTER_MS: i64 = 60_000;
@@ -477,7 +478,7 @@ impl LaneMonitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

@@ -24,23 +24,23 @@
 
 pub mod checkpoint;
 mod commit_limit;
-pub(crate) mod compaction;
+pub mod compaction;
 mod contiguity;
-pub(crate) mod dead_letters;
-pub(crate) mod erasure;
+pub mod dead_letters;
+pub mod erasure;
 pub mod forecast;
-pub(crate) mod gap_reader;
-pub(crate) mod lane;
+pub mod gap_reader;
+pub mod lane;
 pub mod lane_monitor;
-pub(crate) mod lane_writer;
-pub(crate) mod metrics;
-pub(crate) mod ndjson;
-pub(crate) mod observer;
-pub(crate) mod partition_consumer;
+pub mod lane_writer;
+pub mod metrics;
+pub mod ndjson;
+pub mod observer;
+pub mod partition_consumer;
 pub mod retention;
 pub mod senders;
 pub mod sinks;
-pub(crate) mod standby;
-pub(crate) mod stored;
+pub mod standby;
+pub mod stored;
 
 pub use self::stored::StoredEvent;

@@ -36,15 +36,15 @@ use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
 use super::metrics::LaneMetrics;
 use super::senders::{Forgery, Proof, Senders, UNTAGGED};
 use super::sinks;
-use tidegate_topics::chunked::ChunkJoiner;
-use tidegate_topics::{
-    Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, TopicError, UNNAMED, failover, unacknowledged, unpack,
-};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_config::{EPISODES_LANE, cloud};
 use tidegate_pulsar::wire::{EntryError, Payload};
+use tidegate_topics::chunked::ChunkJoiner;
+use tidegate_topics::{
+    Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, TopicError, UNNAMED, failover, unacknowledged, unpack,
+};
 
 /// Number of messages that the consumer prefetches per partition (Pulsar flow permits). It covers two gateway batches,
 /// so one can arrive while the other is unpacked.

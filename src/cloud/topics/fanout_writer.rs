@@ -5,10 +5,11 @@
 //! unresponsive topic blocks only itself.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
 
 use super::channel::{ExchangeError, MultiplexedConnection, RESPONSE_TIMEOUT};
@@ -208,7 +209,7 @@ impl FanoutWriter {
     /// Returns the connection to a broker, reconnecting if it was lost.
     async fn channel(&self, address: &BrokerAddress) -> Result<MultiplexedConnection, SendError> {
         let link = {
-            let mut brokers = self.0.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut brokers = self.0.brokers.lock();
             if brokers.len() >= BROKERS_MAX && !brokers.contains_key(address) {
                 brokers.clear();
             }

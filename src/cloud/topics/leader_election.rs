@@ -7,9 +7,10 @@
 //! The election only avoids duplicate work. Correctness comes from the rollout log, where a claim with a higher term
 //! fences the previous leader.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -34,7 +35,7 @@ impl LeaderLease {
     /// Returns whether this process can be sure that it is still the leader. Returns `false` if the broker has not
     /// responded recently, such as after a long process pause.
     pub fn is_certain(&self) -> bool {
-        let last_received = *self.last_received.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_received = *self.last_received.lock();
         !self.lost.is_cancelled() && last_received.elapsed() <= SILENCE_MAX
     }
 
@@ -98,7 +99,7 @@ impl LeaderElection {
         on_elected(LeaderLease { lost: lost.clone(), last_received: last_received.clone() });
         loop {
             let frame = connection.next().await?;
-            *last_received.lock().unwrap_or_else(PoisonError::into_inner) = received(&connection);
+            *last_received.lock() = received(&connection);
             if let Some(Frame::Command(command)) = frame
                 && command.close_producer.is_some()
             {

@@ -3,13 +3,13 @@
 //! `tidegate_pulsar::wire`.
 
 mod channel;
-pub(crate) mod chunked;
+pub mod chunked;
 mod consumer;
 mod cut;
 mod entry_id;
 mod fanout_writer;
 mod leader_election;
-pub(crate) mod lock_watch;
+pub mod lock_watch;
 mod mirror_writer;
 mod permits;
 mod pipelined_writer;
@@ -17,7 +17,7 @@ mod read_back;
 mod reader;
 mod topic;
 mod topic_range;
-pub(crate) mod unpack;
+pub mod unpack;
 mod writer;
 
 pub use consumer::{Consumer, ConsumerDriver};

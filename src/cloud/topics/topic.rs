@@ -1,8 +1,8 @@
 //! Connects to the cluster of `[pulsar]`, and defines its topic errors and received entries.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pulsar::message::proto::MessageIdData;
 
 use super::entry_id::EntryId;
@@ -140,9 +140,7 @@ pub type RawEntry = (EntryId, Result<Payload, EntryError>);
 /// Fails if the entry was damaged in transit. The broker sends it again on a new connection.
 pub(super) fn unpack_entry(broker: &str, entry: Entry) -> Result<(RawEntry, i32), LinkError> {
     let Entry { command, permits, payload } = entry;
-    if payload == Err(EntryError::Checksum)
-        && !CHECKSUM_HISTORY.lock().unwrap_or_else(PoisonError::into_inner).is_persistent(&command.message_id)
-    {
+    if payload == Err(EntryError::Checksum) && !CHECKSUM_HISTORY.lock().is_persistent(&command.message_id) {
         let reason = "a message was corrupted in transit".to_owned();
         return Err(LinkError::Lost { broker: broker.to_owned(), reason });
     }

@@ -1,7 +1,8 @@
 //! Suppresses repeated log lines, so that an operation that is retried for weeks does not flood the log.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Interval at which a persistent problem is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
@@ -31,7 +32,7 @@ impl LogThrottle {
     }
 
     fn should_log_at(&self, now: Instant, line: &str) -> bool {
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.0.lock();
         logged.retain(|known| now.duration_since(known.logged_at) < REPEAT_INTERVAL);
         if let Some(known) = logged.iter_mut().find(|known| known.line == line) {
             let had_stopped = now.duration_since(known.last_seen) >= QUIET_PERIOD;
@@ -48,7 +49,7 @@ impl LogThrottle {
 
     /// Clears the history after a recovery, so that the next failure is logged immediately.
     pub fn reset(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.lock().clear();
     }
 }
 

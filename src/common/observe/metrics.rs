@@ -1,8 +1,9 @@
 //! The process-wide Prometheus registry and its OpenMetrics text encoding.
 
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -34,12 +35,12 @@ impl Metrics {
 
     /// Calls `add` with the locked registry, so that a module can register its metrics.
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
-        add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        add(&mut self.0.lock())
     }
 
     pub fn text(&self) -> Result<String, std::fmt::Error> {
         let mut out = String::new();
-        encode(&mut out, &self.0.lock().unwrap_or_else(PoisonError::into_inner))?;
+        encode(&mut out, &self.0.lock())?;
         Ok(out)
     }
 }

@@ -7,9 +7,10 @@ use std::fmt::Display;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
@@ -78,7 +79,7 @@ impl Tally {
 }
 
 fn tally(limit: Limit) -> MutexGuard<'static, Tally> {
-    TALLIES[limit as usize].lock().unwrap_or_else(PoisonError::into_inner)
+    TALLIES[limit as usize].lock()
 }
 
 /// Reports that `client` was refused for `limit`. `client` is a name or an address, and never a secret.

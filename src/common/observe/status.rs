@@ -1,8 +1,9 @@
 //! Uplink status for the status page. The lane tasks write it and the HTTP API reads it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
 
@@ -122,7 +123,7 @@ pub struct Links {
 
 impl Links {
     pub fn update(&self, lane: &str, change: impl FnOnce(&mut LinkStatus)) {
-        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = self.lanes.lock();
         let link = lanes.entry(lane.to_owned()).or_default();
         let was_known = link.duplicate_identity.is_some();
         let was_up = link.state == LinkState::Up;
@@ -136,11 +137,11 @@ impl Links {
     }
 
     pub fn remove(&self, lane: &str) {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner).remove(lane);
+        self.lanes.lock().remove(lane);
     }
 
     pub fn snapshot(&self) -> BTreeMap<String, LinkStatus> {
-        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut lanes = self.lanes.lock().clone();
         for (lane, link) in &mut lanes {
             let Traffic { wire_bytes, wire_bytes_today, wire_bytes_month } = self.traffic(Some(lane));
             link.wire_bytes = wire_bytes;
@@ -151,12 +152,12 @@ impl Links {
     }
 
     pub fn set_traffic_source(&self, source: impl TrafficSource + 'static) {
-        *self.traffic.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(source));
+        *self.traffic.lock() = Some(Box::new(source));
     }
 
     /// See [`TrafficSource`].
     pub fn traffic(&self, lane: Option<&str>) -> Traffic {
-        let source = self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        let source = self.traffic.lock();
         source.as_ref().map(|source| source.traffic(lane)).unwrap_or_default()
     }
 
@@ -192,11 +193,11 @@ impl Links {
     }
 
     pub fn set_membership(&self, status: Option<MembershipStatus>) {
-        *self.membership.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        *self.membership.lock() = status;
     }
 
     pub fn membership(&self) -> Option<MembershipStatus> {
-        self.membership.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.membership.lock().clone()
     }
 
     /// Completes when a lane has connected since this last completed. Only one task may wait.

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 use super::login_throttle;
@@ -58,7 +59,7 @@ impl ConnectionLimit {
         let source = (self.has_shares && !peer.to_canonical().is_loopback()).then(|| login_throttle::source(peer));
         if let Some(source) = source {
             let free = self.free.available_permits() as u64 + 1;
-            let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut taken = self.taken.lock();
             let of_source = taken.entry(source).or_default();
             if !SHARE.allows(*of_source as u64 + 1, free) {
                 return None;
@@ -79,7 +80,7 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let Some(source) = self.source else { return };
-        let mut taken = self.limit.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.limit.taken.lock();
         if let Some(of_source) = taken.get_mut(&source) {
             *of_source -= 1;
             if *of_source == 0 {
@@ -106,7 +107,7 @@ mod tests {
         assert!(enter(&places, [10, 0, 0, 1]).is_none());
         drop(greedy);
         drop(others);
-        assert!(places.taken.lock().unwrap().is_empty());
+        assert!(places.taken.lock().is_empty());
         assert!(enter(&places, [10, 0, 0, 1]).is_some());
     }
 

@@ -5,9 +5,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::gauge::Gauge;
 use rustls::crypto::ring;
 use rustls::server::{NoClientAuth, ServerSessionMemoryCache, WebPkiClientVerifier, danger::ClientCertVerifier};
@@ -226,7 +227,7 @@ impl ServerTls {
             expires_unix_s: expiry.not_after_s,
             days_left: expiry.days_left(now_s),
         });
-        let error = self.shared.reload_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let error = self.shared.reload_error.lock().clone();
         TlsStatus { certificates: certificates.collect(), error }
     }
 }
@@ -239,7 +240,7 @@ pub fn check(config: impl Into<Tls>, clock: &Clock) -> Result<Vec<String>, Serve
 
 impl TlsState {
     fn current(&self) -> Arc<LoadedTls> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 }
 
@@ -290,14 +291,14 @@ impl Watcher {
                 _ => Ok(new),
             }
         });
-        let mut reload_error = self.shared.reload_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reload_error = self.shared.reload_error.lock();
         self.gauges.bad.set(i64::from(read.is_err()));
         let is_new_error = self.files.record_result(read.as_ref().err().map(String::as_str));
         match read {
             Ok(new) => {
                 certificates::export(&self.gauges.expiry, &new.expiries);
                 *reload_error = None;
-                *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+                *self.shared.current.write() = Arc::new(new);
                 tracing::info!("loaded the TLS certificate; new connections use it");
             }
             Err(reason) => {

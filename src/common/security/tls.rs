@@ -4,9 +4,10 @@
 //! as its files stay the same.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -93,7 +94,7 @@ pub fn client_trusting(
     let paths = [ca_file, certificate_file, key_file].map(|path| path.map(Path::to_owned));
     let authorities = authorities(ca_file)?;
     let identity = identity.map(|(certificate, key)| read_identity(certificate, key)).transpose()?;
-    let mut clients = CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut clients = CLIENTS.lock();
     let position = clients.iter().position(|client| client.paths == paths && client.source == source);
     let cached = position.map(|index| clients.remove(index));
     let config = match cached {
@@ -125,7 +126,7 @@ fn authorities(ca_file: Option<&Path>) -> Result<Certificates, TlsError> {
     if let Some(path) = ca_file {
         return Ok(private_roots(path)?.0.into());
     }
-    let mut cached = SYSTEM_CAS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cached = SYSTEM_CAS.lock();
     cached.take_if(|(read, _)| read.elapsed() > SYSTEM_CAS_AGE_MAX);
     let (_, certificates) = cached.get_or_insert_with(|| {
         // A damaged file costs only its own certificates.

@@ -6,11 +6,12 @@
 //! A clock is *trusted* while a time service keeps it right. A gateway can also get a trusted time from its server.
 //! Other times are remembered as the time of the boot that they imply, so they advance with the running time.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike as _, Timelike as _};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::sys::duration::signed_millis;
 use crate::sys::kernel_clock;
@@ -309,7 +310,7 @@ impl Clock {
     }
 
     fn boot_times(&self) -> MutexGuard<'_, BootTimes> {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner)
+        self.1.lock()
     }
 
     /// Returns the milliseconds since the Unix epoch, or 0 for earlier times.

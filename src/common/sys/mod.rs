@@ -2,6 +2,7 @@
 //! code.
 
 pub mod backoff;
+pub mod blocking;
 pub mod clock;
 pub mod clock_steps;
 pub mod command;

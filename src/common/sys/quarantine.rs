@@ -11,10 +11,10 @@ use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::files::{self, is_missing};
+use parking_lot::Mutex;
 
 const MARK: &str = ".quarantined-";
 
@@ -89,7 +89,7 @@ pub fn try_keep(path: &Path, suffixes: &[&str], reason: impl Display) -> Result<
     }
     fs::rename(path, &kept).and_then(|()| files::sync_dir(dir)).map_err(failed)?;
     tracing::error!(file = %kept.display(), %reason, "quarantined a file that cannot be read; going on without it");
-    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut recent = RECENT.lock();
     if recent.len() == FILES_MAX {
         recent.pop_front();
     }
@@ -111,7 +111,7 @@ pub fn list(dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the files below `dir` that this process has quarantined within the last `span`. Does not use the disk.
 pub fn recent(dir: &Path, span: Duration) -> Vec<PathBuf> {
-    let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let recent = RECENT.lock();
     let matching = recent.iter().filter(|(at, path)| at.elapsed() < span && path.starts_with(dir));
     matching.map(|(_, path)| path.clone()).collect()
 }

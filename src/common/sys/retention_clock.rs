@@ -13,9 +13,9 @@ use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::clock::{Clock, EARLIEST_MS};
@@ -151,7 +151,7 @@ impl RetentionClock {
     }
 
     fn save_if_due(&self) {
-        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.saved.lock();
         let state = self.advance();
         let current = SavedTime { explained_ms: state.time.now_ms, wall_ms: state.wall_ms };
         if saved.is_some_and(|saved| saved.is_close_to(current)) {
@@ -168,7 +168,7 @@ impl RetentionClock {
 
     /// Brings the state up to date.
     fn advance(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let running_ms = self.clock.running_ms();
         let wall_ms = self.clock.unix_ms();
         let elapsed_ms = running_ms - state.running_ms;

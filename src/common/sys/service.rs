@@ -2,10 +2,11 @@
 //! is listening.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::sd_notify;
@@ -71,11 +72,11 @@ struct StatusLine {
 
 impl StatusLine {
     fn get(&self) -> String {
-        self.text.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.text.lock().clone()
     }
 
     fn set(&self, line: String) {
-        *self.text.lock().unwrap_or_else(PoisonError::into_inner) = line;
+        *self.text.lock() = line;
     }
 }
 

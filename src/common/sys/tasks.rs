@@ -6,12 +6,13 @@
 use std::any::Any;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -112,7 +113,7 @@ impl Tasks {
 
     /// Takes the first task failure, if any. Later calls return `None`.
     pub fn failure(&self) -> Option<TaskError> {
-        self.0.failure.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.failure.lock().take()
     }
 
     fn fail(&self, name: &'static str, reason: String) {
@@ -123,7 +124,7 @@ impl Tasks {
         if let Some(parent) = &self.0.parent {
             return parent.fail(name, reason);
         }
-        self.0.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(TaskError { name, reason });
+        self.0.failure.lock().get_or_insert(TaskError { name, reason });
     }
 }
 

@@ -7,10 +7,11 @@
 use std::collections::HashMap;
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
 use crate::sys::duration::millis;
+use parking_lot::Mutex;
 
 /// Threshold for detecting a hung or very slow disk, in context switches of a blocked thread per check.
 ///
@@ -44,7 +45,7 @@ impl WatchedWork {
     /// Registers an operation with the watchdog, initially idle. `name` appears in stall reports.
     pub fn new(name: impl Into<String>) -> Self {
         let work = Arc::new(Inner { name: name.into(), since: AtomicU64::new(0) });
-        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = ALL.lock();
         all.retain(|work| work.strong_count() > 0);
         all.push(Arc::downgrade(&work));
         Self(work)
@@ -69,7 +70,7 @@ fn now_ms() -> u64 {
 
 /// Returns the name and age of the longest-running operation, if any.
 pub fn oldest() -> Option<(String, Duration)> {
-    let all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+    let all = ALL.lock();
     let start_times = all.iter().filter_map(Weak::upgrade).map(|work| (work.since.load(Ordering::Relaxed), work));
     let (since, work) = start_times.filter(|(since, _)| *since > 0).min_by_key(|(since, _)| *since)?;
     Some((work.name.clone(), Duration::from_millis(now_ms().saturating_sub(since))))
@@ -201,7 +202,6 @@ mod tests {
         let work = WatchedWork::new("of the test");
         let is_oldest = || {
             ALL.lock()
-                .unwrap()
                 .iter()
                 .filter_map(Weak::upgrade)
                 .any(|w| w.name == "of the test" && w.since.load(Ordering::Relaxed) > 0)

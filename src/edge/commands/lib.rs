@@ -28,13 +28,14 @@ mod watch;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use command::{Command, Config, FinishedCommand, Millis, Outcome};
 use core::{AnswerDecision, CommandQueue, CommandRef, Limits, NewCommand};
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use record::{CommandRecord, RecordError};
 use result::event;
 
@@ -279,7 +280,7 @@ impl Commands {
             return Ok(());
         }
         let reported = self.0.report(&subject, &outcome).await;
-        let mut unqueued = self.0.unqueued.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unqueued = self.0.unqueued.lock();
         if unqueued.len() >= UNQUEUED_MAX {
             unqueued.pop_front();
         }
@@ -289,7 +290,7 @@ impl Commands {
 
     /// Returns what was recently passed to [`Self::end_unqueued`] for this command.
     pub fn unqueued(&self, device: &str, id: &str) -> Option<(CommandRef, Outcome)> {
-        let unqueued = self.0.unqueued.lock().unwrap_or_else(PoisonError::into_inner);
+        let unqueued = self.0.unqueued.lock();
         unqueued.iter().rfind(|(subject, _)| (&*subject.device, &*subject.id) == (device, id)).cloned()
     }
 

@@ -5,11 +5,12 @@
 //! message was published, because publishing it again would queue another copy for every offline session.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -107,7 +108,7 @@ impl Changes {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<BTreeSet<DirtyItem>>> {
-        self.todo.lock().unwrap_or_else(PoisonError::into_inner)
+        self.todo.lock()
     }
 
     fn take(&self) -> Vec<DirtyItem> {

@@ -1,11 +1,11 @@
 //! Tests the async command store: acknowledged commands are durable, pending ones are visible, and dropping a future
 //! loses nothing.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::command::Status;
 use super::*;
+use parking_lot::Mutex;
 use tidegate_common::sys::BoxError;
 use tidegate_storage::journal::JournalMetricsFamily;
 
@@ -29,7 +29,7 @@ impl EventStore for Sink {
                 return Err(EventStoreError::Full("no room".into()));
             }
             {
-                let mut events = self.events.lock().unwrap();
+                let mut events = self.events.lock();
                 if !events.iter().any(|e| (&e.source, &e.id) == (&event.source, &event.id)) {
                     events.push(event);
                 }
@@ -44,7 +44,7 @@ impl EventStore for Sink {
 
 impl Sink {
     fn ids(&self) -> Vec<String> {
-        self.events.lock().unwrap().iter().map(|e| e.id.clone()).collect()
+        self.events.lock().iter().map(|e| e.id.clone()).collect()
     }
 }
 
@@ -129,7 +129,7 @@ async fn commands_and_their_results_survive_restart() {
     assert!(matches!(before, AnswerResult::Duplicate(c) if c.outcome.status == Status::Failed));
     assert_eq!(site.now().config("d").await.unwrap().unwrap().payload, "x");
     assert_eq!(site.sink.ids(), ["b:failed"]);
-    let event = site.sink.events.lock().unwrap().remove(0);
+    let event = site.sink.events.lock().remove(0);
     assert_eq!((event.ty.as_str(), event.subject.as_deref()), ("tidegate.command.result", Some("d")));
     assert_eq!(event.extensions[0], ("commandid".to_owned(), "b".to_owned()));
 }
@@ -291,19 +291,19 @@ impl Publisher for FakePublisher {
                 return Err("full".into());
             }
             assert!(!message.payload.is_empty());
-            self.retained.lock().unwrap().insert(message.topic.clone(), message);
+            self.retained.lock().insert(message.topic.clone(), message);
             Ok(())
         })
     }
 
     fn retain(&self, message: Retained) -> Result<(), BoxError> {
-        self.retained.lock().unwrap().insert(message.topic.clone(), message);
+        self.retained.lock().insert(message.topic.clone(), message);
         Ok(())
     }
 
     fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
-            self.retained.lock().unwrap().remove(&topic);
+            self.retained.lock().remove(&topic);
             Ok(())
         })
     }
@@ -312,12 +312,12 @@ impl Publisher for FakePublisher {
 impl FakePublisher {
     async fn becomes(&self, topics: &[&str]) {
         for _ in 0..POLLS_MAX {
-            if self.retained.lock().unwrap().keys().eq(topics.iter()) {
+            if self.retained.lock().keys().eq(topics.iter()) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("{topics:?} are not what is retained: {:?}", self.retained.lock().unwrap());
+        panic!("{topics:?} are not what is retained: {:?}", self.retained.lock());
     }
 }
 
@@ -334,7 +334,7 @@ async fn pending_command_is_retained_on_mqtt_and_cleared_when_closed() {
     site.now().configure("d", Some("text/plain".into()), Bytes::from_static(b"fast"), |_| true).await.unwrap();
     shelf.becomes(&["devices/d/commands/early", "devices/d/commands/late", "devices/d/config"]).await;
     {
-        let retained = shelf.retained.lock().unwrap();
+        let retained = shelf.retained.lock();
         let early = &retained["devices/d/commands/early"];
         assert_eq!(early.payload, "{\"valve\":3}");
         assert_eq!(early.content_type.as_deref(), Some("application/json"));

@@ -63,9 +63,10 @@ pub fn off_runtime<T>(cost: usize, decode: impl FnOnce() -> T) -> T {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex, mpsc};
+    use std::sync::{Arc, mpsc};
 
     use futures_util::FutureExt as _;
+    use parking_lot::Mutex;
     use tokio::task::yield_now;
 
     use super::*;
@@ -80,14 +81,14 @@ mod tests {
         let order = Mutex::new(Vec::new());
         let decode = |sender: &'static str| {
             let order = &order;
-            permits.run(sender, COSTLY, move || order.lock().unwrap().push(sender))
+            permits.run(sender, COSTLY, move || order.lock().push(sender))
         };
         let release = async {
             yield_now().await;
             drop(busy);
         };
         tokio::join!(decode("bad"), decode("bad"), decode("bad"), decode("good"), release);
-        assert_eq!(*order.lock().unwrap(), ["bad", "good", "bad", "bad"]);
+        assert_eq!(*order.lock(), ["bad", "good", "bad", "bad"]);
         // No state accumulates for clients that have left.
         for n in 0..10_000 {
             permits.run(&n.to_string(), COSTLY, || ()).await;

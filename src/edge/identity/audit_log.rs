@@ -6,9 +6,10 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -110,7 +111,7 @@ impl AuditLog {
         let device = entry.device.map(Arc::from);
         let key = Key { reason: entry.reason, source, device };
         let now = self.0.started.elapsed();
-        let written = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).record(key, now);
+        let written = self.0.limiter.lock().record(key, now);
         // Only this bounds the sampler's memory: the writer does not flush while it waits for the disk.
         self.flush(now);
         if written {
@@ -121,7 +122,7 @@ impl AuditLog {
     /// Logs how many repeated denials were suppressed in each rate-limiting window that has ended.
     fn flush(&self, now: Duration) {
         let Some(lines) = &self.0.lines else { return };
-        let mut limiter = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limiter = self.0.limiter.lock();
         let closed = limiter.close_windows(now);
         let granted = limiter.grant_summaries(closed.len(), now);
         drop(limiter);
@@ -168,7 +169,7 @@ async fn write_all(
     let mut batch = Vec::new();
     loop {
         // The first open window always comes with a line, which ends the wait below.
-        let has_windows = audit.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).has_open_windows();
+        let has_windows = audit.0.limiter.lock().has_open_windows();
         let stopping = tokio::select! {
             _ = receiver.recv_many(&mut batch, BATCH_MAX) => false,
             () = tokio::time::sleep(FLUSH_EVERY), if has_windows => { audit.flush(audit.0.started.elapsed()); false }
@@ -318,7 +319,7 @@ mod tests {
             audit.record(&Entry { reason: "publish", device: Some(&device), ..Entry::default() });
         }
         let now = audit.0.started.elapsed();
-        let open = audit.0.limiter.lock().unwrap().close_windows(now + WINDOW).len();
+        let open = audit.0.limiter.lock().close_windows(now + WINDOW).len();
         assert!(open <= KEYS_MAX, "{open}");
         let written = std::iter::from_fn(|| receiver.try_recv().ok()).count();
         assert!(written <= 2 * LINES_MAX, "{written}");
@@ -330,7 +331,7 @@ mod tests {
         let audit = AuditLog::new(Some(sender), Clock::system(), Counter::default());
         for n in 0..KEYS_MAX {
             let key = Key { reason: "publish", source: None, device: Some(format!("press-{n}").into()) };
-            audit.0.limiter.lock().unwrap().record(key, Duration::ZERO);
+            audit.0.limiter.lock().record(key, Duration::ZERO);
         }
         audit.flush(WINDOW);
         assert_eq!(std::iter::from_fn(|| receiver.try_recv().ok()).count(), LINES_MAX);

@@ -9,10 +9,10 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use super::device_lists::DeviceLists;
 use super::devices_file::{self, DEVICES_MAX, Device, DevicesError};
+use parking_lot::Mutex;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
 use tidegate_mqtt::permissions::is_valid_name;
@@ -72,7 +72,7 @@ impl DevicesFileGuard {
     /// Reads the devices file at `path` and adds its names to the saved list of seen names, with blocking I/O.
     pub fn load(&self, path: &Path) -> Result<LoadedDevices, DevicesError> {
         let text = devices_file::read_text(path)?;
-        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut record = self.record.lock();
         let is_known = record.file.as_deref() == Some(path);
         if text.is_empty() && is_known {
             let reason = "is empty, possibly after a power cut, but listed devices before; restore it, or add a line \

@@ -43,7 +43,7 @@ mod user_name;
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -374,7 +374,7 @@ pub struct ConnectionGuard(Option<SharedQuota>);
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         if let Some(quota) = &self.0 {
-            quota.lock().unwrap_or_else(PoisonError::into_inner).close_connection();
+            quota.lock().close_connection();
         }
     }
 }

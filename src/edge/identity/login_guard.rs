@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Semaphore;
 
@@ -154,7 +155,7 @@ impl LoginGuard {
         if let Some(stored) = stored.filter(|_| is_right) {
             self.cache.add(stored, password);
         }
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.lock();
         if samples.len() == SAMPLES {
             samples.pop_front();
         }
@@ -164,7 +165,7 @@ impl LoginGuard {
 
     /// Returns the duration of one of the last hashes, or `None` if there are too few or they are old.
     fn recent_duration(&self) -> Option<Duration> {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.lock();
         let (newest, _) = samples.get(SAMPLES - 1)?;
         let (_, duration) = samples.get(self.hasher.hash_one(Instant::now()) as usize % SAMPLES)?;
         (newest.elapsed() < SAMPLE_AGE_MAX).then_some(*duration)
@@ -175,7 +176,7 @@ impl LoginGuard {
     }
 
     fn throttle(&self) -> MutexGuard<'_, LoginThrottle> {
-        self.throttle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.throttle.lock()
     }
 }
 
@@ -196,7 +197,7 @@ mod tests {
         let (guard, duration) = (guard(), Duration::from_millis(50));
         // A time in the future keeps the samples fresh on a slow machine.
         let ended = Instant::now() + Duration::from_secs(3600);
-        guard.samples.lock().unwrap().extend([(ended, duration); SAMPLES]);
+        guard.samples.lock().extend([(ended, duration); SAMPLES]);
         let started = Instant::now();
         assert!(!guard.hash(None, b"guess"));
         assert!(started.elapsed() >= duration);

@@ -1,10 +1,11 @@
 //! Tracks the quota usage of all devices, in a table that stays bounded however many names appear.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::quota::{DeviceQuota, QuotaExceeded, Rates, admit};
+use parking_lot::Mutex;
 
 /// Size of the quota table at which unused entries are evicted.
 ///
@@ -34,8 +35,8 @@ impl QuotaTable {
         *self.total() = total.is_limited().then(|| DeviceQuota::new(total, now));
     }
 
-    fn total(&self) -> std::sync::MutexGuard<'_, Option<DeviceQuota>> {
-        self.total.lock().unwrap_or_else(PoisonError::into_inner)
+    fn total(&self) -> parking_lot::MutexGuard<'_, Option<DeviceQuota>> {
+        self.total.lock()
     }
 
     fn now(&self) -> Duration {
@@ -45,9 +46,9 @@ impl QuotaTable {
     /// Returns the quota of `name` with its limits set to `rates`. Existing usage is kept.
     pub fn get_or_insert(&self, name: &Arc<str>, rates: Rates) -> SharedQuota {
         let now = self.now();
-        let mut table = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.by_name.lock();
         if let Some(quota) = table.get(name) {
-            quota.lock().unwrap_or_else(PoisonError::into_inner).set(rates, now);
+            quota.lock().set(rates, now);
             return quota.clone();
         }
         if table.len() >= SWEEP_AT {
@@ -60,14 +61,14 @@ impl QuotaTable {
 
     /// Charges both the device's quota and the gateway-wide quota, or neither if one is exceeded.
     pub fn admit(&self, quota: &SharedQuota, events: usize, bytes: usize) -> Result<(), QuotaExceeded> {
-        let mut quota = quota.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut quota = quota.lock();
         let mut total = self.total();
         admit(&mut quota, total.as_mut(), self.now(), events as u64, bytes as u64)
     }
 
     /// Charges `events` to the device's quota and the gateway-wide quota, even if they are used up.
     pub fn charge(&self, quota: &SharedQuota, events: usize) {
-        quota.lock().unwrap_or_else(PoisonError::into_inner).charge(events as u64, self.now());
+        quota.lock().charge(events as u64, self.now());
         if let Some(total) = self.total().as_mut() {
             total.charge(events as u64, self.now());
         }
@@ -83,7 +84,7 @@ impl QuotaTable {
 /// quotas that are not in use.
 fn sweep(table: &mut HashMap<Arc<str>, SharedQuota>, now: Duration) {
     let is_referenced = |quota: &SharedQuota| Arc::strong_count(quota) > 1;
-    table.retain(|_, m| is_referenced(m) || !m.lock().unwrap_or_else(PoisonError::into_inner).is_idle(now));
+    table.retain(|_, m| is_referenced(m) || !m.lock().is_idle(now));
     if table.len() >= SWEEP_AT {
         table.retain(|_, m| is_referenced(m));
     }
@@ -111,7 +112,7 @@ mod tests {
         for n in 0..SWEEP_AT * 2 {
             meters.get_or_insert(&n.to_string().into(), Rates::default());
         }
-        let table = meters.by_name.lock().unwrap();
+        let table = meters.by_name.lock();
         assert!(table.len() <= SWEEP_AT && table.contains_key("held-7"), "{} {}", table.len(), held.len());
     }
 }

@@ -2,7 +2,7 @@
 //! the previous version stays in effect.
 
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use serde::Serialize;
 
@@ -91,7 +91,7 @@ pub(super) fn watch(tasks: &Tasks, gate: Authenticator, mut files: WatchedFiles)
 
 impl Authenticator {
     pub fn status(&self) -> IdentityStatus {
-        let errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let errors = self.0.file_errors.lock().clone();
         IdentityStatus {
             mode: if self.state().policy.open { "open" } else { "required" },
             devices: self.state().directory.len(),
@@ -119,7 +119,7 @@ impl Authenticator {
     /// Reloads the devices file. Returns `true` if a new version took effect.
     fn load_devices(&self, snapshot: &AuthSnapshot, file: &mut FileWatcher) -> bool {
         let guard = &self.0.devices_file_guard;
-        let _loading = guard.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _loading = guard.loading.lock();
         let path = snapshot.policy.config.devices_file.as_deref();
         let read = path.map(|path| guard.load(path)).transpose();
         let failure = "cannot load the devices file; keeping the previous list of devices";
@@ -141,7 +141,7 @@ impl Authenticator {
         new: Option<NewList>,
     ) -> Result<(), super::device_lists::DeviceListError> {
         let guard = &self.0.devices_file_guard;
-        let _loading = guard.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _loading = guard.loading.lock();
         if !guard.lists.update(owners, new)? {
             return Ok(());
         }
@@ -160,7 +160,7 @@ impl Authenticator {
     /// Puts `loaded` into effect, unless the configuration has changed since `snapshot`.
     fn swap_devices(&self, snapshot: &AuthSnapshot, loaded: LoadedDevices) -> bool {
         let (replaced, directory) = {
-            let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.0.state.write();
             if !Arc::ptr_eq(&state.policy, &snapshot.policy) {
                 // The configuration changed meanwhile, and its devices file is already loaded.
                 return false;
@@ -193,7 +193,7 @@ impl Authenticator {
         let Some(keys) = self.report_load(read, file, "jwt-key", |errors| &mut errors.keys, failure) else {
             return false;
         };
-        let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.state.write();
         if !Arc::ptr_eq(&state.policy, &snapshot.policy) {
             return false;
         }
@@ -223,7 +223,7 @@ impl Authenticator {
         {
             tracing::error!(%reason, "{failure}");
         }
-        let mut errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut errors = self.0.file_errors.lock();
         self.0.counters.file_bad(label, error.is_some());
         *error_of(&mut errors) = error;
         read.ok()

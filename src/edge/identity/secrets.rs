@@ -1,12 +1,13 @@
 //! Generates, hashes and verifies secrets. Tokens are stored as SHA-256 hashes and passwords as Argon2id hashes.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash};
 use argon2::{Algorithm, Argon2, Params, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use subtle::ConstantTimeEq as _;
@@ -169,13 +170,13 @@ impl PasswordCache {
     /// HMAC key is secret.
     pub fn has(&self, stored: &str, password: &[u8]) -> bool {
         let tag = self.tag(stored, password);
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).tags.contains(&tag)
+        self.entries.lock().tags.contains(&tag)
     }
 
     /// Caches a verified password, evicting the oldest entry if the cache is full.
     pub fn add(&self, stored: &str, password: &[u8]) {
         let tag = self.tag(stored, password);
-        let mut kept = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.entries.lock();
         if kept.tags.insert(tag) {
             kept.order.push_back(tag);
         }
@@ -248,6 +249,6 @@ mod tests {
             known.add("$n", &n.to_be_bytes());
         }
         assert!(!known.has("$a", b"x") && known.has("$n", &0_usize.to_be_bytes()));
-        assert_eq!(known.entries.lock().unwrap().tags.len(), CACHED_MAX);
+        assert_eq!(known.entries.lock().tags.len(), CACHED_MAX);
     }
 }

@@ -5,9 +5,11 @@
 //! bounded: beyond [`DEVICES_MAX`] names, the devices that have been silent longest are evicted.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Number of shards in the device table. Each has its own lock, to reduce contention.
 const SHARDS: usize = 16;
@@ -90,7 +92,7 @@ impl DeviceActivity {
     }
 
     fn lock(&self, index: usize) -> MutexGuard<'_, HashMap<Box<str>, Entry>> {
-        self.0.shards[index % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.shards[index % SHARDS].lock()
     }
 }
 

@@ -1,7 +1,8 @@
 //! Shares the `[http]` settings between the HTTP server and MQTT over WebSocket.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use tidegate_config::edge;
 
 /// The current `[http]` settings, which can change at runtime. Cheap to clone, and all clones see updates.
@@ -14,11 +15,11 @@ impl Settings {
     }
 
     pub fn current(&self) -> Arc<edge::Http> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     /// Replaces the settings. The connection limit and the memory budget keep their startup values.
     pub fn set(&self, http: &edge::Http) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(http.clone());
+        *self.0.write() = Arc::new(http.clone());
     }
 }

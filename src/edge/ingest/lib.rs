@@ -6,6 +6,7 @@
 //! cloud.
 
 pub mod bridge;
+pub mod command_json;
 mod command_results;
 pub mod device_activity;
 mod gauge_guard;

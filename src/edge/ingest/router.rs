@@ -1,8 +1,9 @@
 //! Routes each event to the first lane whose patterns match its type. The last lane receives all other events.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use super::device_activity::DeviceActivity;
+use parking_lot::RwLock;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Lane;
 use tidegate_storage::outbox::{Outbox, OutboxWriter};
@@ -30,7 +31,7 @@ impl Router {
 
     /// Replaces the routing table. Callers that already hold the old table keep using it.
     pub fn set(&self, lanes: &[Lane], outbox: &Outbox) -> Result<(), RouterError> {
-        *self.table.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(Table::new(lanes, outbox)?);
+        *self.table.write() = Arc::new(Table::new(lanes, outbox)?);
         Ok(())
     }
 
@@ -41,7 +42,7 @@ impl Router {
 
     /// Returns a snapshot of the routing table. Use one snapshot for all events that belong together.
     pub fn table(&self) -> Arc<Table> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.table.read().clone()
     }
 }
 

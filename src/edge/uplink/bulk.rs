@@ -3,8 +3,9 @@
 //! Lanes share a connection with each other and with the control link, because each connection costs pings. But a large
 //! event, a backlog or a broker that stalls one topic would delay the alarms and pushes behind it.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Largest event on a shared connection, in bytes. It takes 4 s on the slowest supported link.
 pub const SHARED_EVENT_BYTES_MAX: usize = 32 << 10;
@@ -21,10 +22,10 @@ pub struct BulkTraffic(Mutex<Option<Instant>>);
 
 impl BulkTraffic {
     pub fn record(&self, now: Instant) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+        *self.0.lock() = Some(now);
     }
 
     pub fn is_recent(&self, now: Instant) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| now < at + KEEP_FOR)
+        self.0.lock().is_some_and(|at| now < at + KEEP_FOR)
     }
 }

@@ -31,10 +31,11 @@ mod writer;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use frame::RECORD_BYTES_MAX;
@@ -294,7 +295,7 @@ impl Journal {
         self.0.shared.close();
         let _ = wait(self.0.shared.durable.subscribe(), |p| p.finished.then_some(Ok(()))).await;
         // Setting `ended` is the thread's last action, so the join returns quickly.
-        let thread = self.0.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.0.thread.lock().take();
         if let Some(thread) = thread {
             let _ = thread.join();
         }

@@ -1,9 +1,10 @@
 //! The state that a journal's callers share with its writer thread: the queue, the progress and the phase.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::frame::{self, FRAME_LEN, RECORD_BYTES_MAX};
@@ -123,7 +124,7 @@ impl SharedJournal {
 
     /// Locks the state. Poisoning is ignored, because every change is applied in one step.
     pub fn lock(&self) -> MutexGuard<'_, JournalState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Queues `records` for the writer thread. Records that belong to a compaction are passed with its ID.

@@ -3,13 +3,14 @@
 use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Position;
 use super::log::Log;
 use super::shared::{JournalState, Phase, SharedJournal, WriterRequest};
 use crate::gather::Gather;
+use parking_lot::MutexGuard;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::files::DirLock;
 use tidegate_common::sys::tasks::panic_message;
@@ -289,10 +290,8 @@ impl Writer {
         state.wake_at = appends;
         let asleep = |s: &mut JournalState| s.wake_at > 0;
         let mut state = match timeout {
-            Some(timeout) => {
-                shared.changed.wait_timeout_while(state, timeout, asleep).unwrap_or_else(PoisonError::into_inner).0
-            }
-            None => shared.changed.wait_while(state, asleep).unwrap_or_else(PoisonError::into_inner),
+            Some(timeout) => shared.changed.wait_timeout_while(state, timeout, asleep).0,
+            None => shared.changed.wait_while(state, asleep),
         };
         state.wake_at = 0;
         state

@@ -3,9 +3,10 @@
 //! It sees exactly the events that the lane stores, in their order: no duplicate, and none that was rejected. So it can
 //! keep a state that depends on earlier events, and derive that state again from the outbox.
 
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use super::Seq;
+use parking_lot::RwLock;
 
 /// The committers of all lanes call it, and wait for it.
 pub trait Annotator: Send + Sync {
@@ -38,11 +39,11 @@ pub struct AnnotatorSlot(RwLock<Option<Weak<dyn Annotator>>>);
 
 impl AnnotatorSlot {
     pub(super) fn set(&self, annotator: Option<Weak<dyn Annotator>>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = annotator;
+        *self.0.write() = annotator;
     }
 
     pub(super) fn get(&self) -> Option<Arc<dyn Annotator>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).as_ref()?.upgrade()
+        self.0.read().as_ref()?.upgrade()
     }
 }
 

@@ -1,10 +1,11 @@
 //! The bounded queue in which appends wait for their lane's commit thread, which takes them out in groups.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
@@ -243,11 +244,11 @@ impl Queue {
     ) -> MutexGuard<'a, QueueState> {
         state.wake_at = wake_at;
         let few = |s: &mut QueueState| !s.has_enough() && !s.closed && !s.flush_requested;
-        self.changed.wait_timeout_while(state, timeout, few).unwrap_or_else(PoisonError::into_inner).0
+        self.changed.wait_timeout_while(state, timeout, few).0
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

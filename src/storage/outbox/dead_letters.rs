@@ -14,9 +14,9 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use serde::{Deserialize, Serialize};
 
@@ -300,7 +300,7 @@ impl DeadLetters {
 
     /// Durably writes a dead letter. Does nothing if the event already has one, as can happen after a crash.
     pub fn put(&self, lane: &str, stored: &StoredEvent, reason: &str, now_ms: i64) -> io::Result<()> {
-        let _alone = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.writing.lock();
         let mut letters = self.letters.list()?;
         if letters.iter().any(|l| l.lane == lane && l.seq == stored.seq) {
             return Ok(());
@@ -345,7 +345,7 @@ impl DeadLetters {
     }
 
     fn cached(&self) -> MutexGuard<'_, Vec<DeadLetter>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cached.lock()
     }
 }
 

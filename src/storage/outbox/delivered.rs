@@ -13,7 +13,7 @@
 //! jump of the clock deletes anything, and nothing is written to disk for it.
 
 use std::cmp::Reverse;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::disk_budget::DiskBudget;
@@ -103,7 +103,7 @@ fn remove_from_largest<'l>(lanes: impl Iterator<Item = &'l Arc<OutboxLane>>, del
 
 /// Deletes the oldest segment that is `deletable`, and that the file system lets go. Returns whether there was one.
 fn remove_oldest(lane: &OutboxLane, deletable: Deletable) -> bool {
-    let _alone = lane.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = lane.removal_lock.lock();
     let next = || pop_oldest(lane, &mut lane.state(), deletable);
     let mut stuck = Vec::new();
     let mut has_removed = false;

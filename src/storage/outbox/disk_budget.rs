@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use super::free_space::FreeSpaceCache;
 use crate::disk_space::{DiskSpace, FREE_BYTES_MIN};
 pub use crate::preallocation::PAGE_BYTES;
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_common::sys::files;
 
 /// Delivered events are deleted early once disk usage exceeds the budget divided by this value.
@@ -177,7 +177,7 @@ impl DiskBudget {
     }
 
     fn free_space(&self) -> MutexGuard<'_, FreeSpaceCache> {
-        self.free_space.lock().unwrap_or_else(PoisonError::into_inner)
+        self.free_space.lock()
     }
 
     fn free_min(&self) -> u64 {

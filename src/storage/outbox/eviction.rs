@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::block::{self, EncodedBlock};
@@ -24,6 +24,7 @@ use super::loss_log::{Loss, LossReason};
 use super::metadata::{SegmentSummary, last_loss};
 use super::usage::{self, LaneUsage, Sampler, SegmentUsage, UsageSummary};
 use super::{Seq, StoredEvent, delivered, segment};
+use parking_lot::{Mutex, RwLock};
 use tidegate_common::event::record;
 use tidegate_common::sys::files;
 
@@ -95,7 +96,7 @@ impl Evictor {
     }
 
     fn lanes(&self) -> Vec<Arc<OutboxLane>> {
-        let lanes = self.lanes.upgrade().map(|l| l.read().unwrap_or_else(PoisonError::into_inner).clone());
+        let lanes = self.lanes.upgrade().map(|l| l.read().clone());
         lanes.unwrap_or_default()
     }
 
@@ -118,7 +119,7 @@ impl Evictor {
         sender: Option<&str>,
     ) -> Result<(), OutOfSpace> {
         let requester = lane.policy();
-        let mut futile = self.futile.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut futile = self.futile.lock();
         let mut lanes = self.lanes();
         let mut short = loop {
             // Another thread may just have freed space.
@@ -196,7 +197,7 @@ impl OutboxLane {
     }
 
     fn evict_segment(&self, step: EvictionStep) -> io::Result<()> {
-        let _alone = self.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.removal_lock.lock();
         let first = step.segment();
         // The segment may have been drained or started to be read since it was chosen.
         let Some(segment) = self.state().begin_eviction(first) else { return Ok(()) };

@@ -4,11 +4,12 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::annotator::AnnotatorSlot;
@@ -234,7 +235,7 @@ impl OutboxLane {
 
     /// Locks the lane's state. Poisoning is ignored, because every change is applied in one step.
     pub fn state(&self) -> MutexGuard<'_, LaneState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub fn segment_dir(&self, first: Seq) -> PathBuf {
@@ -243,13 +244,13 @@ impl OutboxLane {
 
     /// Hands a full, flushed segment to the maintenance thread, which closes it.
     pub fn retire(&self, segment: ActiveSegment) {
-        self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(segment);
+        self.retired.lock().push(segment);
         self.settings.maintenance.wake();
     }
 
     /// Removes the prepared segment, if there is one, and releases its disk space.
     pub fn discard_spare(&self) {
-        if let Some(spare) = self.spare.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(spare) = self.spare.lock().take() {
             self.budget.release(spare.disk_bytes());
             spare.discard();
         }
@@ -258,14 +259,14 @@ impl OutboxLane {
     /// Closes the sled databases of full segments. No segment is deleted in the meantime, because a deleted file still
     /// uses disk space while it is open.
     pub fn drop_retired(&self) {
-        let _alone = self.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let segments = std::mem::take(&mut *self.retired.lock().unwrap_or_else(PoisonError::into_inner));
+        let _alone = self.removal_lock.lock();
+        let segments = std::mem::take(&mut *self.retired.lock());
         drop(segments);
     }
 
     /// Closes the database of a full segment before its removal. The caller must hold `removal_lock`.
     pub fn close(&self, first: Seq) {
-        let mut retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut retired = self.retired.lock();
         let at = retired.iter().position(|segment| segment.first() == first);
         let segment = at.map(|at| retired.swap_remove(at));
         drop(retired);
@@ -274,7 +275,7 @@ impl OutboxLane {
 
     /// Writes the lane's checkpoint without syncing. `clean` declares that no more writes follow.
     pub fn write_checkpoint(&self, clean: bool) -> io::Result<()> {
-        let mut file = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.checkpoint.lock();
         // A non-durable lane that has stored nothing yet counts as clean, because a power cut cannot lose any events.
         let clean = clean || !self.settings.durable && !self.used.load(Ordering::Acquire);
         let checkpoint = {
@@ -310,7 +311,7 @@ impl OutboxLane {
     fn store_checkpoint(&self, clean: bool, durability: Durability) -> io::Result<()> {
         let confirmed = self.state().cursor.confirmed();
         self.write_checkpoint(clean)?;
-        let file: Arc<File> = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner).switch_slot();
+        let file: Arc<File> = self.checkpoint.lock().switch_slot();
         if durability == Durability::Disk {
             file.sync_data()?;
         }
@@ -368,7 +369,7 @@ impl OutboxLane {
     ///
     /// The loss log stays locked throughout, so that no other loss is recorded in between.
     pub fn record_loss(&self, loss: Loss, then: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let mut lines = self.loss_log_lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.loss_log_lines.lock();
         let mut loss_log = {
             let state = self.state();
             let mut loss_log = state.loss_log.clone();
@@ -398,11 +399,11 @@ impl OutboxLane {
     }
 
     pub fn policy(&self) -> EvictionPolicy {
-        *self.policy.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.policy.lock()
     }
 
     pub fn set_policy(&self, policy: EvictionPolicy) {
-        *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
+        *self.policy.lock() = policy;
     }
 
     /// Returns the lane's own limit. It allows a few segments, because the active one cannot be evicted.
@@ -414,7 +415,7 @@ impl OutboxLane {
     ///
     /// Reserves one segment ahead, so that opening the next segment needs no write.
     pub fn reserve_numbers(&self, through: Seq) -> io::Result<()> {
-        let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reserved = self.reserved.lock();
         if *reserved < through {
             write_reserve(&self.settings.dir, through + EVENTS_MAX)?;
             *reserved = through + EVENTS_MAX;

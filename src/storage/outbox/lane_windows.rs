@@ -6,11 +6,12 @@
 //! Architecture invariant: no thread holds the locks of two windows.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::Seq;
 use super::dedup_window::{DedupWindow, Fingerprint};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tidegate_common::sys::duration::signed_millis;
 
 /// The windows of all open lanes.
@@ -41,7 +42,7 @@ impl LaneWindows {
     /// Adds the recovered window of `lane`, whose times count from now.
     pub fn add(&self, lane: &str, window: DedupWindow) -> LaneWindow {
         let shared = Arc::new(SharedWindow { lane: lane.into(), opened: Instant::now(), window: Mutex::new(window) });
-        self.0.write().unwrap_or_else(PoisonError::into_inner).push(shared.clone());
+        self.0.write().push(shared.clone());
         LaneWindow { shared, all: self.clone() }
     }
 }
@@ -59,7 +60,7 @@ impl LaneWindow {
         events: impl Iterator<Item = Fingerprint> + Clone,
         found: &mut HashMap<Fingerprint, Original>,
     ) {
-        let all = self.all.0.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.all.0.read();
         for other in all.iter().filter(|other| !Arc::ptr_eq(other, &self.shared)) {
             let window = other.lock();
             for (event, seq) in events.clone().filter_map(|event| Some((event, window.get(event)?))) {
@@ -81,7 +82,7 @@ impl LaneWindow {
 impl SharedWindow {
     /// Returns the window without its expired entries.
     fn lock(&self) -> MutexGuard<'_, DedupWindow> {
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.window.lock();
         window.expire(self.now_ms());
         window
     }

@@ -2,8 +2,8 @@
 //! drained segments.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use super::lane::{LaneState, OutboxLane, SegmentInfo};
@@ -13,6 +13,7 @@ use super::room::Room;
 use super::segment::{self, EVENTS_MAX, PreparedSegment, SPARE};
 use super::wear::WearTracker;
 use super::{Seq, delivered};
+use parking_lot::{Condvar, Mutex, RwLock};
 use tidegate_common::sys::tasks::panic_message;
 use tidegate_common::sys::watchdog::WatchedWork;
 
@@ -55,33 +56,32 @@ impl MaintenanceSignal {
     pub fn schedule(&self) {
         if !self.is_scheduled.swap(true, Ordering::AcqRel) {
             // The lock keeps the thread from missing the flag just before it sleeps.
-            let _pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let _pending = self.pending.lock();
             self.changed.notify_all();
         }
     }
 
     /// Starts a maintenance pass immediately.
     pub fn wake(&self) {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).wake = true;
+        self.pending.lock().wake = true;
         self.changed.notify_all();
     }
 
     /// Stops the maintenance thread after its current pass.
     pub fn stop(&self) {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).stop = true;
+        self.pending.lock().stop = true;
         self.changed.notify_all();
     }
 
     /// Waits for the next pass, at most for `timeout`. Returns `true` if the thread must stop.
     fn wait(&self, timeout: Duration) -> bool {
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.pending.lock();
         let quiet = |r: &mut PendingSignals| !r.wake && !r.stop;
         let is_scheduled = || self.is_scheduled.load(Ordering::Acquire);
         let idle = |r: &mut PendingSignals| quiet(r) && !is_scheduled();
-        pending = self.changed.wait_timeout_while(pending, timeout, idle).unwrap_or_else(PoisonError::into_inner).0;
+        pending = self.changed.wait_timeout_while(pending, timeout, idle).0;
         if is_scheduled() {
-            pending =
-                self.changed.wait_timeout_while(pending, PASS_DELAY, quiet).unwrap_or_else(PoisonError::into_inner).0;
+            pending = self.changed.wait_timeout_while(pending, PASS_DELAY, quiet).0;
         }
         self.is_scheduled.swap(false, Ordering::AcqRel);
         pending.wake = false;
@@ -102,7 +102,7 @@ pub fn run(
     loop {
         let piece = work.start();
         // Lanes are only ever appended, so their indexes are stable.
-        let lanes = lanes.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let lanes = lanes.read().clone();
         timers.resize_with(lanes.len(), || LaneTimers { synced: Instant::now(), written: 0, prepare_failed_at: None });
         let mut is_busy = false;
         for (lane, lane_timers) in lanes.iter().zip(&mut timers) {
@@ -191,7 +191,7 @@ fn prepare(lane: &OutboxLane, unprepared: &mut Option<Instant>) {
         let soon = (growing.is_none() || state.half_full) && state.refusing.is_none();
         (soon, state.last, growing.map_or(state.last + 1, |s| s.first))
     };
-    let mut spare = lane.spare.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut spare = lane.spare.lock();
     if !soon || spare.is_some() {
         return;
     }
@@ -217,7 +217,7 @@ fn prepare(lane: &OutboxLane, unprepared: &mut Option<Instant>) {
 /// Writes the summaries of full segments, so that the next startup does not have to scan them.
 pub fn seal(lane: &OutboxLane) {
     // The lock keeps eviction from replacing a segment while it is being sealed.
-    let _alone = lane.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = lane.removal_lock.lock();
     let unsealed: Vec<_> = {
         let state = lane.state();
         let growing = usize::from(state.active);

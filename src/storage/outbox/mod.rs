@@ -99,7 +99,7 @@ mod writer;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -115,6 +115,7 @@ use lane::{OutboxLane, Settings};
 use lane_windows::LaneWindows;
 use metadata::Identity;
 use metrics::OutboxMetrics;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use raw::RawRoute;
 use recovery::RecoveredLane;
 use wear::WearTracker;
@@ -480,7 +481,7 @@ impl Outbox {
     /// They cover ten minutes or `outbox.dedup_window`, within the window's size limits. They are available even after
     /// a downtime longer than the deduplication window.
     pub fn take_recovered_ids(&self) -> RecoveredIds {
-        std::mem::take(&mut *self.0.recovered_ids.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.recovered_ids.lock())
     }
 
     /// Returns a writer for `lane`, or `None` if the lane is not open.
@@ -558,11 +559,11 @@ impl OutboxContext {
 
 impl Inner {
     fn lanes(&self) -> Vec<Arc<OutboxLane>> {
-        self.lanes.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lanes.read().clone()
     }
 
     fn retired(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.retired.lock().unwrap_or_else(PoisonError::into_inner)
+        self.retired.lock()
     }
 
     /// Returns the lanes that an uplink delivers.
@@ -576,7 +577,7 @@ impl Inner {
     }
 
     fn threads(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.threads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.threads.lock()
     }
 
     /// Starts the lane's committer thread and adds the lane to the open lanes.
@@ -586,7 +587,7 @@ impl Inner {
         let window = self.context.lane_windows.add(&lane.name, window);
         let committer = lane.clone();
         threads.push(tasks::thread(&format!("commit-{}", lane.name), move || commit::run(&committer, window))?);
-        let mut lanes = self.lanes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = self.lanes.write();
         lanes.push(lane);
         sled_threads::allow(lanes.len());
         self.context.maintenance.schedule();

@@ -11,12 +11,13 @@
 
 use std::io;
 use std::ops::{ControlFlow, RangeInclusive};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use super::commit_queue::{AppendRequest, PerEvent};
 use super::dedup_window::Fingerprint;
 use super::lane::OutboxLane;
 use super::{AppendError, AppendReceipt, LaneStatus, Outbox, OutboxReader, Seq, StoredEvent, range_scan};
+use parking_lot::RwLock;
 use tidegate_common::event::record::{self, EventRef};
 use tidegate_common::event::time::WINDOW;
 use tidegate_config::RAW_LANE;
@@ -84,7 +85,7 @@ impl RawLane {
     /// Sets what chooses the raw events among those of devices. It is not asked about lanes of priority 1.
     pub fn select_with(&self, selector: Option<Arc<dyn RawSelector>>) {
         let selection = selector.map(|selector| Selection { lane: Arc::downgrade(&self.lane), selector });
-        *self.lane.settings.raw_route.0.write().unwrap_or_else(PoisonError::into_inner) = selection;
+        *self.lane.settings.raw_route.0.write() = selection;
     }
 
     /// Returns a handle for the lane's positions, and for confirming events.
@@ -175,7 +176,7 @@ impl RawLane {
 impl RawRoute {
     /// Takes the raw events out of the appends that devices have sent to `lane`.
     pub(super) fn split(&self, lane: &OutboxLane, group: &mut [AppendRequest]) {
-        let selection = self.0.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let selection = self.0.read().clone();
         let Some(Selection { lane: raw, selector }) = selection else { return };
         if lane.name == RAW_LANE || lane.policy().priority == 1 {
             return;

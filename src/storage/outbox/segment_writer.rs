@@ -10,7 +10,7 @@ use std::any::Any;
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -196,7 +196,7 @@ impl SegmentWriter {
         self.lane.reserve_numbers(first + EVENTS_MAX)?;
         self.lane.mark_used()?;
         // Hold the lock until the segment is renamed, because maintenance creates the next one at the same path.
-        let mut slot = self.lane.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.lane.spare.lock();
         let spare = match slot.take() {
             Some(spare) => spare,
             None => {

@@ -4,8 +4,10 @@
 //! that. Each lane gets a thread, so that a blocked write in one lane does not hold up the others.
 
 use std::pin::pin;
-use std::sync::{Arc, Condvar, Mutex, Once, PoisonError};
+use std::sync::{Arc, Once};
 use std::task::{Context, Wake, Waker};
+
+use parking_lot::{Condvar, Mutex};
 
 /// sled's `DESIRED_WAITING_THREADS`.
 const THREADS: usize = 7;
@@ -19,14 +21,14 @@ struct Park(usize);
 
 impl Wake for Park {
     fn wake(self: Arc<Self>) {
-        let allowed = ALLOWED.lock().unwrap_or_else(PoisonError::into_inner);
+        let allowed = ALLOWED.lock();
         drop(RAISED.wait_while(allowed, |allowed| *allowed < self.0));
     }
 }
 
 /// Lets sled use at least `threads` of its threads for the rest of the process.
 pub fn allow(threads: usize) {
-    let mut allowed = ALLOWED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut allowed = ALLOWED.lock();
     *allowed = threads.max(*allowed);
     RAISED.notify_all();
 }

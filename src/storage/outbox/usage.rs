@@ -9,9 +9,10 @@
 //! significant share.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use tidegate_common::sys::fair_share::FairShare;
@@ -227,7 +228,7 @@ impl SegmentUsage {
     }
 
     fn parts(&self) -> MutexGuard<'_, UsageEntries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::lane::OutboxLane;
@@ -130,7 +131,7 @@ impl WearTracker {
     }
 
     fn disk_written(&self) -> Option<u64> {
-        let mut disk = self.disk.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut disk = self.disk.as_ref()?.lock();
         Some(disk.count(machine::disk_written_bytes(&self.dir)?))
     }
 

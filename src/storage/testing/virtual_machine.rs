@@ -78,7 +78,8 @@ pub struct VirtualMachine {
 impl VirtualMachine {
     /// Builds a machine that has `program` as `/program`, and `files` by name and content. It is off.
     pub fn build(program: &Path, files: &[(&str, &str)], seed: u64) -> Self {
-        let kernel = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/lib/kernel.sh")).output().unwrap();
+        let kernel =
+            Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/lib/kernel.sh")).output().unwrap();
         assert!(kernel.status.success(), "{}", String::from_utf8_lossy(&kernel.stderr));
         let mut machine = Self {
             qemu: None,

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use super::{binary, Workspace};
+use super::{Workspace, binary};
 
 const DEFAULT_PORTS: [u16; 4] = [8800, 1883, 6650, 8900];
 
@@ -25,7 +25,7 @@ fn blocks(page: &str, language: &str, workspace: &Workspace) -> Vec<String> {
 /// Runs `script` in Bash, and returns all that it printed. `tidegate` is a script that runs `prelude` first.
 fn run_script(workspace: &Workspace, prelude: &str, script: &str) -> String {
     let program = workspace.path("tidegate");
-    fs::write(&program, format!("#!/bin/sh\n{prelude}\nexec {BINARY} \"$@\"\n")).unwrap();
+    fs::write(&program, format!("#!/bin/sh\n{prelude}\nexec {:?} \"$@\"\n", binary())).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let log = File::create(workspace.path("script.log")).unwrap();
     let mut bash = Command::new("bash");

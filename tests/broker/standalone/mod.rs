@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::support::binary;
 use crate::support::files::read_events;
 use crate::support::ports::free_ports;
 use crate::support::process::pause_since;
 use tidegate_storage::testing::Mount;
-use crate::support::binary;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

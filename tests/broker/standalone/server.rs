@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::{binary, PATIENCE, get, post, temporary_dir};
+use super::{PATIENCE, binary, get, post, temporary_dir};
 use crate::support::ports::free_ports;
 use crate::support::process::{Tidegate, run};
 

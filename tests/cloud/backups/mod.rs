@@ -13,8 +13,8 @@ mod state_machines;
 
 use std::time::{Duration, Instant};
 
-use crate::support::process::pause_since;
 use crate::support::binary;
+use crate::support::process::pause_since;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 

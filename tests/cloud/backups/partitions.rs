@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::site::AuditedSite;
-use super::{binary, PATIENCE, require, wait_until};
+use super::{PATIENCE, binary, require, wait_until};
 use crate::support::files::read_events;
 use crate::support::http_devices::{HttpDevices, Ledger, Plan, simulated};
 use crate::support::oracle::judge;

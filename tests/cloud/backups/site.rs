@@ -191,8 +191,7 @@ impl AuditedSite {
 
     /// Returns the row of `gateway` in the output of `tidegate gateways list`.
     pub fn gateway_row(&self, gateway: &str) -> Result<String, String> {
-        let (code, out, err) =
-            run(binary(), &["gateways", "show", gateway, "--config", self.clouds[0].config()]);
+        let (code, out, err) = run(binary(), &["gateways", "show", gateway, "--config", self.clouds[0].config()]);
         out.lines().nth(1).filter(|_| code == 0).map(str::to_owned).ok_or(err)
     }
 }

@@ -6,16 +6,16 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::subscribers::{site, stream_of};
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
 use crate::support::eventually;
 use crate::support::lane_producer::LaneProducer;
 use crate::support::process;
 use crate::support::provision::config_for;
-use tidegate_topics::{Cluster, OutgoingMessage, PipelinedWriter};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
-use crate::support::binary;
+use tidegate_topics::{Cluster, OutgoingMessage, PipelinedWriter};
 
 /// Exit code and output of `tidegate broker replay`.
 fn replay(cloud: &Cloud, args: &[&str]) -> (i32, String) {

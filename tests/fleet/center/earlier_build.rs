@@ -169,7 +169,8 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 #[test]
 #[ignore = "takes an earlier build from scripts/checks/upgrade.sh"]
 fn fleet_of_an_earlier_build_upgrades_and_goes_back_without_loss() {
-    let earlier = PathBuf::from(std::env::var_os("TIDEGATE_TEST_EARLIER_BINARY").expect("run scripts/checks/upgrade.sh"));
+    let earlier =
+        PathBuf::from(std::env::var_os("TIDEGATE_TEST_EARLIER_BINARY").expect("run scripts/checks/upgrade.sh"));
     let (_, version, _) = run(&earlier, &["--version"]);
     let installed = version.split_whitespace().nth(1).unwrap();
     let mut fleet = Fleet::start(earlier.clone());

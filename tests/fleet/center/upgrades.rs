@@ -210,8 +210,7 @@ fn a_gateway_that_joined_without_upgrades_or_runs_in_a_container_refuses() {
     site.publish("9.0.1", script("9.0.1", ""), "");
     let (token, gateway) = (site.server.join_token(&[]), Gateway::builder().name("gw-0").start());
     site.gateways.push(gateway);
-    let (code, _, said) =
-        run(binary(), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
+    let (code, _, said) = run(binary(), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
     assert_eq!(code, 0, "{said}");
     site.wait_version("gw-0", INSTALLED);
     site.fails("release rollout 9.0.1 --gateway gw-0 --wait", 1, "downlink.upgrades = true");

@@ -2,13 +2,13 @@
 
 use super::fake_gateways::{BAD, FakeGateways};
 use super::site::{document, start_site};
+use crate::support::binary;
 use crate::support::keys::{CONTROLLER, key};
 use crate::support::site::PATIENCE;
-use tidegate_topics::{Cluster, TopicEvent, tail};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::{Command, Envelope, PayloadKind, TrustStore};
 use tidegate_pulsar::names;
-use crate::support::binary;
+use tidegate_topics::{Cluster, TopicEvent, tail};
 
 fn told(done: &(i32, String, String), code: i32, words: &[&str]) {
     let (is, out, err) = done;
@@ -84,10 +84,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(&site.cli(0, &["rollout", "approve", "slow"]), 0, &["slow"]);
     told(&site.cli(0, &["rollout", "abort", "slow"]), 0, &["all are reverted"]);
     told(&site.cli(0, &["rollout", "show", "slower"]), 64, &["no rollout"]);
-    let nobody = crate::support::process::run(
-        binary(),
-        &["gateways", "list", "--cloud", "http://127.0.0.1:1"],
-    );
+    let nobody = crate::support::process::run(binary(), &["gateways", "list", "--cloud", "http://127.0.0.1:1"]);
     told(&nobody, 75, &["cannot reach the cloud"]);
 }
 

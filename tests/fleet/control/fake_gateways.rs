@@ -1,15 +1,15 @@
 //! Simulated gateways that read their inbox, verify it with the production code and report the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::support::joining::Admission;
 use crate::support::keys::Keys;
 use crate::support::site::Site;
-use tidegate_topics::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::{
@@ -17,6 +17,7 @@ use tidegate_fleet::artifact::{
 };
 use tidegate_fleet::report::{GatewayReport, Outcome, ReportBody, RunningConfig};
 use tidegate_pulsar::names;
+use tidegate_topics::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
 
 /// A setting that makes every simulated gateway reject its document.
 pub const BAD: &str = "max_batch = 666";
@@ -77,7 +78,7 @@ impl FakeGateways {
         let of = replaced.clone();
         tasks.spawn_contained("reporter", async move {
             while let Some(report) = sends.recv().await {
-                let is_replaced = of.lock().unwrap().contains(&report.gateway);
+                let is_replaced = of.lock().contains(&report.gateway);
                 let payload = report.message(Some(&key_of(&report.gateway, is_replaced)));
                 let message = OutgoingMessage { key: report.gateway, properties: Vec::new(), payload: payload.into() };
                 // Like a real gateway, retry until there is a receipt.
@@ -96,7 +97,7 @@ impl FakeGateways {
         for name in names {
             self.admission.register(&name, &key_of(&name, false), &token);
             let gateway = FakeGateway { online: true, ..FakeGateway::default() };
-            self.gateways.lock().unwrap().insert(name.clone(), gateway);
+            self.gateways.lock().insert(name.clone(), gateway);
             self.run(name);
         }
     }
@@ -107,10 +108,10 @@ impl FakeGateways {
         let heard = move |heard| {
             let TopicEvent::Message(entry) = heard else { return };
             assert_eq!(entry.key.as_deref(), Some(&*of), "a message of somebody else");
-            let mut gateways = gateways.lock().unwrap();
+            let mut gateways = gateways.lock();
             let gateway = gateways.get_mut(&of).unwrap();
             gateway.waiting = entry.payload;
-            take(gateway, &of, &trust.lock().unwrap(), &reports);
+            take(gateway, &of, &trust.lock(), &reports);
         };
         let topic = names::Shard::FIRST.inbox_topic(&self.tenant, &name);
         let inbox = tail(self.cluster.clone(), topic, self.tasks.stopping().clone(), heard);
@@ -118,7 +119,7 @@ impl FakeGateways {
         let (gateways, reports, stop) = (self.gateways.clone(), self.reports.clone(), self.tasks.stopping().clone());
         self.tasks.spawn_contained("presence", async move {
             while !stop.is_cancelled() {
-                let gateway = gateways.lock().unwrap()[&name].clone();
+                let gateway = gateways.lock()[&name].clone();
                 if gateway.online {
                     let present = ReportBody::Present {
                         uptime_s: 1,
@@ -136,36 +137,36 @@ impl FakeGateways {
 
     /// Takes these gateways offline or brings them back online.
     pub fn online(&self, names: &[&str], online: bool) {
-        let mut gateways = self.gateways.lock().unwrap();
+        let mut gateways = self.gateways.lock();
         for name in names {
             let gateway = gateways.get_mut(*name).unwrap();
             gateway.online = online;
-            take(gateway, name, &self.trust.lock().unwrap(), &self.reports);
+            take(gateway, name, &self.trust.lock(), &self.reports);
         }
     }
 
     /// Simulates a disk replacement, which gives the gateway a new key.
     pub fn replace_disk(&self, name: &str) {
-        self.replaced.lock().unwrap().insert(name.to_owned());
+        self.replaced.lock().insert(name.to_owned());
     }
 
     /// Gives all gateways the keys of a new trust bundle.
     pub fn set_trust(&self, trust: TrustStore) {
-        *self.trust.lock().unwrap() = trust;
+        *self.trust.lock() = trust;
     }
 
     /// Makes this gateway trust none of the cloud's keys.
     pub fn distrusts(&self, name: &str) {
-        self.gateways.lock().unwrap().get_mut(name).unwrap().distrusts = true;
+        self.gateways.lock().get_mut(name).unwrap().distrusts = true;
     }
 
     pub fn all(&self) -> BTreeMap<String, FakeGateway> {
-        self.gateways.lock().unwrap().clone()
+        self.gateways.lock().clone()
     }
 
     /// Counts the gateways that run this document version.
     pub fn running(&self, version: Option<u64>) -> usize {
-        self.gateways.lock().unwrap().values().filter(|g| g.committed.version == version).count()
+        self.gateways.lock().values().filter(|g| g.committed.version == version).count()
     }
 }
 

@@ -7,13 +7,13 @@ use serde_json::json;
 use super::fake_gateways::{BAD, FakeGateways, key_of};
 use super::site::{document, plan, start_site};
 use crate::support::provision::config_for;
-use tidegate_control::state::membership::record::{Change, Join, Permit, Record};
-use tidegate_topics::{Cluster, OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_control::state::membership::record::{Change, Join, Permit, Record};
 use tidegate_fleet::join::SharedSecret;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, Outcome, ReportBody, RunningConfig};
 use tidegate_pulsar::names;
+use tidegate_topics::{Cluster, OutgoingMessage, Writer};
 
 const TENANT: &str = "forged";
 

@@ -8,11 +8,11 @@ use super::fake_gateways::key_of;
 use super::forged_reports::decided;
 use super::site::{document, plan, start_site};
 use crate::support::site::Site;
-use tidegate_topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{Outcome, ReportBody};
 use tidegate_pulsar::names;
+use tidegate_topics::{OutgoingMessage, Writer};
 
 /// Sends one heartbeat, signed with the key from before or after a disk replacement.
 async fn report(site: &Site, gateway: &str, is_replaced: bool) {

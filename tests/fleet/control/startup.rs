@@ -9,11 +9,11 @@ use super::site::{document, plan, start_site};
 use crate::support::broker::Broker;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
 use crate::support::{eventually, setting};
-use tidegate_topics::{OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, ReportBody, RunProgress};
 use tidegate_pulsar::names;
+use tidegate_topics::{OutgoingMessage, Writer};
 
 /// Number of concurrent writers, each of which waits for its receipt.
 const WRITERS: usize = 64;

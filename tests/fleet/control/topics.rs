@@ -10,11 +10,11 @@ use crate::support::broker::Broker;
 use crate::support::eventually;
 use crate::support::provision::{config_for, provision};
 use crate::support::raw_producer::{Checksum, RawProducer};
-use tidegate_topics::{Cluster, Entry, LeaderElection, OutgoingMessage, TopicEvent, Writer, fetch, tail};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
+use tidegate_topics::{Cluster, Entry, LeaderElection, OutgoingMessage, TopicEvent, Writer, fetch, tail};
 
 pub fn ready(broker: &Broker, tenant: &str) -> (CloudConfig, Cluster) {
     let config = config_for(broker, tenant);

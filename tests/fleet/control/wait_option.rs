@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::fake_gateways::{BAD, FakeGateways};
 use super::site::{document, plan, start_site};
+use crate::support::binary;
 use crate::support::eventually;
 use crate::support::site::{PATIENCE, Site};
-use crate::support::binary;
 
 impl Site {
     /// Pushes `text` as a document of `version`, and waits.

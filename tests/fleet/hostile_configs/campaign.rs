@@ -1,9 +1,10 @@
 //! Pushes each hostile configuration to real gateways, kills them during the trial, and checks that they recover.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tidegate_fleet::report::{GatewayReport, ReportBody};
 use tokio::sync::Semaphore;
 
@@ -145,7 +146,7 @@ impl Campaign {
         }
         drop(turn);
         loop {
-            let next = queue.lock().unwrap().pop_front();
+            let next = queue.lock().pop_front();
             let Some((entry, kills)) = next else { break };
             worker.attack(&entry, &kills).await;
         }
@@ -168,7 +169,7 @@ impl Campaign {
             witness::settle(&[&telemetry, &alarms], expected, PATIENCE)
         });
         let seen = seen.await.unwrap();
-        let mut figures = self.figures.lock().unwrap();
+        let mut figures = self.figures.lock();
         for (name, promised, swallows) in promised {
             let counts = promised.judge(&name, &seen, swallows);
             println!("{name}: {counts:?}");
@@ -277,7 +278,7 @@ impl Worker {
     fn account(&self, what: String, entry: &Entry, outcome: Outcome, heard: usize) {
         let Outcome { killed, result, took, back, steps, reachable } = outcome;
         let expected = matches!(result, Some(Ok(())));
-        let mut figures = self.campaign.figures.lock().unwrap();
+        let mut figures = self.campaign.figures.lock();
         figures.pushes += 1;
         figures.kills += u64::from(killed);
         figures.steps_max = figures.steps_max.max(steps);

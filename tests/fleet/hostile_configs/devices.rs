@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt_devices::{self, MqttDevices};
 use crate::support::witness::WitnessedMessage;
+use parking_lot::Mutex;
 
 /// Every file whose change is a step of a trial.
 const FILES: [&str; 4] = ["accepted", "slot-a", "slot-b", "trial"];
@@ -180,7 +181,7 @@ impl Poster {
                 };
                 while !stopped.load(Ordering::Relaxed) {
                     if post().is_ok() {
-                        known.lock().unwrap().insert(id, crc32fast::hash(data.as_bytes()));
+                        known.lock().insert(id, crc32fast::hash(data.as_bytes()));
                         break;
                     }
                     std::thread::sleep(Duration::from_millis(50));
@@ -197,6 +198,6 @@ impl Poster {
     fn stop(self) -> BTreeMap<String, u32> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the device panicked");
-        std::mem::take(&mut *self.accepted.lock().unwrap())
+        std::mem::take(&mut *self.accepted.lock())
     }
 }

@@ -15,9 +15,10 @@ mod endpoints;
 mod library;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::support::fake_cloud::FakeCloud;
@@ -65,7 +66,7 @@ async fn no_hostile_configuration_strands_a_gateway_or_loses_an_event() {
     let entries = (0..times.max(1)).flat_map(|_| library::all()).filter(|entry| entry.name.contains(&only));
     let work = entries.map(|entry| (entry, if times > 0 { Kills::Every } else { Kills::Random })).collect();
     campaign.run(work, gateways, &mut random).await;
-    let figures = campaign.figures.lock().unwrap();
+    let figures = campaign.figures.lock();
     println!("{figures:#?}\nin {:?}", begun.elapsed());
     assert!(figures.stranded.is_empty(), "stranded, seed {}: {:#?}", random.seed(), figures.stranded);
     assert!(figures.unreported.is_empty(), "not as it should, seed {}: {:#?}", random.seed(), figures.unreported);

@@ -31,7 +31,7 @@ fn write_board(dir: &Path) {
     for (file, text) in [("type", "1\n"), ("addr_assign_type", "0\n")] {
         fs::write(port.join(file), text).unwrap();
     }
-    let inside = format!("mount --bind {:?} /sys/class/net && exec {BINARY:?} \"$@\"", dir.join("net"));
+    let inside = format!("mount --bind {:?} /sys/class/net && exec {:?} \"$@\"", dir.join("net"), binary());
     fs::write(dir.join("boot"), format!("#!/bin/sh\nexec unshare --mount sh -c '{inside}' sh \"$@\"\n")).unwrap();
     fs::set_permissions(dir.join("boot"), fs::Permissions::from_mode(0o755)).unwrap();
 }

@@ -135,8 +135,7 @@ fn bad_tokens_and_taken_names_are_explained_and_change_nothing() {
         (&unknown, "press-8", "is unknown"),
         (&valid, "press-7", "press-7 is taken"),
     ] {
-        let (code, _, err) =
-            run(binary(), &["join", token, "--id", name, "--config", config.to_str().unwrap()]);
+        let (code, _, err) = run(binary(), &["join", token, "--id", name, "--config", config.to_str().unwrap()]);
         assert!(code == 64 && err.contains(problem), "{problem}: {code} {err}");
     }
     assert_eq!((server.names(), server.succeed(&["gateways", "token", "list"])), (vec!["press-7".to_owned()], tokens));

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -61,7 +62,7 @@ impl Panel {
     async fn work(&mut self, address: SocketAddr, shared: &Shared) -> io::Result<Infallible> {
         let mut connection = Connection::open(address, Options::new("panel").stays()).await?;
         let faults = self.check(&mut connection).await?;
-        shared.lock().unwrap().faults.extend(faults);
+        shared.lock().faults.extend(faults);
         loop {
             self.step += 1;
             let topic = format!("panel/retained/{}", self.step % RETAINED_TOPICS);
@@ -70,7 +71,7 @@ impl Panel {
             let topic = format!("panel/notes/{}", self.step);
             connection.subscribe(&topic, 0).await?;
             self.newest_subscription = Some(topic);
-            shared.lock().unwrap().panel_steps += 1;
+            shared.lock().panel_steps += 1;
             sleep(PANEL_INTERVAL).await;
         }
     }
@@ -113,9 +114,9 @@ async fn answer_commands(
         let id = topic.rsplit('/').next().unwrap().to_owned();
         if finished_earlier.contains(&id) {
             let text = format!("{id} came again after its result was acknowledged");
-            shared.lock().unwrap().faults.push(Fault::new(Promise::Commands, text));
+            shared.lock().faults.push(Fault::new(Promise::Commands, text));
         }
-        shared.lock().unwrap().received_commands.insert(id.clone());
+        shared.lock().received_commands.insert(id.clone());
         let result = format!(r#"{{"status":"done","detail":{data}}}"#);
         connection.request(&publish(&format!("{topic}/result"), result.as_bytes())).await?;
         finished.insert(id);

@@ -2,11 +2,12 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::clients::{self, Observations};
@@ -106,18 +107,18 @@ impl Devices {
 
     /// Returns how often the gateway has served each kind of device.
     pub fn progress(&self) -> [(&'static str, u64); 5] {
-        let pump_events = self.pump_events.lock().unwrap().iter().filter(|sent| sent.window_s.is_some()).count();
+        let pump_events = self.pump_events.lock().iter().filter(|sent| sent.window_s.is_some()).count();
         [
             ("the freezer's events", self.freezer.acknowledged()),
             ("the presses' messages", self.presses.acknowledged()),
             ("the subscriber's messages", self.subscriber.counter()()),
             ("the pumps' events", pump_events as u64),
-            ("the panel's steps", self.observations.lock().unwrap().panel_steps),
+            ("the panel's steps", self.observations.lock().panel_steps),
         ]
     }
 
     pub fn has_received(&self, command: &str) -> bool {
-        self.observations.lock().unwrap().received_commands.contains(command)
+        self.observations.lock().received_commands.contains(command)
     }
 
     /// Needs a running gateway.
@@ -137,8 +138,8 @@ impl Devices {
             freezer,
             presses,
             subscriber,
-            pump_events: std::mem::take(&mut *self.pump_events.lock().unwrap()),
-            faults: std::mem::take(&mut self.observations.lock().unwrap().faults),
+            pump_events: std::mem::take(&mut *self.pump_events.lock()),
+            faults: std::mem::take(&mut self.observations.lock().faults),
             _valve: AbortGuard(self.valve),
         }
     }
@@ -157,7 +158,7 @@ fn run_pumps(http: SocketAddr, seed: u64, acknowledged: &Mutex<Vec<Sent>>, is_st
     while !is_stopping.load(Ordering::Relaxed) {
         let events = pumps.request(Some(WINDOW_S), Clock::system().unix_ms()).events;
         post_until_acknowledged(http, &events.iter().map(|sent| sent.event.clone()).collect::<Value>());
-        acknowledged.lock().unwrap().extend(events);
+        acknowledged.lock().extend(events);
         sleep(PUMP_INTERVAL);
     }
 }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use tidegate_common::event::time::Timestamp;
 use tidegate_control::joining::seal::Seal;
 use tidegate_control::joining::unknown_keys::UnknownKeys;
 use tidegate_control::joining::{Verdict, admit};
@@ -10,13 +11,12 @@ use tidegate_control::state::ControlState;
 use tidegate_control::state::membership::Members;
 use tidegate_control::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Record, TokenSpec};
 use tidegate_control::state::rollout::GatewayName;
-use tidegate_topics::Cut;
-use tidegate_common::event::time::Timestamp;
 use tidegate_fleet::artifact::{Assignment, BundleChain, CaCertificate, InboxMessage, SecretKey, TrustBundle};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::join::{
     Credentials, Fingerprint, Greeting, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind,
 };
+use tidegate_topics::Cut;
 
 use super::Key;
 

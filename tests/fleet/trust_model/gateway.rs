@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use tidegate_control::state::reports::keys::Keys;
-use tidegate_control::state::rollout::GatewayName;
 use tidegate_common::net::RetrySchedule;
 use tidegate_config::edge::Downlink;
 use tidegate_config::joined::{Joined, LocalNames};
+use tidegate_control::state::reports::keys::Keys;
+use tidegate_control::state::rollout::GatewayName;
 use tidegate_fleet::artifact::{
     LastAccepted, PublicKey, Rejection, SecretKey, TrustBundle, TrustStore, VerifyContext, verify_inbox_message,
 };

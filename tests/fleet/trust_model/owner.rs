@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use tidegate_control::state::membership::Standing;
 use tidegate_control::state::membership::record::{Change, ExclusionKind, Join, Permit};
 use tidegate_control::state::rollout::GatewayName;
-use tidegate_topics::Cut;
 use tidegate_fleet::artifact::{
     BrokerAccess, BundleChain, Envelope, PublicKey, Role, Sha256Digest, Signing, TrustBundle,
 };
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
+use tidegate_topics::Cut;
 
 use super::cloud::{Disk, Server};
 use super::gateway::Gateway;

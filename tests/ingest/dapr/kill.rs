@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{binary, SOON};
+use super::{SOON, binary};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::wait_for_count;

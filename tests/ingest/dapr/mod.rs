@@ -8,11 +8,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
 use crate::support::{nodejs, setup, topic};
-use crate::support::binary;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -61,8 +61,7 @@ fn dapr_apps_have_isolated_keys_and_identities() {
     let dir = tempfile::tempdir().unwrap();
     let devices = dir.path().join("devices.toml");
     let add = |name: &str| {
-        let (code, token, err) =
-            run(binary(), &["devices", "add", name, "--file", &devices.to_string_lossy()]);
+        let (code, token, err) = run(binary(), &["devices", "add", name, "--file", &devices.to_string_lossy()]);
         assert_eq!(code, 0, "{err}");
         token.trim().to_owned()
     };

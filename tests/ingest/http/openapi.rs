@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::Command;
 
 use super::harness::{HttpServer, PATIENCE};
+use crate::support::binary;
 use crate::support::openapi;
 use crate::support::process::Tidegate;
 use crate::support::python::python;
-use crate::support::binary;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]

@@ -9,12 +9,11 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 use tidegate_common::event::Event;
 
+use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::modbus::ModbusDevice;
 use crate::support::process::run;
 use crate::support::site::operator_request;
-use crate::support::binary;
-
 
 /// Four reads of the same size, so that a reply to one would pass for that to another.
 const ALIKE: &str = r#"

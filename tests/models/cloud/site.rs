@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use serde_json::Value;
-use tidegate_topics::{Entry, read_all};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::{Format, Manifest, ModelName, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PackHeaderReader};
 use tidegate_models::plan::FetchPlan;
 use tidegate_pulsar::names;
+use tidegate_topics::{Entry, read_all};
 
 use crate::support::broker::Broker;
 use crate::support::keys::ARTIFACT;

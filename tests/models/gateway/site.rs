@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::{GatewayReport, ModelOutcome, ReportBody};
 
@@ -23,7 +24,7 @@ pub const MIB: usize = 1 << 20;
 static BROKER: Mutex<Weak<Broker>> = Mutex::new(Weak::new());
 
 fn broker() -> Arc<Broker> {
-    let mut shared = BROKER.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut shared = BROKER.lock();
     shared.upgrade().unwrap_or_else(|| {
         let broker = Arc::new(Broker::start_with(Options { proxied: true, ..Options::default() }));
         *shared = Arc::downgrade(&broker);

@@ -4,10 +4,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tidegate_common::event::Event;
 use tidegate_common::sys::tasks::thread;
 
@@ -98,7 +99,7 @@ impl Publishers {
                 while !stop.load(Ordering::Relaxed) {
                     let mut lines = String::new();
                     (n + 1..=n + BURST).for_each(|i| writeln!(lines, "{i}").unwrap());
-                    let gate = gate.read().unwrap();
+                    let gate = gate.read();
                     let topic = format!("devices/d{device}/telemetry");
                     mosquitto::publish(port, &["-l", "-q", &qos.to_string(), "-t", &topic], &lines);
                     drop(gate);
@@ -162,7 +163,7 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
                 gateway.process.wait_ready(PATIENCE);
             }
             Fault::Restart => {
-                let quiet = publishers.gate.write().unwrap();
+                let quiet = publishers.gate.write();
                 broker.stop();
                 std::thread::sleep(Duration::from_millis(random.below(300)));
                 broker.restart();

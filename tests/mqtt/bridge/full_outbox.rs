@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::harness::{binary, PATIENCE, start_bridge};
+use super::harness::{PATIENCE, binary, start_bridge};
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;

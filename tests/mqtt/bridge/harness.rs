@@ -2,11 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+pub use crate::support::binary;
 use crate::support::gateway::Gateway;
 use serde_json::Value;
 use tidegate_common::event::Event;
-pub use crate::support::binary;
-
 
 /// Timeout that only a hang exceeds.
 pub const PATIENCE: Duration = Duration::from_secs(60);

@@ -12,12 +12,12 @@ use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
+use tidegate_identity::Authenticator as Identities;
 use tidegate_ingest::Router;
 use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
 use tidegate_ingest::mqtt::transport::TransportKind;
 use tidegate_ingest::mqtt::{self, MqttContext, SharedBroker};
 use tidegate_ingest::port::Port;
-use tidegate_identity::Authenticator as Identities;
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 

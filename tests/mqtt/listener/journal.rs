@@ -65,8 +65,7 @@ async fn mqtt_packet_is_not_acknowledged_if_saving_session_state_fails() {
         [(Options::new("kept").stays(), 0x88), (Options { clean: false, ..Options::v311("old") }, 3)]
     {
         let stream =
-            tokio::net::TcpStream::connect(server.address(tidegate_ingest::mqtt::transport::TransportKind::Tcp))
-                .await;
+            tokio::net::TcpStream::connect(server.address(tidegate_ingest::mqtt::transport::TransportKind::Tcp)).await;
         let mut client = Client::raw(stream.unwrap(), options.v5);
         client.write(&options.bytes()).await;
         assert_eq!(client.next().await, Reply::Connack { present: false, reason: refused });

@@ -14,7 +14,7 @@ use tidegate_fleet::artifact::SecretKey;
 
 use super::actor::{Actor, Answer};
 use super::section;
-use crate::security::identity::harness::{binary, SOON, text, tidegate};
+use crate::security::identity::harness::{SOON, binary, text, tidegate};
 use crate::support::broker::Broker;
 use crate::support::joining::{Admission, join, join_section};
 use crate::support::keys::Keys;
@@ -255,7 +255,7 @@ fn follow(steps: &str, file: &Path) {
                 fs::write(file, config.to_string()).unwrap();
             }
             ("sh", commands) => {
-                let script = format!("sudo() {{ \"$@\"; }}\ntidegate() {{ '{BINARY}' \"$@\"; }}\n{commands}");
+                let script = format!("sudo() {{ \"$@\"; }}\ntidegate() {{ {:?} \"$@\"; }}\n{commands}", binary());
                 let done = Command::new("sh")
                     .args(["-ec", &script])
                     .env("TIDEGATE_CONFIG", file)

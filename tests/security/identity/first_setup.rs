@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use super::harness::{binary, SOON, text, tidegate};
+use super::harness::{SOON, binary, text, tidegate};
 use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::run;

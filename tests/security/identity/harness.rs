@@ -18,11 +18,10 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+pub use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{self, Bytes, Client, Options, PATIENCE, Reply};
 use crate::support::process::run;
-pub use crate::support::binary;
-
 
 /// Timeout for every wait.
 pub const SOON: Duration = Duration::from_secs(60);

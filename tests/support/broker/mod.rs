@@ -5,9 +5,10 @@ mod embedded;
 mod real;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use self::embedded::Embedded;
@@ -104,7 +105,7 @@ impl Broker {
         if let Ok(port) = std::env::var("TIDEGATE_TEST_SHARED_PULSAR") {
             return Arc::new(Self::attach(port.parse().unwrap()));
         }
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = SHARED.lock();
         shared.upgrade().unwrap_or_else(|| {
             let broker = Arc::new(Self::start_with(Options { name: Some("shared"), ..Options::default() }));
             *shared = Arc::downgrade(&broker);

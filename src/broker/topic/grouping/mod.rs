@@ -4,9 +4,10 @@
 //! receipt before it sends the next event, so the wait costs it no throughput. Other clients may, so they never wait.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

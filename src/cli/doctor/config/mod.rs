@@ -22,9 +22,9 @@ use tidegate_config::cloud::Sink;
 use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::units::format_size;
 use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, Warning};
-use tidegate_ingest::mqtt::memory_bytes_max;
 use tidegate_identity::devices_file;
 use tidegate_identity::subject_warnings;
+use tidegate_ingest::mqtt::memory_bytes_max;
 
 #[derive(Args, Clone, Debug)]
 pub struct CheckArgs {

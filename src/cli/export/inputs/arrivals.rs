@@ -8,12 +8,12 @@ use std::io;
 
 use bytes::Bytes;
 
-use tidegate_store::StoredEvent;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_readings::series::{Text, text};
 use tidegate_readings::summaries::Window;
 use tidegate_readings::windows::{InputSample, Inputs};
+use tidegate_store::StoredEvent;
 
 /// Maximum memory of the kept events. It holds about four million events with eight series.
 const BYTES_MAX: usize = 2 << 30;

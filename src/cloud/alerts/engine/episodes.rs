@@ -5,9 +5,9 @@
 use super::record::{Cause, EpisodeSource, Record};
 use super::table::GatewayTable;
 use super::{Engine, Gateways, Now};
-use tidegate_control::views::problems::GatewayCondition;
 use tidegate_api::alerts::{Alert, Key, State};
 use tidegate_common::sys::text::{escape, shorten, truncate};
+use tidegate_control::views::problems::GatewayCondition;
 use tidegate_readings::rules::{Episode, EpisodeState, Rule};
 
 /// Time for which a new alert waits for others to be sent with, and for its own end.

@@ -6,8 +6,8 @@ use super::episodes::{CLOSE_AFTER_MS, is_watched};
 use super::record::{Cause, Record};
 use super::table::{PER_DEVICE_MAX, PER_GATEWAY_MAX};
 use super::{Engine, Gateways, Now};
-use tidegate_control::views::problems::GatewayCondition;
 use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_control::views::problems::GatewayCondition;
 use tidegate_readings::rules::{Rule, Severity, When, has_labels};
 
 /// Stands in for a rule's name in the alert about a limit.

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use tidegate_store::stored::follow::Bookmark;
 use tidegate_config::receivers::Receiver;
 use tidegate_readings::rules::{Rule, Severity, When};
+use tidegate_store::stored::follow::Bookmark;
 
 #[derive(Serialize, Deserialize)]
 pub struct SavedState {

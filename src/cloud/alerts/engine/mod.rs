@@ -21,13 +21,13 @@ pub use self::findings::{Check, Findings};
 pub use self::notices::{Notice, is_for_people};
 use self::record::{Cause, Record};
 use self::table::GatewayTable;
-use tidegate_control::state::descriptions::Descriptions;
-use tidegate_control::views::problems::GatewayCondition;
-use tidegate_store::stored::follow::Bookmark;
 use tidegate_api::alerts::{AckRequest, Alert, Key, OpenAlert, Silence, State};
 use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_config::receivers::Receiver;
+use tidegate_control::state::descriptions::Descriptions;
+use tidegate_control::views::problems::GatewayCondition;
 use tidegate_readings::rules::{Rule, Severity};
+use tidegate_store::stored::follow::Bookmark;
 
 mod episode_ids;
 mod episodes;

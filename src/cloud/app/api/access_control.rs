@@ -3,17 +3,17 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use warp::http::{StatusCode, header};
 
 use super::Request;
 use super::operators::{self, AuthError, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role};
 use super::response::Problem;
 use super::routes::{METRICS, Route, STREAM};
-use tidegate_control::joining::operators::FleetOperators;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
@@ -21,6 +21,7 @@ use tidegate_common::security::login_throttle::{self, LoginThrottle};
 use tidegate_common::sys::file_watch::FileWatcher;
 use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_config::CloudConfig;
+use tidegate_control::joining::operators::FleetOperators;
 
 /// Number of invalid tokens from one address before that address is throttled.
 const GUESSES: u32 = 10;
@@ -141,7 +142,7 @@ impl AccessControl {
     pub(super) fn operator(&self, request: &Request) -> Result<Operator, Problem> {
         let from = request.peer.from;
         let now = self.0.started.elapsed();
-        let guesses = || self.0.guesses.lock().unwrap_or_else(PoisonError::into_inner);
+        let guesses = || self.0.guesses.lock();
         let wait = guesses().wait(from, 0, now);
         if wait.is_some() && self.was_valid(request) != Some(true) {
             // The caller may not have rate-limited this request, and each attempt reads the operators file.
@@ -247,7 +248,7 @@ impl AccessControl {
             None => 2,
         };
         let at = (first + neighbor) % BUCKETS;
-        let mut all = self.0.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.requests.lock();
         let Some(bucket) = all.get_mut(at as usize) else { return Ok(()) };
         bucket.refill(now);
         let wait = bucket.wait(1);

@@ -7,13 +7,13 @@ use warp::reply::Response;
 use super::operators::Role;
 use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, Request, rules};
-use tidegate_control::state::descriptions::Descriptions;
 use crate::keeper::{Answer, AnswerError, Keeper, Question, TablesOutcome, TablesQuestion};
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
 use tidegate_config::descriptions::device_line;
 use tidegate_config::fleet_rules::{NO_SWITCH, SWITCH_KEYS};
 use tidegate_config::receivers::Receiver;
 use tidegate_config::{fleet_rules, labels, series};
+use tidegate_control::state::descriptions::Descriptions;
 use tidegate_readings::rules::Rule;
 use tidegate_readings::series::{SeriesTable, SeriesTables};
 

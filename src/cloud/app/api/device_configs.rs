@@ -6,10 +6,10 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
+use tidegate_api::device_configs::{ChangedConfigs, Devices, SetConfigRequest, UnsetConfigRequest};
 use tidegate_control::state::device_configs::ConfigsChange;
 use tidegate_control::state::rollout::GatewayName;
 use tidegate_control::{Control, Topic};
-use tidegate_api::device_configs::{ChangedConfigs, Devices, SetConfigRequest, UnsetConfigRequest};
 use tidegate_fleet::artifact::Sha256Digest;
 
 /// Maximum number of devices that an entry of the operator log names.

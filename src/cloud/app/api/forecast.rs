@@ -6,9 +6,9 @@ use warp::reply::Response;
 
 use super::response::{Problem, json};
 use crate::keeper::{Answer, Keeper, Question};
+use tidegate_api::List;
 use tidegate_store::forecast::history::HistoryGrowth;
 use tidegate_store::forecast::{Forecast, broker};
-use tidegate_api::List;
 
 /// Allows one forecast at a time. It lists all stored files, and may wait for a broker that does not answer.
 static TURN: Semaphore = Semaphore::const_new(1);

@@ -10,10 +10,7 @@ use warp::reply::{Reply as _, Response};
 use super::body::parse_json;
 use super::response::{Problem, Query, RequestSummary, json, typed};
 use super::{ApiContext, AuthorizedRequest, no_handler, stream};
-use tidegate_alerts;
 use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
-use tidegate_history::listing::{DeviceQuery, Order};
-use tidegate_history::query::Selection;
 use crate::keeper::{Answer, Question};
 use tidegate_api::List;
 use tidegate_api::alerts::{AckRequest, Silence, SilenceRequest};
@@ -21,6 +18,8 @@ use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
+use tidegate_history::listing::{DeviceQuery, Order};
+use tidegate_history::query::Selection;
 
 const SILENCE_MS_MAX: u128 = 365 * 86_400_000;
 /// Maximum length of a pattern or a reason.
@@ -46,7 +45,7 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
         ("GET", ["alerts"]) => Question::Alerts,
         ("POST", ["alerts", "test"]) => {
             let receivers = shared.control.descriptions.current()?.receivers;
-            let results = alerts::send_samples(&receivers, request.by, keeper.clock().unix_ms()).await;
+            let results = tidegate_alerts::send_samples(&receivers, request.by, keeper.clock().unix_ms()).await;
             // The caller gets the results even if no process runs the alerts now.
             let _ = keeper.ask(Question::Sampled(results.clone())).await;
             return Ok(json(StatusCode::OK, &List { items: results }));

@@ -8,11 +8,11 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler};
-use tidegate_clusters::KeysCopies;
-use tidegate_control::joining::JoinError;
 use tidegate_api::List;
 use tidegate_api::members::TokenView;
+use tidegate_clusters::KeysCopies;
 use tidegate_common::observe::limit::Limit;
+use tidegate_control::joining::JoinError;
 use tidegate_fleet::join::{JoinRefusal, JoinReply};
 
 pub async fn handle(

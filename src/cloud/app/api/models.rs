@@ -12,11 +12,11 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
-use tidegate_control::Control;
-use tidegate_control::models::{CatalogRejection, PublishError, UploadError};
 use tidegate_api::models::{AssignRequest, AssignResult, ModelRolloutRequest};
 use tidegate_api::rollouts::CreatedRollout;
 use tidegate_common::observe::limit::Limit;
+use tidegate_control::Control;
+use tidegate_control::models::{CatalogRejection, PublishError, UploadError};
 use tidegate_fleet::manifest::ModelName;
 
 /// Maximum number of gateway names listed in the API response after a model is assigned to gateways.

@@ -4,20 +4,21 @@
 //! its entry.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use warp::reply::Response;
 
 use super::Request;
 use super::response::{Problem, RequestSummary};
-use tidegate_topics::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, tail};
 use tidegate_api::operators::{OperatorLogEntry, OperatorLogView};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
+use tidegate_topics::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, tail};
 
 /// Maximum number of operator log entries cached in memory. The complete log is stored in a Pulsar topic.
 const LINES_MAX: usize = 10_000;
@@ -64,7 +65,7 @@ impl OperatorLog {
     }
 
     fn cache(&self) -> MutexGuard<'_, EntryCache> {
-        self.0.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.cache.lock()
     }
 
     fn handle(&self, event: TopicEvent) {

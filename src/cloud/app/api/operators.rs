@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use subtle::ConstantTimeEq as _;
 
-use tidegate_control::state::operators::{Roster, SealedOperator, credential_id};
 use tidegate_api::operators::is_name;
 pub use tidegate_api::operators::{Operator, Role};
 use tidegate_common::security::local_token::LocalToken;
@@ -16,6 +15,7 @@ use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::files;
 use tidegate_common::sys::hex::parse_hex;
 use tidegate_config::CloudConfig;
+use tidegate_control::state::operators::{Roster, SealedOperator, credential_id};
 use tidegate_fleet::artifact::Sha256Digest;
 
 /// Maximum size of the operators file, in bytes. An entry is only a name and a hash.

@@ -7,10 +7,10 @@ use super::body::parse_json;
 use super::operators::{self, Operator, Role};
 use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler};
-use tidegate_control::Topic;
 use tidegate_api::List;
 use tidegate_api::operators::{OperatorRemoval, OperatorToken, OperatorView, is_name};
 use tidegate_common::event::Timestamp;
+use tidegate_control::Topic;
 use tidegate_fleet::artifact::Sha256Digest;
 
 /// An operator of the file or of the fleet's state.

@@ -7,12 +7,12 @@ use warp::reply::Response;
 use super::descriptions::parse_body;
 use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler};
-use tidegate_control::RequestError;
-use tidegate_control::state::descriptions::{Descriptions, check_rules};
-use tidegate_control::views::rules::fleet_rules;
 use crate::keeper::{Answer, AnswerError, Keeper, Question};
 use tidegate_api::rules::{DryRun, DryRunRequest, FleetReceivers, FleetRules, ReceiverSettings, Watched};
 use tidegate_config::receivers::{NotifyFormat, Receiver};
+use tidegate_control::RequestError;
+use tidegate_control::state::descriptions::{Descriptions, check_rules};
+use tidegate_control::views::rules::fleet_rules;
 use tidegate_readings::rules::{Rule, When};
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {

@@ -2,10 +2,11 @@
 //!
 //! A subscriber resumes with `after=` or the `Last-Event-ID` header. docs/reference/stream.md describes the format.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 use tokio_util::sync::CancellationToken;
@@ -44,7 +45,7 @@ impl ConnectionSlot {
     }
 
     fn lock(&self) -> MutexGuard<'_, SlotState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Hands an upgraded connection to its WebSocket subscriber after the last HTTP request. Spawns a new task, because

@@ -4,10 +4,11 @@ use std::borrow::Cow;
 use std::cell::Cell;
 use std::io::{self, BufWriter, Write};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -16,9 +17,6 @@ use super::ledger::Ledger;
 use super::table::{Csv, Parquet, Row, Table};
 use super::{Format, Plan, Source, lock};
 use crate::keeper::Keeper;
-use tidegate_store::sinks::postgres::{self, RowSelection};
-use tidegate_store::stored::scan::{Prefilter, Scan, Selection, StoredEvents};
-use tidegate_store::stored::{StoredEvent, StoredFile};
 use crate::stream::FilterInput;
 use tidegate_api::exports::Progress;
 use tidegate_common::event::{Timestamp, pattern};
@@ -26,6 +24,9 @@ use tidegate_config::cloud::FilesSink;
 use tidegate_readings::series::{self, Reading, SeriesKey, Wanted};
 use tidegate_readings::steps::TimeSpan;
 use tidegate_readings::summaries::{DeviceSummary, Window, windows_of};
+use tidegate_store::sinks::postgres::{self, RowSelection};
+use tidegate_store::stored::scan::{Prefilter, Scan, Selection, StoredEvents};
+use tidegate_store::stored::{StoredEvent, StoredFile};
 
 /// The export fails if the client reads nothing for this long.
 const STALL_MAX: Duration = Duration::from_secs(300);

@@ -8,8 +8,8 @@ use std::io;
 use rusqlite::{Connection, params};
 use serde::Deserialize;
 
-use tidegate_store::stored::StoredEvent;
 use tidegate_readings::summaries::{DeviceSummary, Window};
+use tidegate_store::stored::StoredEvent;
 
 const SCHEMA: &str = "
     create table summary (gateway, device, start_ms, length_ms, id, events, corrects,

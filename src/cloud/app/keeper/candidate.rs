@@ -16,9 +16,9 @@ use super::question::DirectoryError;
 use super::services::Services;
 use super::{Keeper, Role};
 use tidegate_alerts::Conditions;
+use tidegate_common::sys::files::{self, DirLock};
 use tidegate_control::DescriptionsTopic;
 use tidegate_store::lane_monitor::LaneMonitor;
-use tidegate_common::sys::files::{self, DirLock};
 
 /// Time before the first attempt to become the keeper.
 const FIRST_ATTEMPT_DELAY: Duration = Duration::from_millis(50);

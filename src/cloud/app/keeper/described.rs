@@ -1,21 +1,22 @@
 //! Gives history the fleet's `[[series]]` tables, adds labels and alerts to its answers, and applies alert rules to what
 //! it has.
 
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::{Arc, TryLockError};
 use std::time::{Duration, Instant};
 
 use super::question::{AnswerError, TablesOutcome, TablesQuestion};
 use super::{dry_run, watched};
+use parking_lot::Mutex;
 use tidegate_alerts::{Alerts, mark_episodes};
+use tidegate_api::history::{Chart, Comparison, DevicePage, DeviceView};
+use tidegate_api::rules::{DryRun, Watched};
+use tidegate_common::sys::clock::Clock;
 use tidegate_control::DescriptionsTopic;
 use tidegate_control::state::descriptions::Descriptions;
 use tidegate_history::context::{FleetContext, GatewayContext};
 use tidegate_history::listing::DeviceQuery;
 use tidegate_history::query::Selection;
 use tidegate_history::{History, HistoryError};
-use tidegate_api::history::{Chart, Comparison, DevicePage, DeviceView};
-use tidegate_api::rules::{DryRun, Watched};
-use tidegate_common::sys::clock::Clock;
 use tidegate_readings::rules::Rule;
 
 /// Time for which an operator's change waits until history applies it, and then for the search of its series. Both

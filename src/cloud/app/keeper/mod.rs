@@ -3,9 +3,10 @@
 //! History follows the files of one sink. The keeper is the process that stores the first lane in that sink, because
 //! that process has the files. The keeper also holds the lock on the history's directory.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -18,14 +19,14 @@ use self::services::Services;
 use tidegate_alerts::Conditions;
 use tidegate_backup::BackupMonitor;
 use tidegate_clusters::ClusterMonitor;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::CloudConfig;
 use tidegate_control::Control;
 use tidegate_history::History;
 use tidegate_store::erasure::Erasures;
 use tidegate_store::lane_monitor::LaneMonitor;
 use tidegate_topics::TopicError;
-use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 
 mod candidate;
 mod described;
@@ -166,10 +167,10 @@ impl Keeper {
     }
 
     fn role(&self) -> Role {
-        self.0.role.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.role.lock().clone()
     }
 
     fn set_role(&self, role: Role) {
-        *self.0.role.lock().unwrap_or_else(PoisonError::into_inner) = role;
+        *self.0.role.lock() = role;
     }
 }

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
 use tidegate_alerts::AlertsError;
+use tidegate_api::alerts::{AckRequest, ReceiverView, Silence};
 use tidegate_control::RequestError;
 use tidegate_history::HistoryError;
 use tidegate_history::listing::DeviceQuery;
 use tidegate_history::query::Selection;
-use tidegate_topics::WriteError;
-use tidegate_api::alerts::{AckRequest, ReceiverView, Silence};
 use tidegate_readings::rules::Rule;
 use tidegate_readings::series::SeriesTable;
+use tidegate_topics::WriteError;
 
 /// A request to the API that only the keeper can serve.
 #[derive(Clone, Debug, Serialize, Deserialize)]

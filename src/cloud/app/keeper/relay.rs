@@ -5,21 +5,21 @@
 //! or not it has that role.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::StatusCode;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{Answer, AnswerError, Keeper, Question, dry_run};
-use tidegate_topics::{Cluster, Entry, OutgoingMessage, TopicError, WriteError, Writer, listen};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
+use tidegate_topics::{Cluster, Entry, OutgoingMessage, TopicError, WriteError, Writer, listen};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum size of a message after decompression.
@@ -93,7 +93,7 @@ impl Relay {
     }
 
     fn open_questions(&self) -> MutexGuard<'_, HashMap<String, oneshot::Sender<Reply>>> {
-        self.open_questions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open_questions.lock()
     }
 }
 
@@ -164,9 +164,9 @@ impl Reply {
 mod tests {
     use super::*;
     use crate::keeper::TablesOutcome;
+    use tidegate_common::formats::{Sample, Unknown};
     use tidegate_store::erasure::PlaceProgress;
     use tidegate_store::forecast::history::HistoryGrowth;
-    use tidegate_common::formats::{Sample, Unknown};
 
     #[test]
     fn messages_match_their_sample() {

@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 use super::described::DescribedHistory;
 use super::question::{Answer, AnswerError, Question};
 use tidegate_alerts::{Alerts, Conditions};
-use tidegate_control::DescriptionsTopic;
-use tidegate_history::History;
-use tidegate_history::follower::{self, StopSignal};
-use tidegate_store::erasure::{Erasures, HISTORY, PlaceProgress};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::DirLock;
 use tidegate_common::sys::tasks;
 use tidegate_config::CloudConfig;
+use tidegate_control::DescriptionsTopic;
+use tidegate_history::History;
+use tidegate_history::follower::{self, StopSignal};
+use tidegate_store::erasure::{Erasures, HISTORY, PlaceProgress};
 
 /// Time limit for alerts to be saved, and then for history's thread to commit and stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use tidegate_api::rules::Watched;
+use tidegate_config::labels;
 use tidegate_control::state::alert_rules::RuleTargets;
 use tidegate_control::state::membership::record::Profile;
 use tidegate_history::{History, HistoryError};
-use tidegate_api::rules::Watched;
-use tidegate_config::labels;
 use tidegate_readings::rules::Rule;
 
 /// Time after which counting stops. It is shorter than the time for which the relay waits.

@@ -18,16 +18,16 @@ use tokio_util::sync::CancellationToken;
 pub use self::copy::Copied;
 use self::copy::TopicCopy;
 use self::rules::{Subscription, is_plain};
-use tidegate_store::checkpoint::{Checkpoint, Position, fingerprint};
-use tidegate_store::gap_reader::contains;
-use tidegate_store::sinks::{self, LaneLock, LaneSink, OpenOutcome, SinkError};
-use tidegate_topics::{Cluster, EntryId, TopicError, entry_at, newest, unacknowledged};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{self, Sink};
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
+use tidegate_store::checkpoint::{Checkpoint, Position, fingerprint};
+use tidegate_store::gap_reader::contains;
+use tidegate_store::sinks::{self, LaneLock, LaneSink, OpenOutcome, SinkError};
+use tidegate_topics::{Cluster, EntryId, TopicError, entry_at, newest, unacknowledged};
 
 /// The namespaces in the order of copying.
 const NAMESPACES: [&str; 5] = [names::TELEMETRY, names::ROLLOUTS, names::MODELS, names::CONTROL, names::REPORTS];

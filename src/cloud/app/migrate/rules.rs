@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use pulsar::message::proto::MessageMetadata;
 
-use tidegate_topics::EntryId;
 use tidegate_pulsar::names::Stream;
+use tidegate_topics::EntryId;
 
 /// Producer name of all copies that do not keep their own.
 const PRODUCER: &str = "tidegate-migrate";

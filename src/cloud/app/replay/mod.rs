@@ -12,10 +12,11 @@ mod run;
 mod target;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -23,9 +24,6 @@ use self::request::{PlanError, ReplayPlan};
 pub use self::request::{ReplayRequest, Target};
 use self::run::{ReplayError, ReplayTask};
 use self::target::{CHUNKS_MAX, Copier, Sink};
-use tidegate_store::erasure::Erasures;
-use tidegate_store::senders::Senders;
-use tidegate_topics::{Cluster, EntryId, TopicError};
 use tidegate_api::replays::{ReplayState, ReplayView};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
@@ -33,6 +31,9 @@ use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
+use tidegate_store::erasure::Erasures;
+use tidegate_store::senders::Senders;
+use tidegate_topics::{Cluster, EntryId, TopicError};
 
 /// Maximum number of concurrent replays, including paused ones. Bounds the load on the broker.
 pub const RUNNING_MAX: usize = 4;
@@ -106,7 +107,7 @@ impl ReplayJob {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     fn is_paused(&self) -> bool {
@@ -175,7 +176,7 @@ impl Replays {
     }
 
     pub fn jobs(&self) -> MutexGuard<'_, VecDeque<Arc<ReplayJob>>> {
-        self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.jobs.lock()
     }
 
     /// Validates `request` against the tenant and the lanes of this process.

@@ -1,12 +1,12 @@
 //! Validates a replay request and turns it into a [`ReplayPlan`]. [pure]
 
 use crate::stream::{Filter, FilterError};
-use tidegate_topics::EntryId;
 pub use tidegate_api::replays::ReplayRequest;
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::time::TimeError;
 use tidegate_config::EPISODES_LANE;
 use tidegate_pulsar::names;
+use tidegate_topics::EntryId;
 
 /// Default replay rate in events per second, chosen to be small compared with live traffic on a broker.
 const DEFAULT_RATE: u32 = 10_000;

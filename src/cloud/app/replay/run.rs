@@ -13,14 +13,14 @@ use tokio::time::Instant;
 use super::request::{RangeBound, ReplayPlan};
 use super::target::Sink;
 use super::{Progress, ReplayJob};
+use crate::stream::FilterInput;
+use tidegate_common::sys::backoff::Backoff;
+use tidegate_pulsar::names;
 use tidegate_store::erasure::{Erasures, UnknownErasuresError};
 use tidegate_store::ndjson::{self, Attributes};
 use tidegate_store::senders::{Proof, Senders};
-use crate::stream::FilterInput;
 use tidegate_topics::chunked::ChunkJoiner;
 use tidegate_topics::{Cluster, EntryId, TopicError, TopicRange, unpack};
-use tidegate_common::sys::backoff::Backoff;
-use tidegate_pulsar::names;
 
 /// Number of events after which a replay flushes its output and saves its resume position. It also does so every
 /// [`FLUSH_INTERVAL`].

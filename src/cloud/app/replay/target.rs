@@ -10,9 +10,9 @@ use tidegate_pulsar::wire::Payload;
 use tokio::sync::mpsc;
 
 use super::run::ReplayError;
-use tidegate_topics::{Cluster, PipelinedWriter, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_pulsar::{murmur, names};
+use tidegate_topics::{Cluster, PipelinedWriter, TopicError};
 
 /// Size in bytes at which buffered lines are sent to the client as one chunk.
 const CHUNK_BYTES: usize = 64 << 10;

@@ -55,9 +55,9 @@ mod tests {
     use pulsar::message::proto::MessageMetadata;
 
     use super::*;
+    use crate::stream::{Filter, Transport};
     use tidegate_store::lane_writer::tests::{message, store_with};
     use tidegate_store::observer::Observers;
-    use crate::stream::{Filter, Transport};
 
     #[tokio::test]
     async fn live_subscribers_get_huge_events_without_their_data() {

@@ -11,12 +11,13 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::Stream;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -245,11 +246,11 @@ impl LiveStream {
     }
 
     fn ring(&self) -> RwLockReadGuard<'_, EventRing> {
-        self.0.ring.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.ring.read()
     }
 
     fn ring_mut(&self) -> RwLockWriteGuard<'_, EventRing> {
-        self.0.ring.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.ring.write()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Shows operators the keys that the cloud does not know, and gives a name to the one that they approve.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::permissions::Permissions;
 use super::unknown_keys::{UnknownKey, UnknownKeys};
@@ -9,6 +9,7 @@ use crate::state::membership::record::{Change, Join, Permit};
 use crate::state::rollout::GatewayName;
 use crate::state::time;
 use crate::topics::{ControlTopics, KeysTopic, Replica, RequestError};
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_common::sys::random;
 use tidegate_fleet::join::{JoinReply, JoinRequest, SharedSecret};
@@ -31,7 +32,7 @@ impl KeyApprovals {
         self.lock_refused().note(request, reply, from, self.replica.now_ms());
     }
 
-    pub(crate) fn unknown_keys(&self) -> UnknownKeyList {
+    pub fn unknown_keys(&self) -> UnknownKeyList {
         let dropped = self.lock_refused().dropped;
         let view = |unknown: UnknownKey| UnknownKeyView {
             key: unknown.key.id().to_string(),
@@ -99,6 +100,6 @@ impl KeyApprovals {
     }
 
     fn lock_refused(&self) -> MutexGuard<'_, UnknownKeys> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+        self.refused.lock()
     }
 }

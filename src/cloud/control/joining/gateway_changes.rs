@@ -14,7 +14,6 @@ use super::approval::KeyApprovals;
 use super::permissions::Permissions;
 use super::tokens::{EXPIRES_IN, name_token};
 use super::{JoinError, JoinSecrets};
-use tidegate_audit::AuditAction;
 use crate::state::device_configs::ConfigsChange;
 use crate::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, TokenSpec};
 use crate::state::membership::{Registration, Standing};
@@ -23,15 +22,16 @@ use crate::state::target;
 use crate::topics::{
     ControlTopics, DescriptionsTopic, DeviceConfigsTopic, KeysTopic, Replica, RequestError, RolloutLog,
 };
-use tidegate_store::lane_monitor::{GatewayPattern, LaneMonitor};
 use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
+use tidegate_audit::AuditAction;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_config::gateway_name;
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::join::SharedSecret;
+use tidegate_store::lane_monitor::{GatewayPattern, LaneMonitor};
 
 /// Time for which a removal waits until the sinks have closed the gateway's streams.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(3);

@@ -9,24 +9,26 @@
 //! Operators decide who may join with `tokens`, `approval` and `gateway_changes`.
 
 mod admission;
-pub(crate) mod approval;
+pub mod approval;
 mod broker_tokens;
-pub(crate) mod gateway_changes;
+pub mod gateway_changes;
 mod metrics;
-pub(crate) mod operators;
+pub mod operators;
 pub(super) mod permissions;
 mod rate_limits;
 pub mod restores;
 pub mod seal;
 mod secrets;
 pub(super) mod tag_secrets;
-pub(crate) mod tokens;
+pub mod tokens;
 pub mod unknown_keys;
 
 use std::hash::RandomState;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 pub use self::admission::{Verdict, admit};
 use self::approval::KeyApprovals;
@@ -206,7 +208,7 @@ impl Joining {
     }
 
     fn charge(&self, client: Client) -> Result<(), JoinError> {
-        let mut limits = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limits = self.limits.lock();
         limits.charge(client, self.started.elapsed()).map_err(JoinError::TooMany)
     }
 

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::JoinSecrets;
-use crate::state::operators::{
-    AddedOperator, OPERATORS_MAX, OperatorRecord, REMOVALS_MAX, Roster, SealedOperator,
-};
+use crate::state::operators::{AddedOperator, OPERATORS_MAX, OperatorRecord, REMOVALS_MAX, Roster, SealedOperator};
 use crate::topics::{ControlTopics, OperatorsTopic, Replica, RequestError};
 use tidegate_api::operators::Operator;
 use tidegate_common::sys::random;

@@ -7,8 +7,8 @@
 //! lacks.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -62,7 +62,7 @@ pub struct Permissions {
     /// The highest shard that exists, and when it was read.
     last_shard: Mutex<Option<(Instant, Shard)>>,
     /// The reason why the last round of work has failed.
-    problem: std::sync::Mutex<Option<String>>,
+    problem: parking_lot::Mutex<Option<String>>,
 }
 
 /// Each cluster has its own turns, so that an unreachable one does not hold up the others.
@@ -109,7 +109,7 @@ impl Permissions {
             is_granting,
             cleaning: Mutex::default(),
             last_shard: Mutex::default(),
-            problem: std::sync::Mutex::default(),
+            problem: parking_lot::Mutex::default(),
         }
     }
 
@@ -138,7 +138,7 @@ impl Permissions {
             let reconciled = self.reconcile_roles().await;
             let error = cleaned.err().or(reconciled.err());
             let problem = error.map(|e| format!("cannot withdraw permissions or delete topics of gateways: {e}"));
-            self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&problem);
+            self.problem.lock().clone_from(&problem);
             let Some(problem) = problem else { return };
             if log.should_log(&problem) {
                 tracing::warn!("{problem} (retrying)");
@@ -149,7 +149,7 @@ impl Permissions {
 
     /// Returns the reason why the work in the broker is not done.
     pub fn problem(&self) -> Option<String> {
-        self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.problem.lock().clone()
     }
 
     /// Does the work that an operator's change has caused, and returns warnings about the part that is not done.

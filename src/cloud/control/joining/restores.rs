@@ -12,10 +12,10 @@ use super::NO_OPERATOR;
 use crate::state::membership::record::{Change, Record};
 use crate::state::time;
 use crate::topics::{AppendError, ControlTopics, KeysTopic, Replica};
-use tidegate_topics::{Cluster, OutgoingMessage, PipelinedWriter, TopicError};
 use tidegate_api::audit::UnheardGateway;
 use tidegate_config::cloud::Pulsar;
 use tidegate_pulsar::names;
+use tidegate_topics::{Cluster, OutgoingMessage, PipelinedWriter, TopicError};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 

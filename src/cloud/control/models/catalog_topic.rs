@@ -1,14 +1,14 @@
 //! Keeps this process's copy of the model catalog, and appends versions to its topic.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::PublishError;
 use super::catalog::{Catalog, CatalogRejection, Event, Version};
-use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, TopicEvent, Writer};
 use tidegate_fleet::manifest::ModelName;
+use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, TopicEvent, Writer};
 
 pub struct CatalogTopic {
     state: Mutex<CatalogState>,
@@ -40,7 +40,7 @@ impl CatalogTopic {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, CatalogState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns whether the catalog is being read for the first time, without a problem.

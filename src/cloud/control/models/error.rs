@@ -5,10 +5,10 @@ use std::io;
 use super::catalog::CatalogRejection;
 use super::format::FormatError;
 use super::resume::ResumeError;
-use tidegate_topics::{TopicError, WriteError};
 use tidegate_fleet::delta::DeltaError;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{ManifestError, ModelName};
+use tidegate_topics::{TopicError, WriteError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {

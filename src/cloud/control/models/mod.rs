@@ -31,26 +31,26 @@ mod upload_service;
 use std::sync::Arc;
 
 use self::assignment::ModelAssignments;
-pub(crate) use self::catalog::CatalogRejection;
+pub use self::catalog::CatalogRejection;
 pub(super) use self::catalog_topic::CatalogTopic;
 pub use self::error::PublishError;
 use self::publish::Publisher;
 use self::retire::PackRetirer;
-pub(crate) use self::upload::UploadError;
+pub use self::upload::UploadError;
 use self::upload_service::ModelUploads;
 use super::topics::ControlTopics;
-use tidegate_topics::{self, Writer};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
+use tidegate_topics::Writer;
 
 /// The running services for models. Cheap to clone.
 #[derive(Clone)]
 pub struct Models {
-    pub(crate) catalog: Arc<CatalogTopic>,
-    pub(crate) uploads: Arc<ModelUploads>,
-    pub(crate) assignments: Arc<ModelAssignments>,
+    pub catalog: Arc<CatalogTopic>,
+    pub uploads: Arc<ModelUploads>,
+    pub assignments: Arc<ModelAssignments>,
 }
 
 impl Models {
@@ -78,7 +78,7 @@ impl Models {
             let catalog = catalog.clone();
             move |event| catalog.handle(event)
         };
-        let reader = topics::tail(replica.cluster.clone(), catalog_topic, stop.clone(), on_event);
+        let reader = tidegate_topics::tail(replica.cluster.clone(), catalog_topic, stop.clone(), on_event);
         tasks.spawn_contained("model catalog reader", reader);
         Self {
             uploads: Arc::new(ModelUploads::new(publisher)),

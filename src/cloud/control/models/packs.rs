@@ -3,10 +3,10 @@
 use std::ops::ControlFlow;
 
 use crate::topics::Replica;
-use tidegate_topics::{Entry, TopicError, read_all};
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::pack::{self, Body, PackHeader, PackHeaderReader};
 use tidegate_pulsar::names;
+use tidegate_topics::{Entry, TopicError, read_all};
 
 /// Reads the header of a pack, which has at most `heads` messages. Returns `None` if it is missing or damaged.
 pub async fn read_header(

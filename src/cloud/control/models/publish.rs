@@ -18,7 +18,6 @@ use super::metrics::CatalogMetrics;
 use super::resume::{PackResumer, PartialPack, ResumeError};
 use super::{PublishError, format, packs};
 use crate::topics::{ControlTopics, Replica, Trust};
-use tidegate_topics::{Entry, OutgoingMessage, PipelinedWriter, read_all};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_config::{CloudConfig, cloud};
 use tidegate_fleet::chunks::{self, ChunkSizes, ChunkedFile, FileChunk};
@@ -28,6 +27,7 @@ use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::{Format, Manifest, SignedManifest};
 use tidegate_fleet::pack::{self, PIECE_BYTES_MAX};
 use tidegate_pulsar::names;
+use tidegate_topics::{Entry, OutgoingMessage, PipelinedWriter, read_all};
 
 /// Maximum number of earlier model versions that a new version can reuse chunks from, not counting its parent.
 ///

@@ -15,13 +15,13 @@ use super::catalog_topic::CatalogTopic;
 use super::packs;
 use crate::state::rollout::Rollouts;
 use crate::topics::{ControlTopics, Replica, RequestError, Topic};
-use tidegate_topics::TopicError;
 use tidegate_config::cloud::Pulsar;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::pack::HEADS_MAX;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
+use tidegate_topics::TopicError;
 
 #[derive(Debug, thiserror::Error)]
 enum RetireError {

@@ -11,7 +11,6 @@ use crate::state::is_gateway;
 use crate::state::membership::Standing;
 use crate::state::rollout::GatewayName;
 use crate::topics::{ControlTopics, Replica, RequestError, Topic, Trust};
-use tidegate_topics::{FanoutWriter, OutgoingMessage};
 use tidegate_api::requests::{CommandRequest, GatewayActionRequest};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
@@ -19,6 +18,7 @@ use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::request::AnswerPart;
 use tidegate_fleet::artifact::{Action, Command, Envelope, GatewayRequest, PayloadKind, SecretKey, TrustStore};
+use tidegate_topics::{FanoutWriter, OutgoingMessage};
 
 /// Number of locks that serialize the writes. Gateways are hashed onto them, so a stuck write blocks only 1 in 64.
 const QUEUE_LOCKS: usize = 64;

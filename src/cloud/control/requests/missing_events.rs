@@ -14,13 +14,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::commands::GatewayRequests;
 use super::{RESEND_DELAY, RESEND_DELAY_MAX, WINDOW};
-use tidegate_audit::{self, Summary};
 use crate::topics::{ControlTopics, Replica};
-use tidegate_store::lane_monitor::LaneMonitor;
-use tidegate_topics::{self, EntryId, TopicError};
+use tidegate_audit::Summary;
 use tidegate_fleet::artifact::Action;
 use tidegate_fleet::artifact::request::{RANGES_MAX, RunRange};
 use tidegate_pulsar::{murmur, names};
+use tidegate_store::lane_monitor::LaneMonitor;
+use tidegate_topics::{EntryId, TopicError};
 
 /// Interval between two looks at the audit.
 const TICK: Duration = Duration::from_secs(2);
@@ -126,7 +126,7 @@ impl MissingEvents {
         let topic = names::lane_topic(&self.replica.tenant, self.monitor.lane());
         let mut entries = Vec::new();
         for index in self.monitor.own_partitions() {
-            let end = topics::newest(&self.replica.cluster, &names::partition(&topic, index)).await?;
+            let end = tidegate_topics::newest(&self.replica.cluster, &names::partition(&topic, index)).await?;
             entries.extend(end.map(|end| (index, end)));
         }
         Ok(TopicEnds { at, entries })
@@ -150,7 +150,7 @@ fn missing_ranges(stream: &Summary) -> Vec<RunRange> {
     for run in &stream.runs {
         for (index, (first, last)) in run.missing_ranges.iter().enumerate() {
             // The audit lists only the first gaps, and the gateway may have lost exactly those.
-            let last = if index + 1 == audit::RANGES_MAX { run.last } else { *last };
+            let last = if index + 1 == tidegate_audit::RANGES_MAX { run.last } else { *last };
             ranges.push(RunRange { run: run.run.to_string(), first: *first, last });
         }
     }

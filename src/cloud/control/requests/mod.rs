@@ -3,7 +3,7 @@
 
 pub(super) mod alert_rules;
 pub(super) mod bundles;
-pub(crate) mod commands;
+pub mod commands;
 pub(super) mod device_configs;
 pub(super) mod device_lists;
 pub(super) mod missing_events;

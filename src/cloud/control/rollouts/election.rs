@@ -1,13 +1,14 @@
 //! Takes part in the election of the leader.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::topics::Replica;
-use tidegate_topics::{LeaderElection, LeaderLease};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_pulsar::names;
+use tidegate_topics::{LeaderElection, LeaderLease};
 
 #[derive(Default)]
 pub struct Election {
@@ -33,10 +34,10 @@ impl Election {
 
     /// Returns the reason why the last attempt has failed, other than that another process is the leader.
     pub fn problem(&self) -> Option<String> {
-        self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.problem.lock().clone()
     }
 
     fn set_problem(&self, problem: Option<String>) {
-        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+        *self.problem.lock() = problem;
     }
 }

@@ -9,7 +9,7 @@ pub(super) mod document_checks;
 pub(super) mod election;
 pub(super) mod gate_monitor;
 mod inbox_retries;
-pub(crate) mod operator_requests;
+pub mod operator_requests;
 pub mod policy;
 pub(super) mod sender;
 pub(super) mod uploads;

@@ -18,11 +18,11 @@ use crate::state::documents::EnvelopeLocation;
 use crate::state::rollout::{self, GatewayName};
 use crate::state::{ControlState, artifact};
 use crate::topics::{ControlTopics, DocumentsTopic, FetchError, Replica, Trust, UntrustedKeyError};
-use tidegate_topics::{FanoutWriter, OutgoingMessage, SendError};
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::metrics::{Metrics, family};
 use tidegate_fleet::artifact::message::MESSAGE_BYTES_MAX;
 use tidegate_fleet::artifact::{Assignment, DocumentRef, Envelope, InboxMessage, SecretKey, Sha256Digest};
+use tidegate_topics::{FanoutWriter, OutgoingMessage, SendError};
 
 /// Interval between checks for updates that are waiting to be sent to gateways.
 const TICK: Duration = Duration::from_millis(50);

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use tidegate_topics::EntryId;
 use tidegate_common::event::Timestamp;
 use tidegate_config::layers::{LayerDocument, Scope};
 use tidegate_config::overlay::{Header, PushedDocument, check_alone};
@@ -12,6 +11,7 @@ use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
 use tidegate_fleet::artifact::{
     DeviceList, Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustBundle, TrustStore, VerifiedPayload,
 };
+use tidegate_topics::EntryId;
 
 /// Maximum number of signed configuration documents cached in memory. Older ones are fetched from Pulsar on demand.
 pub const CACHED_MAX: usize = 100;

@@ -395,7 +395,7 @@ pub fn is_from_newer_version(bytes: &[u8]) -> bool {
 #[cfg(test)]
 impl ControlState {
     /// Registers the key of `seed` under the name `gateway`.
-    pub(crate) fn join_for_test(&mut self, gateway: &str, seed: u8) {
+    pub fn join_for_test(&mut self, gateway: &str, seed: u8) {
         use crate::state::membership::record::{Join, Permit};
         let join = Join {
             gateway: gateway.into(),

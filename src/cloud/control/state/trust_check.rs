@@ -137,10 +137,10 @@ mod tests {
     use crate::state::documents::UploadInfo;
     use crate::state::rollout::{Author, Event, EventKind, GatewayName};
     use crate::state::{ControlState, target};
-    use tidegate_topics::EntryId;
     use tidegate_config::edge::Downlink;
     use tidegate_fleet::artifact::model::ModelName;
     use tidegate_fleet::artifact::{self, Envelope, Mode, ModelAssignment, PayloadKind, SecretKey, TrustBundle};
+    use tidegate_topics::EntryId;
 
     const ROOT: u8 = 9;
 

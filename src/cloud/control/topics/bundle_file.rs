@@ -2,8 +2,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tidegate_common::sys::file_watch::{FileWatcher, ReloadTrigger};
 use tidegate_common::sys::files;
 use tidegate_fleet::artifact::{BundleChain, Rejection, TrustBundle};
@@ -38,7 +39,7 @@ impl BundleFile {
 
     /// Returns the last valid content of the file.
     pub fn current(&self) -> Arc<SignedBundle> {
-        let (watcher, bundle) = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let (watcher, bundle) = &mut *self.state.lock();
         if watcher.is_due(ReloadTrigger::Interval) {
             let loaded = read(&self.path);
             let problem = loaded.as_ref().err().map(ToString::to_string);

@@ -16,9 +16,9 @@ use crate::state::alert_rules::RuleTargets;
 use crate::state::descriptions::{ChangeOrigin, Descriptions, DescriptionsError, NewerChangeError};
 use crate::state::membership::Standing;
 use crate::state::reports::ReportedState;
-use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
 use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::rules::GatewayNames;
+use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
 
 /// Message property with the name of the operator who made the change.
 pub(super) const BY: &str = "tg_by";
@@ -192,9 +192,9 @@ impl From<DescriptionsError> for RequestError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_topics::EntryId;
     use serde_json::json;
     use tidegate_common::formats::{Sample, Unknown};
+    use tidegate_topics::EntryId;
 
     fn entry(key: &str, properties: &[(&str, String)]) -> Entry {
         let properties = properties.iter().map(|(name, value)| (name.to_string(), value.clone())).collect();

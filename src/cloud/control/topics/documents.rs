@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::error::{AppendError, RequestError};
 use super::replica::Replica;
 use crate::state::documents::{DocumentUpdate, EnvelopeLocation, UploadInfo};
-use tidegate_topics::{self, Entry, EntryId, OutgoingMessage, ReadBackWriter, TopicError, Writer};
 use tidegate_fleet::artifact::{Envelope, Rejection, Sha256Digest};
 use tidegate_pulsar::names;
+use tidegate_topics::{Entry, EntryId, OutgoingMessage, ReadBackWriter, TopicError, Writer};
 
 /// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
@@ -48,7 +48,7 @@ impl DocumentsTopic {
             None => return Err(FetchError::Unknown(sha256)),
         };
         let topic = names::documents_topic(&self.replica.tenant);
-        let entry = topics::fetch(&self.replica.cluster, &topic, position).await?;
+        let entry = tidegate_topics::fetch(&self.replica.cluster, &topic, position).await?;
         match entry.and_then(|entry| Envelope::decode(&entry.payload.unwrap_or_default()).ok()) {
             Some(envelope) if Sha256Digest::of(envelope.unverified_payload()) == sha256 => {
                 self.replica.lock().state.documents.cache(sha256, envelope.clone());

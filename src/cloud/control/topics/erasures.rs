@@ -13,13 +13,13 @@ use tokio_util::sync::CancellationToken;
 use super::descriptions::{MessageKind, require_understood};
 use super::error::{AppendError, RequestError};
 use super::replica::Replica;
-use tidegate_store::erasure::set::{self, ERASURES_MAX, InvalidErasureError};
-use tidegate_store::erasure::{ErasureSet, Erasures};
-use tidegate_topics::{Entry, ReadBackWriter, Writer};
 use tidegate_api::erasures::Erasure;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_config::CloudConfig;
+use tidegate_store::erasure::set::{self, ERASURES_MAX, InvalidErasureError};
+use tidegate_store::erasure::{ErasureSet, Erasures};
+use tidegate_topics::{Entry, ReadBackWriter, Writer};
 
 const FILE_FORMAT: StateFormat = StateFormat::new("erasures", 1, 256 << 20);
 /// Time between two comparisons of the erasures with the topic, the file and the clock.

@@ -4,9 +4,9 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use crate::state::rollout::EventRejection;
-use tidegate_topics::{READ_BACK_MAX, TopicError, WriteError};
 use tidegate_common::observe::limit::Limit;
 use tidegate_fleet::artifact::Rejection;
+use tidegate_topics::{READ_BACK_MAX, TopicError, WriteError};
 
 /// The reason why the control plane cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -57,11 +57,7 @@ pub enum RequestError {
 }
 
 impl SetupError {
-    pub(crate) fn file(
-        key: &'static str,
-        path: &Path,
-        reason: impl Into<Box<dyn Error + Send + Sync>>,
-    ) -> Self {
+    pub(crate) fn file(key: &'static str, path: &Path, reason: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::File { key, path: path.to_owned(), reason: reason.into() }
     }
 }

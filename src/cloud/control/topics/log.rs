@@ -6,8 +6,8 @@ use super::error::AppendError;
 use super::replica::Replica;
 use crate::state::ApplyResult;
 use crate::state::rollout::{Author, Event, EventKind, EventRejection};
-use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
 use tidegate_common::sys::random;
+use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
 
 pub struct RolloutLog {
     replica: Arc<Replica>,

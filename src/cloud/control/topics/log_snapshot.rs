@@ -21,7 +21,6 @@ use super::report_snapshot::{decode, encode};
 use crate::state::formats::log_snapshot::{Snapshot, Versioned};
 use crate::state::recent_changes::RecentChanges;
 use crate::state::rollout::{Rollouts, UnixMs};
-use tidegate_topics::{self, Bookmark, Entry, EntryId, OutgoingMessage, Start, TopicError, WriteError, Writer};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
@@ -31,6 +30,7 @@ use tidegate_pulsar::admin::{Admin, Change, Verb};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
 use tidegate_pulsar::provision::desired::Retention;
+use tidegate_topics::{Bookmark, Entry, EntryId, OutgoingMessage, Start, TopicError, WriteError, Writer};
 
 /// A snapshot is split into messages of at most [`PART_BYTES`]. Each has this property, which holds a [`Part`].
 const PART: &str = "tg_part";
@@ -160,7 +160,8 @@ async fn try_load(replica: &Replica) -> Result<LogStart, TopicError> {
         return Ok(LogStart::default());
     };
     let (position, _) = snapshot.last;
-    let payload = topics::entry_at(&replica.cluster, &names::rollouts_topic(&replica.tenant), position).await?;
+    let payload =
+        tidegate_topics::entry_at(&replica.cluster, &names::rollouts_topic(&replica.tenant), position).await?;
     match payload.map(|payload| Entry::new(position, payload)) {
         Some(entry) if snapshot.ends_with(&entry) => {
             snapshot.restore(&mut replica.lock());
@@ -174,12 +175,12 @@ async fn try_load(replica: &Replica) -> Result<LogStart, TopicError> {
 /// Returns the bytes of the newest complete snapshot. Reads the whole topic only if its last ledger has none.
 async fn read_newest(replica: &Replica) -> Result<Option<Vec<u8>>, TopicError> {
     let topic = names::snapshots_topic(&replica.tenant);
-    let Some(newest) = topics::newest(&replica.cluster, &topic).await? else { return Ok(None) };
+    let Some(newest) = tidegate_topics::newest(&replica.cluster, &topic).await? else { return Ok(None) };
     let mut joiner = PartJoiner::default();
     let last_ledger = Start::At(EntryId { entry: 0, ..newest });
     for start in [last_ledger, Start::First] {
         if joiner.complete.is_none() {
-            topics::read_from(&replica.cluster, &topic, start, |entry| joiner.push(entry)).await?;
+            tidegate_topics::read_from(&replica.cluster, &topic, start, |entry| joiner.push(entry)).await?;
         }
     }
     Ok(joiner.complete)

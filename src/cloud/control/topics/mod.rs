@@ -40,14 +40,14 @@ pub use self::replica::{LeaderTerm, Replica};
 pub use self::reports::ReportsTopic;
 pub use self::trust::{Trust, UntrustedKeyError, read_controller_key};
 use super::state::membership::record::Generation;
-use tidegate_store::lane_monitor::LaneMonitor;
-use tidegate_topics::Writer;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_pulsar::names;
+use tidegate_store::lane_monitor::LaneMonitor;
+use tidegate_topics::Writer;
 
 /// The replica and its topics. Each service keeps those that it needs.
 #[derive(Clone)]

@@ -15,9 +15,9 @@ use super::descriptions::{BY, MessageKind};
 use super::error::{AppendError, RequestError};
 use super::replica::Replica;
 use crate::state::operators::{OperatorRecord, Roster};
-use tidegate_topics::{Entry, ReadBackWriter, Writer};
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_config::CloudConfig;
+use tidegate_topics::{Entry, ReadBackWriter, Writer};
 
 const FILE_FORMAT: StateFormat = StateFormat::new("operators", 1, 16 << 20);
 /// Time between two comparisons of the roster with the topic and the file.

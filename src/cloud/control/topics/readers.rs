@@ -11,8 +11,8 @@ use super::descriptions::MessageKind;
 use super::progress::ReaderId;
 use super::{ControlTopics, log_snapshot};
 use crate::state::formats::report_snapshot::Snapshot;
-use tidegate_topics::{self, Bookmark, Entry, EntryId, TopicEvent};
 use tidegate_pulsar::{names, shard};
+use tidegate_topics::{Bookmark, Entry, EntryId, TopicEvent};
 
 /// Builds the state from the control topics until `stop` is canceled. Starts over, like a new process, if the broker
 /// has lost what was read.
@@ -154,14 +154,15 @@ impl Session {
                 reports.forward_progress();
             }),
         };
-        topics::tail_after(replica.cluster.clone(), self.topic_of(reader), after, self.stop.clone(), handle).await;
+        tidegate_topics::tail_after(replica.cluster.clone(), self.topic_of(reader), after, self.stop.clone(), handle)
+            .await;
     }
 
     /// Passes each entry to `apply`, and `None` whenever the reader has caught up.
     async fn follow(&self, reader: ReaderId, after: Option<Bookmark>, mut apply: impl FnMut(Option<Entry>) + Send) {
         let cluster = self.topics.replica.cluster.clone();
         let handle = |event| self.handle(reader, event, &mut apply);
-        topics::tail_after(cluster, self.topic_of(reader), after, self.stop.clone(), handle).await;
+        tidegate_topics::tail_after(cluster, self.topic_of(reader), after, self.stop.clone(), handle).await;
     }
 
     fn handle(&self, reader: ReaderId, event: TopicEvent, apply: impl FnOnce(Option<Entry>)) {

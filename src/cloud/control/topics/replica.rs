@@ -1,7 +1,6 @@
 //! Holds this process's copy of the fleet's state, together with how far each topic has been read.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use super::erasures::AppendedErasures;
@@ -12,13 +11,14 @@ use super::report_snapshot::UnsavedReports;
 use crate::state::ControlState;
 use crate::state::operators::Roster;
 use crate::state::rollout::GatewayName;
-use tidegate_topics::{Cluster, LeaderLease, TopicError};
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::duration::millis;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
+use tidegate_topics::{Cluster, LeaderLease, TopicError};
 
 /// The replicated state, and the cluster that it comes from.
 pub struct Replica {
@@ -85,8 +85,8 @@ impl Replica {
 
     /// Locks the state. If the clock was set, the reports that this process has received keep their age.
     pub fn lock(&self) -> MutexGuard<'_, SharedState> {
-        let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.shared.lock();
+        let mut timeline = self.timeline.lock();
         if let Some(step_ms) = timeline.clock_steps.take_ms() {
             let stepped_at_ms = self.now_ms().saturating_add_signed(-step_ms);
             shared.state.fleet.shift_times(&(timeline.started_ms..=stepped_at_ms), step_ms);
@@ -100,12 +100,12 @@ impl Replica {
     pub fn record_connection(&self, topic: &str, is_connected: bool) {
         if topic.contains(INBOX_PREFIX) {
             let lost_at = if is_connected { None } else { Some(Instant::now()) };
-            self.connection_changes.lock().unwrap_or_else(PoisonError::into_inner).insert(topic.to_owned(), lost_at);
+            self.connection_changes.lock().insert(topic.to_owned(), lost_at);
         }
     }
 
     fn apply_connection_changes(&self, state: &mut ControlState) {
-        let changes = std::mem::take(&mut *self.connection_changes.lock().unwrap_or_else(PoisonError::into_inner));
+        let changes = std::mem::take(&mut *self.connection_changes.lock());
         for (topic, lost_at) in changes {
             let Some((_, name)) = topic.split_once(INBOX_PREFIX) else { continue };
             let gateway = GatewayName::from(name);

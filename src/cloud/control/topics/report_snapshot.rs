@@ -16,9 +16,9 @@ use crate::state::ControlState;
 use crate::state::formats::report_snapshot::{Gateway, Snapshot};
 use crate::state::reports::ReportedState;
 use crate::state::rollout::GatewayName;
-use tidegate_topics::Bookmark;
 use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::{files, quarantine};
+use tidegate_topics::Bookmark;
 
 /// A snapshot is due after as many reports as a partition has gateways, but at least this many. Saving it then costs
 /// about a tenth as much as verifying those reports.

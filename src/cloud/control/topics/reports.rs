@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -17,13 +18,13 @@ use super::report_snapshot::UnsavedReports;
 use crate::state::formats::report_snapshot::Snapshot;
 use crate::state::reports::rejection::ReportRejection;
 use crate::state::rollout::GatewayName;
-use tidegate_store::lane_monitor::LaneMonitor;
-use tidegate_topics::Entry;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::{Metrics, family};
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_config::CloudConfig;
+use tidegate_store::lane_monitor::LaneMonitor;
+use tidegate_topics::Entry;
 
 const DISCONNECTS_FILE: &str = "disconnected";
 const DISCONNECTS_FORMAT: StateFormat = StateFormat::new("disconnected", 1, 16 << 20);
@@ -117,7 +118,7 @@ impl ReportsTopic {
     fn count_rejection(&self, gateway: Option<&str>, rejection: &ReportRejection) {
         let code = rejection.code();
         self.metrics.dropped.get_or_create(&ReasonLabel { reason: code }).inc();
-        let mut logged_at = self.rejection_logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged_at = self.rejection_logged_at.lock();
         if logged_at.get(code).is_none_or(|at| at.elapsed() >= REJECTION_LOG_INTERVAL) {
             logged_at.insert(code, Instant::now());
             tracing::warn!(

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::bundle_file::{BundleFile, SignedBundle};
 use super::error::SetupError;
 use super::replica::Replica;
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_common::sys::files;
 use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
@@ -106,7 +107,7 @@ impl Trust {
     }
 
     fn lock_key(&self) -> MutexGuard<'_, Option<Arc<SecretKey>>> {
-        self.key.lock().unwrap_or_else(PoisonError::into_inner)
+        self.key.lock()
     }
 }
 

@@ -3,7 +3,7 @@
 mod device_configs;
 mod documents;
 mod gateway;
-pub(crate) mod gateway_filter;
+pub mod gateway_filter;
 mod in_use;
 pub(super) mod metrics;
 pub(super) mod models;
@@ -12,9 +12,10 @@ mod rollouts;
 pub mod rules;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::gateway::gateway_view;
@@ -193,7 +194,7 @@ impl Views {
         if is_read {
             problems.extend(state.ahead().problem(state.fleet.after(None).map(|(gateway, _)| gateway), now_ms));
         }
-        let mut known = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.problems.lock();
         *known = Problem::with_times(problems, &known, self.replica.clock.unix_ms());
 
         let (epoch, leader) = state.rollouts.leader();

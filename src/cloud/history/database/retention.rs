@@ -16,11 +16,11 @@ use rusqlite::{Result, Row, params};
 use super::quota::entries_for;
 use super::{Database, FILE, select_all};
 use crate::level::{DAY_MS, Level};
-use tidegate_store::forecast::history::{self as limit, HALVINGS_MAX};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::files;
 use tidegate_common::sys::retention_clock::ClockJump;
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
+use tidegate_store::forecast::history::{self as limit, HALVINGS_MAX};
 
 /// A gateway counts as *crowded* for this long after the quota has refused one of its devices or series.
 pub const CROWDED_MS: i64 = DAY_MS;

@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use tidegate_store::stored::StoredEvent;
 use tidegate_readings::summaries::{Summarizer, Window};
+use tidegate_store::stored::StoredEvent;
 
 const QUARTER: i64 = 15 * MINUTE;
 

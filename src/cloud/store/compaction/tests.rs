@@ -8,7 +8,6 @@ use proptest::prelude::*;
 
 use super::erase::{FileEraseError, FileEraser};
 use super::*;
-use tidegate_audit::EventArrival;
 use crate::checkpoint::{Checkpoint, Position};
 use crate::erasure::ErasureSet;
 use crate::sinks::files::LaneFiles;
@@ -16,9 +15,10 @@ use crate::sinks::open_files;
 use crate::stored::follow::{Bookmark, Consumer, LaneFollower};
 use crate::stored::scan::{Scan, Selection, StoredEvents};
 use crate::stored::{FileKind, StoredEvent};
-use tidegate_topics::EntryId;
 use tidegate_api::erasures::Erasure;
+use tidegate_audit::EventArrival;
 use tidegate_common::event::Timestamp;
+use tidegate_topics::EntryId;
 
 const START_MS: i64 = 1_798_000_000_000;
 const HOUR_MS: i64 = 3_600_000;

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -137,7 +138,7 @@ impl Eraser {
 
     fn erase_from_files(&self, set: &ErasureSet) -> Result<(), EraseError> {
         let Some(files) = &self.files else { return Ok(()) };
-        let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = files.lock();
         let pass = files.erase(set, &|erasure, events| self.count(erasure, events)).map_err(FileEraseError::from)?;
         let done = set.all().iter().map(|erasure| erasure.id.clone()).filter(|id| !pass.pending.contains(id));
         self.erasures.update_progress(&self.place, |progress| progress.done = done.collect());

@@ -15,9 +15,10 @@ pub mod eraser;
 pub mod set;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -124,7 +125,7 @@ impl Erasures {
     }
 
     fn places(&self) -> MutexGuard<'_, BTreeMap<String, PlaceProgress>> {
-        self.0.places.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.places.lock()
     }
 }
 

@@ -9,7 +9,7 @@ use super::{DAY_MS, Growth, in_words};
 use tidegate_api::status::{Prediction, PredictionSubject};
 
 /// One halving before this one, five years have become five hours. This one leaves only the last value of each series.
-pub(crate) const HALVINGS_MAX: i64 = 14;
+pub const HALVINGS_MAX: i64 = 14;
 /// History may use this much even on a full disk.
 const DISK_BYTES_MIN: u64 = 1 << 20;
 /// Gateways that use at least this share of the largest one's bytes are cut with it. A fleet of equals is cut at once.
@@ -31,23 +31,23 @@ pub struct HistoryGrowth {
 }
 
 /// Returns the size that history may have: `history.max_bytes`, and a quarter of the space that nothing else uses.
-pub(crate) fn allowed_bytes(bytes_max: Option<u64>, file_bytes: u64, free_bytes: u64) -> u64 {
+pub fn allowed_bytes(bytes_max: Option<u64>, file_bytes: u64, free_bytes: u64) -> u64 {
     let quarter = (file_bytes + free_bytes) / 4;
     // The file never shrinks, so its pages stay usable on a disk that others have filled.
     quarter.max(file_bytes).max(DISK_BYTES_MIN).min(bytes_max.unwrap_or(u64::MAX))
 }
 
 /// Returns whether a gateway with `bytes` is cut, if the largest one has `most_bytes`.
-pub(crate) fn is_among_largest(bytes: f64, most_bytes: f64) -> bool {
+pub fn is_among_largest(bytes: f64, most_bytes: f64) -> bool {
     bytes >= most_bytes * LARGEST_RATIO
 }
 
 /// Returns what is left of `longest_ms`, or `None` if no values are kept.
-pub(crate) fn kept_ms(longest_ms: i64, halvings: i64) -> Option<i64> {
+pub fn kept_ms(longest_ms: i64, halvings: i64) -> Option<i64> {
     (halvings < HALVINGS_MAX).then(|| longest_ms >> halvings)
 }
 
-pub(crate) fn describe_kept(longest_ms: [i64; 3], halvings: i64) -> String {
+pub fn describe_kept(longest_ms: [i64; 3], halvings: i64) -> String {
     match longest_ms.map(|longest_ms| kept_ms(longest_ms, halvings).map(in_words)) {
         [Some(minutes), Some(quarter_hours), Some(hours)] => {
             format!("minutes for {minutes}, quarter hours for {quarter_hours} and hours for {hours}")
@@ -57,12 +57,12 @@ pub(crate) fn describe_kept(longest_ms: [i64; 3], halvings: i64) -> String {
 }
 
 /// Returns what would raise the limit beyond `allowed_bytes`.
-pub(crate) fn remedy(bytes_max: Option<u64>, allowed_bytes: u64) -> &'static str {
+pub fn remedy(bytes_max: Option<u64>, allowed_bytes: u64) -> &'static str {
     if bytes_max == Some(allowed_bytes) { "raise history.max_bytes" } else { "add space to its disk" }
 }
 
 impl HistoryGrowth {
-    pub(crate) fn bytes_after(&self, time_ms: f64) -> f64 {
+    pub fn bytes_after(&self, time_ms: f64) -> f64 {
         self.entry_bytes + self.levels.iter().map(|level| level.bytes_after(time_ms)).sum::<f64>()
     }
 

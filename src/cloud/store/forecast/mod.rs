@@ -28,7 +28,7 @@ const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 const DAY_MS: i64 = 24 * HOUR_MS;
 /// Growth is measured over the last week, but at least over an hour.
-pub(crate) const GROWTH_WINDOW_MS_MIN: i64 = HOUR_MS;
+pub const GROWTH_WINDOW_MS_MIN: i64 = HOUR_MS;
 const GROWTH_WINDOW_MS_MAX: i64 = 7 * DAY_MS;
 
 /// Data that grows at a steady rate up to a limit.

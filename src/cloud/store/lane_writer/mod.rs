@@ -23,12 +23,12 @@ use super::ndjson::{self, Attributes, EventOrigin};
 use super::observer::{ObservedEvent, Observer, Observers};
 use super::sinks::{CommitStats, Event, LaneSink, SinkError};
 use tidegate_audit::{EventArrival, Summary, Verdict};
-use tidegate_topics::EntryId;
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::spans::{self, Span, TracedEvent};
 use tidegate_common::sys::watchdog::WatchedWork;
 use tidegate_pulsar::names::RunStart;
 use tidegate_pulsar::wire::Payload;
+use tidegate_topics::EntryId;
 
 /// Number of uncommitted bytes that forces a commit. Together with the data in flight, this bounds what is redelivered
 /// after a crash.

@@ -71,7 +71,7 @@ impl Bench {
 }
 
 /// Message `index` of entry `entry`, which has `of` messages.
-pub(crate) fn message(stream: &str, seq: u64, entry: u64, index: u32, of: u32) -> ReceivedMessage {
+pub fn message(stream: &str, seq: u64, entry: u64, index: u32, of: u32) -> ReceivedMessage {
     let properties = [
         ("tg_stream", stream),
         ("tg_seq", &seq.to_string()),
@@ -95,7 +95,7 @@ pub(crate) fn message(stream: &str, seq: u64, entry: u64, index: u32, of: u32) -
 }
 
 /// Passes `messages` through a lane writer that has `observers`.
-pub(crate) fn store_with(observers: Observers, messages: Vec<ReceivedMessage>) {
+pub fn store_with(observers: Observers, messages: Vec<ReceivedMessage>) {
     let bench = Bench { observers, ..Bench::new() };
     bench.open().handle_chunk(chunk(&Arc::new(watch::channel(None).0), messages)).unwrap();
 }

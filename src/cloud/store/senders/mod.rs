@@ -7,21 +7,22 @@
 //! Architecture invariant: an entry fails only after this process has read all keys that were stored before it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use tokio::sync::{Mutex, watch};
 
 use super::ndjson::parse_position;
-use tidegate_audit::gateway_of;
-use tidegate_topics::{self, Cluster, Cut, EntryId, TopicError};
 pub use tidegate_api::audit::ForgeryReason;
+use tidegate_audit::gateway_of;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::{CloudConfig, gateway_name};
 use tidegate_fleet::join::{BatchContent, SharedSecret, TAG_PROPERTY};
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::Payload;
+use tidegate_topics::{Cluster, Cut, EntryId, TopicError};
 
 /// How long a consumer waits for the keys topic to be read before it reports a problem and tries again.
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
@@ -121,12 +122,12 @@ impl Senders {
     }
 
     pub fn set(&self, gateway: &str, sender: Sender) {
-        self.0.table.write().unwrap_or_else(PoisonError::into_inner).insert(gateway.into(), sender);
+        self.0.table.write().insert(gateway.into(), sender);
     }
 
     /// Treats `gateway` like a name that has never joined.
     pub fn remove(&self, gateway: &str) {
-        self.0.table.write().unwrap_or_else(PoisonError::into_inner).remove(gateway);
+        self.0.table.write().remove(gateway);
     }
 
     /// Records that the entry `position` of the keys topic has been applied.
@@ -167,7 +168,7 @@ impl Senders {
         let mut current_at = self.0.current_at.lock().await;
         if current_at.is_none_or(|current_at| current_at < time) {
             let started = Instant::now();
-            let end = topics::newest(cluster, keys_topic).await?;
+            let end = tidegate_topics::newest(cluster, keys_topic).await?;
             let mut position = read_through.subscribe();
             let is_read = tokio::time::timeout(CATCH_UP_MAX, position.wait_for(|read| *read >= end)).await.is_ok();
             if !is_read {
@@ -181,7 +182,7 @@ impl Senders {
     /// Returns whether the entry has the tag of the gateway that all its `messages` name. [`Self::check`] also lets the
     /// entries of unknown names pass, and those from before a gateway has joined.
     pub fn is_tagged<'m>(&self, proof: &Proof, messages: impl Iterator<Item = &'m Payload>) -> bool {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         let mut gateways = messages.flat_map(gateways_of);
         let first = gateways.next().unwrap_or_default();
         table.get(first).is_some_and(|sender| sender.keys.iter().rev().any(|key| proof.is_by(key)))
@@ -196,7 +197,7 @@ impl Senders {
         proof: &Proof,
         messages: impl Iterator<Item = &'m Payload>,
     ) -> Result<(), Forgery> {
-        let table = self.0.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.table.read();
         if table.is_empty() && !self.0.is_required {
             return Ok(());
         }

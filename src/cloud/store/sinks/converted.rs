@@ -5,13 +5,13 @@ use std::ops::RangeInclusive;
 
 use rangemap::RangeInclusiveSet;
 
-use tidegate_audit::EventArrival;
 use crate::checkpoint::{Checkpoint, Position};
 use crate::stored::merge::MergedRows;
 use crate::stored::parquet_reader::ParquetFile;
 use crate::stored::row::{Column, Row};
 use crate::stored::scan::Selection;
 use crate::stored::{FileError, FrameId, StoredFile, listing};
+use tidegate_audit::EventArrival;
 
 /// The events of some logs. Files are sorted by device, but the audit needs each stream in order.
 #[derive(Default)]

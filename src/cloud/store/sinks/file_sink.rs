@@ -4,12 +4,13 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use super::files::{FilesError, LaneFiles, failed};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, recovery, state};
 use crate::checkpoint::Checkpoint;
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_config::cloud::FilesSink;
@@ -58,11 +59,11 @@ impl LaneLock {
     }
 
     fn is_recovered(&self) -> MutexGuard<'_, bool> {
-        self.is_recovered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.is_recovered.lock()
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<DirLock>> {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock.lock()
     }
 }
 

@@ -11,8 +11,8 @@ use super::*;
 use crate::compaction::convert::convert_now;
 use crate::stored::listing;
 use crate::stored::scan::{Scan, Selection, StoredEvents};
-use tidegate_topics::EntryId;
 use tidegate_common::formats::Sample;
+use tidegate_topics::EntryId;
 
 const LOG: &str = "2026-12-23T05-00-00Z-000017.ndjson.zst";
 const PARQUET: &str = "date=2026-12-23/2026-12-23T05-00-00Z-000017-000017-0123456789abcdef.parquet";

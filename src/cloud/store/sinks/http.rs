@@ -28,7 +28,8 @@ pub fn agent(ca_file: Option<&Path>, timeout: Duration) -> Result<Agent, TlsErro
     Ok(agent.into())
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::disallowed_methods)] // only tests run this
 pub mod testing {
     //! A server for the tests of sinks.
 

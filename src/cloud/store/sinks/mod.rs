@@ -12,11 +12,11 @@ mod file_sink;
 pub mod files;
 #[cfg(test)]
 mod format_tests;
-pub(crate) mod http;
+pub mod http;
 pub mod mqtt;
 pub mod postgres;
 mod recovery;
-pub(crate) mod s3;
+pub mod s3;
 mod shared;
 pub mod state;
 mod unlikely_time;

@@ -20,10 +20,10 @@ use super::audit_log;
 use super::converted::ConvertedEvents;
 use super::files::{EXTENSION, FilesError, PARTIAL, failed};
 use super::state::{self, CurrentFile, FileSinkState, StateError};
-use tidegate_audit::EventArrival;
 use crate::checkpoint::{Checkpoint, Position};
 use crate::compaction::{CompactionError, convert};
 use crate::stored::{FileKind, StoredFile, listing};
+use tidegate_audit::EventArrival;
 use tidegate_common::sys::{files, quarantine, random};
 
 type State = (FileSinkState, Checkpoint);

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use tidegate_audit::{SnapshotError, Summary};
 use crate::checkpoint::{Checkpoint, Position};
+use tidegate_audit::{SnapshotError, Summary};
 
 /// A version is a counter times this number, plus the random ID of its writer. Each writer's versions rise.
 pub const WRITERS: i64 = 1 << 22;

@@ -108,8 +108,8 @@ pub fn encode(state: &FileSinkState, checkpoint: &Checkpoint) -> Vec<u8> {
 mod tests {
     use super::*;
     use crate::checkpoint::Position;
-    use tidegate_topics::EntryId;
     use tidegate_common::formats::{Sample, Unknown};
+    use tidegate_topics::EntryId;
 
     #[test]
     fn sink_state_round_trips_and_detects_any_damage() {

@@ -7,9 +7,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use memchr::memmem::Finder;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::day::Day;
 use super::log::{LogPosition, LogReader};
@@ -147,7 +147,7 @@ impl StoredEvents {
     }
 
     fn known_times(&self) -> MutexGuard<'_, HashMap<PathBuf, TimeSpan>> {
-        self.times.lock().unwrap_or_else(PoisonError::into_inner)
+        self.times.lock()
     }
 }
 

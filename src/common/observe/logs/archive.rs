@@ -9,13 +9,14 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::event::Timestamp;
 use crate::sys::clock::Clock;
 use crate::sys::token_bucket::TokenBucket;
 use crate::sys::{files, tasks};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 const DIR: &str = "log";
 /// The two files, oldest first.
@@ -92,7 +93,7 @@ impl Archive {
 
     /// Returns all kept lines, oldest first. Blocks on disk I/O.
     pub fn read(&self) -> String {
-        let _moving = self.0.moving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _moving = self.0.moving.lock();
         let dir = self.lock().dir.clone();
         let mut text = dir.map(|dir| read_files(&dir)).unwrap_or_default();
         text.extend(self.lock().waiting.iter().map(String::as_str));
@@ -100,7 +101,7 @@ impl Archive {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     fn write_forever(&self, dir: &Path) {
@@ -108,7 +109,7 @@ impl Archive {
         let mut budget = TokenBucket::with_burst(BYTES_PER_S, FILE_BYTES_MAX, Duration::ZERO);
         loop {
             drop(self.0.changed.wait_while(self.lock(), |state| !state.has_news));
-            let _moving = self.0.moving.lock().unwrap_or_else(PoisonError::into_inner);
+            let _moving = self.0.moving.lock();
             budget.refill(started.elapsed());
             let (text, was_flushing) = {
                 let mut state = self.lock();

@@ -19,9 +19,10 @@ mod watcher;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
@@ -71,7 +72,7 @@ pub struct AlertsContext {
 
 /// The alerts in the gateway's status.
 #[derive(Debug, Default, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Alerts"))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Alerts"))]
 pub struct AlertsView {
     /// The number of rules that apply, local ones and the fleet's.
     rules: usize,
@@ -319,5 +320,5 @@ fn sort_by_urgency(episodes: &mut [Episode]) {
 }
 
 fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+    shared.lock()
 }

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use super::state::State;
 use super::{Context, Source};
-use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use crate::sealed_file::SealedFile;
 use tidegate_common::event::{Event, Timestamp};
+use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_config::EPISODES_LANE;
 use tidegate_readings::rules::{EVENT_TYPE, Episode};

@@ -1,9 +1,10 @@
 //! Keeps the windows of all devices for one version of a model, within a limit, and makes the model's rows.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_common::event::EventRef;
 use tidegate_fleet::inputs::ModelInputs;
 use tidegate_readings::series::with_view;
@@ -65,7 +66,7 @@ pub struct WindowStatus {
 
 impl SharedStatus {
     pub fn lock(&self) -> MutexGuard<'_, WindowStatus> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

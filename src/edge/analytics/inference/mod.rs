@@ -49,10 +49,11 @@ pub(crate) mod tests;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use self::commits::Store;
@@ -108,7 +109,7 @@ impl Inference {
         Self::with(engine::BUILT_IN, config, metrics)
     }
 
-    pub(crate) fn with(engine_factory: EngineFactory, config: &EdgeConfig, metrics: &Metrics) -> Self {
+    pub fn with(engine_factory: EngineFactory, config: &EdgeConfig, metrics: &Metrics) -> Self {
         Self(Arc::new(InferenceInner {
             store: OnceLock::new(),
             generation: Arc::default(),
@@ -212,7 +213,7 @@ impl Inference {
         let is_gone = |scorer: &&Arc<Scorer>| scorers.iter().all(|new| new.config.model != scorer.config.model);
         before.iter().filter(is_gone).for_each(|scorer| scorer.metrics.clear_versions());
         let has_models = !scorers.is_empty();
-        *self.0.scorers.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(scorers);
+        *self.0.scorers.write() = Arc::new(scorers);
         if let Some(store) = self.0.store.get() {
             store.outbox.set_annotator(has_models.then(|| Arc::downgrade(&self.0) as Weak<dyn Annotator>));
         }
@@ -277,6 +278,6 @@ impl Inference {
 
 impl InferenceInner {
     fn scorers(&self) -> Arc<Vec<Arc<Scorer>>> {
-        self.scorers.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.scorers.read().clone()
     }
 }

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -76,7 +77,7 @@ pub struct ScorerContext {
 
 /// A loaded version of a model in the gateway's status.
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ScoringVersion"))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ScoringVersion"))]
 pub struct VersionView {
     model: String,
     version: u64,
@@ -120,13 +121,13 @@ impl LoadResult {
 
 impl Slot {
     fn worker(&self) -> Option<Arc<Worker>> {
-        self.worker.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.worker.read().clone()
     }
 
     fn set(&self, worker: Option<Arc<Worker>>, metrics: &RoleMetrics) {
         let version = worker.as_ref().map_or(0, |worker| worker.version);
         metrics.version.set(i64::try_from(version).unwrap_or(i64::MAX));
-        *self.worker.write().unwrap_or_else(PoisonError::into_inner) = worker;
+        *self.worker.write() = worker;
     }
 }
 
@@ -158,7 +159,7 @@ impl Scorer {
 
     /// Notes the first and the last event of its devices in a commit. Returns an event since which `lane` has had none.
     pub fn note_events(&self, lane: &Arc<str>, seqs: RangeInclusive<Seq>) -> Seq {
-        let earlier = self.last_seqs.lock().unwrap_or_else(PoisonError::into_inner).insert(lane.clone(), *seqs.end());
+        let earlier = self.last_seqs.lock().insert(lane.clone(), *seqs.end());
         earlier.unwrap_or(Seq::MAX).min(seqs.start() - 1)
     }
 
@@ -179,7 +180,7 @@ impl Scorer {
     }
 
     pub fn count(&self, active: Option<ScoreRecord>, shadow: Option<ScoreRecord>, above: Option<f32>) {
-        let mut streak = self.streak.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streak = self.streak.lock();
         match active.map_or(Err(ScoreError::NoModel), |record| record.outcome) {
             Ok(_) => *streak = Streak { scored_at: Some(Instant::now()), ..Streak::default() },
             Err(ScoreError::Features(FeatureError::Filling)) => {
@@ -194,7 +195,7 @@ impl Scorer {
             }
         }
         drop(streak);
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner).count(active, shadow, above);
+        self.stats.lock().count(active, shadow, above);
     }
 
     /// Notes that this scorer takes the place of `former`.
@@ -207,7 +208,7 @@ impl Scorer {
     }
 
     fn streak(&self) -> Streak {
-        *self.streak.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.streak.lock()
     }
 
     /// Returns whether an event has been scored. Fails if none has, and the reason is not just that none has arrived.
@@ -272,7 +273,7 @@ impl Scorer {
     /// Returns the statistics of the loaded versions, or `None` if none is loaded.
     pub fn scores(&self) -> Option<ModelScores> {
         let [active, shadow] = [&self.active, &self.shadow].map(|slot| slot.worker().map(|worker| worker.version));
-        let runs = *self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let runs = *self.stats.lock();
         (active.is_some() || shadow.is_some()).then(|| runs.of(active, shadow))
     }
 

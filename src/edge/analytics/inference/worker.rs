@@ -3,12 +3,13 @@
 //! A version switch starts a new worker, which replaces the old one when it is ready. The old worker finishes its queue
 //! and exits, so every submitted event is handled by one of the two.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::circuit_breaker::{BreakerTicket, CircuitBreaker};
@@ -167,11 +168,11 @@ impl Worker {
     }
 
     pub fn stats(&self) -> WorkerStats {
-        *self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.stats.lock()
     }
 
     fn count(&self, outcomes: &[Outcome]) {
-        let mut tally = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tally = self.stats.lock();
         for outcome in outcomes {
             match outcome {
                 Ok(_) => tally.scored += 1,
@@ -183,8 +184,8 @@ impl Worker {
         }
     }
 
-    fn breaker(&self) -> std::sync::MutexGuard<'_, CircuitBreaker> {
-        self.breaker.lock().unwrap_or_else(PoisonError::into_inner)
+    fn breaker(&self) -> parking_lot::MutexGuard<'_, CircuitBreaker> {
+        self.breaker.lock()
     }
 }
 
@@ -195,7 +196,7 @@ impl PendingScores {
     pub async fn outcomes(self) -> (Vec<Outcome>, bool) {
         // However the wait ends, the outcomes stored so far are the result.
         let _ = tokio::time::timeout_at(self.deadline.into(), self.done).await;
-        let mut outcomes = std::mem::take(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut outcomes = std::mem::take(&mut *self.outcomes.lock());
         outcomes.resize(self.count, None);
         let late = outcomes.iter().any(Option::is_none);
         let circuit_opened = self.worker.breaker().record(self.ticket, !late, Instant::now());
@@ -275,7 +276,7 @@ struct RowSlot<'j> {
 
 impl RowSlot<'_> {
     fn set(&self, outcome: Outcome) {
-        let mut outcomes = self.job.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut outcomes = self.job.outcomes.lock();
         if let Some(slot) = outcomes.get_mut(self.index) {
             *slot = Some(outcome);
         }

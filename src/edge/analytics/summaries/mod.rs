@@ -26,8 +26,9 @@ mod worker;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
@@ -35,9 +36,8 @@ pub use self::offline::SummaryProgress;
 use self::selector::{Selector, TableView};
 use self::task::Task;
 use self::worker::{WorkError, Worker};
-use tidegate_common::sys::blocking::{BlockingError, run_blocking};
-use tidegate_ingest::router::Router;
 use tidegate_common::observe::status::Links;
+use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, RAW_LANE};
@@ -63,7 +63,8 @@ pub struct SummariesContext {
     pub gateway: String,
     pub data_dir: PathBuf,
     pub outbox: Outbox,
-    pub router: Router,
+    /// Returns the name of the lane that takes the events of a type now.
+    pub lane_for: Arc<dyn Fn(&str) -> String + Send + Sync>,
     pub links: Links,
     pub clock: Clock,
     /// Returns the `[[series]]` tables that apply now.
@@ -72,7 +73,7 @@ pub struct SummariesContext {
 
 /// The summaries in the gateway's status.
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Summaries"))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Summaries"))]
 pub struct SummariesView {
     tables: Vec<TableView>,
     /// The number of series that are being summed up.
@@ -206,5 +207,5 @@ impl Summaries {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

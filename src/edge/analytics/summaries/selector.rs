@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::lock;
@@ -37,7 +37,7 @@ pub struct Selector {
 
 /// A `[[summary]]` table in the gateway's status.
 #[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "SummaryTable"))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "SummaryTable"))]
 pub struct TableView {
     device: String,
     every_s: u64,

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use super::selector::Selector;
 use super::worker::{NextStep, WorkError, Worker};
 use super::{Request, SummariesContext, lock};
-use tidegate_common::sys::blocking::run_blocking;
 use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::sys::blocking::run_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_storage::outbox::RawLane;
 

@@ -46,7 +46,7 @@ impl Site {
         let context = SummariesContext {
             gateway: "gateway".into(),
             data_dir: dir.path().into(),
-            router: Router::new(&config.lanes, &outbox).unwrap(),
+            lane_for: Arc::new(|_| "telemetry".to_owned()),
             outbox,
             links: Links::default(),
             clock,

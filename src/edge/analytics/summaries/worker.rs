@@ -4,9 +4,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::ops::{ControlFlow, Range};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::index::SeqRanges;
@@ -363,7 +364,7 @@ impl Worker {
     }
 
     fn lane_name(&self) -> String {
-        self.context.router.table().lane_for(EVENT_TYPE).lane().to_owned()
+        (self.context.lane_for)(EVENT_TYPE)
     }
 
     fn lane_status(&self, name: &str) -> Option<LaneStatus> {

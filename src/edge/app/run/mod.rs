@@ -14,20 +14,10 @@ use std::time::Duration;
 use running_edge::RunningEdge;
 
 use crate::agents::startup::{AgentContext, ConfigInput, StartupPlan};
+use crate::upgrade::programs::Programs;
 use tidegate_analytics::alerts::{Alerts, AlertsContext};
 use tidegate_analytics::inference::Inference;
-use tidegate_ingest::bridge::BridgeManager;
-use tidegate_ingest::http::health::{self, Vitals};
-use tidegate_ingest::http::{HttpContext, HttpServer};
-use tidegate_ingest::http_settings::Settings;
-use tidegate_ingest::listeners::{Listeners, LocalSockets, Servers};
-use tidegate_ingest::modbus::ModbusDevices;
-use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
-use tidegate_ingest::mqtt::local_publisher::LocalPublisher;
-use tidegate_ingest::mqtt::{MqttContext, MqttServer, SharedBroker};
-use tidegate_ingest::router::Router;
 use tidegate_analytics::summaries::{Summaries, SummariesContext};
-use crate::upgrade::programs::Programs;
 use tidegate_commands::Commands;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::logs::Logs;
@@ -50,6 +40,16 @@ use tidegate_config::edge::Trace;
 use tidegate_downlink::agent::Status;
 use tidegate_downlink::link::{self, Link};
 use tidegate_identity::Authenticator;
+use tidegate_ingest::bridge::BridgeManager;
+use tidegate_ingest::http::health::{self, Vitals};
+use tidegate_ingest::http::{HttpContext, HttpServer};
+use tidegate_ingest::http_settings::Settings;
+use tidegate_ingest::listeners::{Listeners, LocalSockets, Servers};
+use tidegate_ingest::modbus::ModbusDevices;
+use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_ingest::mqtt::local_publisher::LocalPublisher;
+use tidegate_ingest::mqtt::{MqttContext, MqttServer, SharedBroker};
+use tidegate_ingest::router::Router;
 use tidegate_membership::{InProcessCloud, Membership, MembershipContext};
 use tidegate_mqtt::broker::Source;
 use tidegate_storage::journal::JournalMetricsFamily;
@@ -261,11 +261,12 @@ fn summaries(
     clock: &Clock,
 ) -> Summaries {
     let alerts = alerts.clone();
+    let router = router.clone();
     Summaries::new(SummariesContext {
         gateway: config.gateway.id.clone(),
         data_dir: config.gateway.data_dir.clone(),
         outbox: outbox.clone(),
-        router: router.clone(),
+        lane_for: Arc::new(move |event_type| router.table().lane_for(event_type).lane().to_owned()),
         links: links.clone(),
         clock: clock.clone(),
         series_tables: Arc::new(move || alerts.series_tables()),

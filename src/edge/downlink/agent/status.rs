@@ -1,9 +1,10 @@
 //! Status of pushed configuration. The config agent writes it, and the HTTP status page reads it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 
 use crate::agent::Inbox;
@@ -143,8 +144,8 @@ impl Status {
         Snapshot { link, ..inner.snapshot.clone() }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Inner> {
+        self.0.lock()
     }
 }
 

@@ -12,10 +12,11 @@ mod reserve;
 mod run;
 mod unpack;
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use tidegate_common::net::RetrySchedule;
@@ -282,7 +283,7 @@ impl Link {
     }
 
     pub fn status(&self) -> LinkStatus {
-        self.status.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.status.0.lock().clone()
     }
 }
 
@@ -291,7 +292,7 @@ struct Status(Arc<Mutex<LinkStatus>>, Arc<OnceLock<Links>>);
 
 impl Status {
     fn update(&self, change: impl FnOnce(&mut LinkStatus)) {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.0.lock());
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::audit_log::{AuditLog, Entry};
@@ -239,15 +240,15 @@ impl Authenticator {
     ///
     /// Uses blocking I/O, so it must not be called from async code.
     pub fn set(&self, config: &edge::Identity) -> Result<(), IdentityError> {
-        let _loading = self.0.devices_file_guard.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _loading = self.0.devices_file_guard.loading.lock();
         let state = reload::read(config, &self.0.devices_file_guard)?;
         let shared = &*self.0;
         shared.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
         shared.logins.set(config);
         shared.quotas.set_total(Rates { events: config.total_events_per_second, bytes: config.total_bytes_per_second });
-        *shared.file_errors.lock().unwrap_or_else(PoisonError::into_inner) = reload::FileErrors::default();
+        *shared.file_errors.lock() = reload::FileErrors::default();
         let before = {
-            let mut now = shared.state.write().unwrap_or_else(PoisonError::into_inner);
+            let mut now = shared.state.write();
             std::mem::replace(&mut *now, Arc::new(state))
         };
         // Revoke only after the swap, so that a client that reconnects immediately sees the new state.
@@ -267,7 +268,7 @@ impl Authenticator {
     }
 
     pub(super) fn state(&self) -> Arc<AuthSnapshot> {
-        self.0.state.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.state.read().clone()
     }
 
     /// Checks a client's credentials and returns its identity. A denial is counted and written to the audit log.
@@ -330,11 +331,7 @@ impl Authenticator {
         let (Some(max), Some(device_quota)) = (identity.0.connections_max, &identity.0.quota) else {
             return Ok(ConnectionGuard(None));
         };
-        if device_quota
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .open_connection(max.saturating_add(usize::from(is_takeover)))
-        {
+        if device_quota.lock().open_connection(max.saturating_add(usize::from(is_takeover))) {
             return Ok(ConnectionGuard(Some(device_quota.clone())));
         }
         let denied = Denied::TooManyConnections { max };
@@ -345,7 +342,7 @@ impl Authenticator {
 
     /// Increments the denial count for `reason`. Also used by the HTTP server for requests that it rejects itself.
     pub fn count_denied(&self, reason: &'static str) {
-        *self.0.denials.lock().unwrap_or_else(PoisonError::into_inner).entry(reason).or_default() += 1;
+        *self.0.denials.lock().entry(reason).or_default() += 1;
     }
 
     pub(super) fn record_denial_metrics(&self, reason: &'static str) {
@@ -355,7 +352,7 @@ impl Authenticator {
 
     /// Returns the number of denials since startup, by reason.
     pub fn denials(&self) -> BTreeMap<&'static str, u64> {
-        self.0.denials.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.denials.lock().clone()
     }
 
     /// Counts an action that an authenticated client was denied, and writes it to the audit log.
@@ -620,7 +617,7 @@ pub(super) struct ChangedFiles {
 
 impl AuthenticatorInner {
     fn track(&self, entry: TokenIdentity) {
-        let mut tracked = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tracked = self.token_identities.lock();
         if tracked.all.len() >= tracked.sweep_at.max(TOKEN_IDENTITIES_SWEEP_AT) {
             tracked.all.retain(|guest| guest.identity.strong_count() > 0);
             tracked.sweep_at = tracked.all.len() * 2;
@@ -634,8 +631,8 @@ impl AuthenticatorInner {
     /// If the keys have changed, revokes all JWT logins.
     pub(super) fn revoke_stale(&self, changed: ChangedFiles) {
         let now_ms = self.clock.credential_ms();
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut tracked = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read().clone();
+        let mut tracked = self.token_identities.lock();
         tracked.all.retain(|entry| {
             let Some(inner) = entry.identity.upgrade() else { return false };
             let listed_now = || {

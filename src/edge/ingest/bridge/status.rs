@@ -1,8 +1,9 @@
 //! Status and Prometheus metrics of the bridges.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -41,16 +42,16 @@ pub struct BridgeStatuses(Arc<Mutex<BTreeMap<String, BridgeStatus>>>);
 impl BridgeStatuses {
     /// Applies `change` to the status of `bridge`, creating the entry if necessary.
     pub fn update<T>(&self, bridge: &str, change: impl FnOnce(&mut BridgeStatus) -> T) -> T {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         change(all.entry(bridge.to_owned()).or_default())
     }
 
     pub fn remove(&self, bridge: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(bridge);
+        self.0.lock().remove(bridge);
     }
 
     pub fn snapshot(&self) -> BTreeMap<String, BridgeStatus> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

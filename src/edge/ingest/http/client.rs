@@ -1,12 +1,13 @@
 //! Authenticates the requests of an HTTP connection, and caches the result until the credentials change or are revoked.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{HeaderMap, Method};
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 
 use crate::http_settings::Settings;
@@ -148,15 +149,15 @@ impl ClientAuth {
             warn_of_proxy();
         }
         // Release the previous identity's connection slot first, since this may be the same device with a new token.
-        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.cached.lock() = None;
         let guard = authenticator.open_connection(&identity, false).map_err(|denied| rejection(&denied))?;
         let entry = CachedIdentity { authorization: authorization.cloned(), identity: identity.clone(), _guard: guard };
-        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = Some(entry);
+        *self.cached.lock() = Some(entry);
         Ok(identity)
     }
 
     fn cached_identity(&self, authorization: Option<&HeaderValue>) -> Option<Identity> {
-        let known = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.cached.lock();
         let known = known.as_ref()?;
         let same = known.authorization.as_ref() == authorization && !known.identity.is_revoked();
         same.then(|| known.identity.clone())
@@ -176,7 +177,7 @@ fn warn_of_proxy() {
 /// Formats the client for logs: its last authenticated name, or else its address.
 impl std::fmt::Display for ClientAuth {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &*self.cached.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.cached.lock() {
             Some(cached) => write!(f, "{}", cached.identity),
             None => write!(f, "{}", self.peer),
         }

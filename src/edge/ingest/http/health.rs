@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{HttpContext, admin};
-use tidegate_analytics::alerts::Alerts;
-use tidegate_analytics::inference::{Inference, VersionView};
 use crate::listeners::ListenerFaults;
 use crate::modbus::ModbusDevices;
+use parking_lot::Mutex;
+use tidegate_analytics::alerts::Alerts;
+use tidegate_analytics::inference::{Inference, VersionView};
 use tidegate_analytics::summaries::Summaries;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_common::sys::clock::{Clock, ClockFault, DRIFT_MS_MAX, describe_offset};
@@ -94,7 +95,7 @@ impl Vitals {
 
     /// Returns for how long the counter `name` has had `value`, as far as the checks have seen.
     fn unchanged_for(&self, name: String, value: u64) -> Duration {
-        let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changes = self.changes.lock();
         let known = changes.entry(name).or_insert((value, Instant::now()));
         if known.0 != value {
             *known = (value, Instant::now());
@@ -105,7 +106,7 @@ impl Vitals {
     /// Sets for how long each problem has lasted, and forgets the problems that have ended.
     fn add_durations(&self, problems: &mut [Problem]) {
         let now = Instant::now();
-        let mut onsets = self.onsets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut onsets = self.onsets.lock();
         let mut by_summary = BTreeMap::new();
         for problem in problems {
             let onset = onsets.by_summary.get(&problem.summary).copied().unwrap_or(now);
@@ -140,7 +141,7 @@ impl Samples {
 
 /// Checks the health unless that was done recently, so that a problem has its time although nobody asks.
 pub fn check_if_due(gateway: &HttpContext) {
-    let checked_at = gateway.vitals.onsets.lock().unwrap_or_else(PoisonError::into_inner).checked_at;
+    let checked_at = gateway.vitals.onsets.lock().checked_at;
     if checked_at.is_none_or(|at| at.elapsed() > CHECK_INTERVAL_MAX) {
         check(gateway);
     }

@@ -5,9 +5,10 @@
 //! the network.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::{HttpContext, health};
@@ -86,7 +87,7 @@ impl History {
 
     fn add(&self, at_s: u64, lanes: &[LaneStatus], links: &Links) {
         let links = links.snapshot();
-        let mut rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rings = self.rings.lock();
         for (by_lane, ring) in rings.iter_mut().zip(RINGS) {
             // Drop the history of lanes that were removed.
             by_lane.retain(|name, _| lanes.iter().any(|lane| lane.lane == *name));
@@ -114,7 +115,7 @@ impl History {
     ///
     /// Returns `None` if there are too few points.
     pub fn rates(&self, lane: &str) -> Option<[f64; 2]> {
-        let rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
+        let rings = self.rings.lock();
         let points = rings[0].get(lane)?.iter().rev().take(RATE_POINTS).take_while(|point| point.is_up);
         let last = points.clone().next()?;
         let first = points.last()?;
@@ -128,7 +129,7 @@ impl History {
     }
 
     fn snapshot_at(&self, now_s: u64) -> HistoryResponse {
-        let rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
+        let rings = self.rings.lock();
         let row = |p: &Point| [now_s.saturating_sub(p.at_s), p.accepted, p.confirmed, p.bytes, u64::from(p.is_up)];
         let ring = |(lanes, ring): (&Lanes, RingSpec)| RingView {
             step_seconds: ring.step_s,

@@ -4,7 +4,6 @@
 //! and must know how much of the body is unread (docs/decisions/warp.md).
 
 use std::future::ready;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -12,6 +11,7 @@ use http_body_util::Empty;
 use hyper::service::Service as _;
 use hyper::{Method, Request, Uri};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use warp::path::FullPath;
 use warp::{Filter, Rejection, Reply, path};
 
@@ -84,7 +84,7 @@ pub struct LastRoute(Mutex<Option<(Method, String, Route)>>);
 impl LastRoute {
     /// Like [`Routes::find`], but runs no filter if method and path are those of the latest request.
     pub fn find(&self, routes: &Routes, method: &Method, uri: &Uri) -> Route {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if let Some((last_method, last_path, route)) = &*last
             && last_method == method
             && last_path == uri.path()

@@ -5,11 +5,12 @@
 //! expires before the current deadline.
 
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::{self, Either};
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The timer of one connection. All of its timeouts must be polled by the same task. Cheap to clone.
@@ -27,7 +28,7 @@ impl ConnectionTimer {
     }
 
     fn poll_until(&self, deadline: Instant, cx: &mut Context<'_>) -> Poll<()> {
-        let mut sleep = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sleep = self.0.lock();
         let sleep = sleep.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
         if sleep.deadline() < deadline {
             ready!(sleep.as_mut().poll(cx));

@@ -20,10 +20,11 @@ mod tcp;
 mod transactions;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
@@ -112,7 +113,7 @@ impl Device {
     }
 
     fn status(&self) -> MutexGuard<'_, ModbusStatus> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        self.status.lock()
     }
 }
 
@@ -198,7 +199,7 @@ impl ModbusDevices {
     }
 
     fn new_line(&self, config: &Modbus) -> Line {
-        let mut ids_by_url = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ids_by_url = self.ids.lock();
         if ids_by_url.len() > ADDRESSES_MAX {
             ids_by_url.retain(|_, ids| Arc::strong_count(ids) > 1);
         }
@@ -207,7 +208,7 @@ impl ModbusDevices {
     }
 
     fn running(&self) -> MutexGuard<'_, Vec<Arc<Device>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 }
 

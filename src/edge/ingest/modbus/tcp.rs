@@ -4,9 +4,10 @@
 //! transaction ID pairs them, and every other frame is skipped.
 
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -147,5 +148,5 @@ impl<S: AsyncRead + Unpin> Connection<S> {
 }
 
 fn lock(ids: &SharedIds) -> MutexGuard<'_, TransactionIds> {
-    ids.lock().unwrap_or_else(PoisonError::into_inner)
+    ids.lock()
 }

@@ -3,13 +3,14 @@
 //! Both the MQTT listener and the bridges use this module.
 
 use std::borrow::Cow;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::device_activity::DeviceActivity;
 use crate::retained::{self, Age, Arrival, LastValues};
 use crate::router::{Router, Table};
 use crate::trace;
+use parking_lot::RwLock;
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, Event, Timestamp, topic};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
@@ -358,12 +359,12 @@ impl EventForwarder {
         let before = self.rules();
         let rules =
             ForwardingRules::new(config, router, before.clock.clone(), self.last_values(), before.decoders.clone());
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
+        *self.0.write() = Arc::new(rules);
     }
 
     /// Returns a snapshot of the forwarding rules. Use the same snapshot for all messages from one socket read.
     pub fn rules(&self) -> Arc<ForwardingRules> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     pub fn sparkplug(&self) -> Arc<Sparkplug> {

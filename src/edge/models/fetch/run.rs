@@ -4,9 +4,10 @@
 //! disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pulsar::message::proto::ServerError;
 use tokio::sync::{MutexGuard, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -59,7 +60,7 @@ impl SharedStore {
         work: impl FnOnce(&mut ModelStore<Files>) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, FetchError> {
         let store = Arc::clone(&self.0);
-        let done = move || work(&mut store.lock().unwrap_or_else(PoisonError::into_inner));
+        let done = move || work(&mut store.lock());
         blocking(done).await?.map_err(FetchError::from)
     }
 }

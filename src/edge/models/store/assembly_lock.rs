@@ -1,8 +1,9 @@
 //! In-process locks that allow only one writer per model version.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_fleet::manifest::ModelName;
 
 pub type Version = (ModelName, u64);
@@ -32,7 +33,7 @@ impl AssemblyLocks {
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<Version>> {
         // Poisoning is harmless, because every operation leaves the set consistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

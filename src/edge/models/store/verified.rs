@@ -1,9 +1,10 @@
 //! Tracks the model versions that this process has verified against their signed manifests.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::assembly_lock::Version;
+use parking_lot::{Mutex, MutexGuard};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest, VerifyError};
 
@@ -38,7 +39,7 @@ impl VerifiedVersions {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Version, Arc<Manifest>>> {
         // Poisoning is harmless, because every operation leaves the map consistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

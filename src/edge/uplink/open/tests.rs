@@ -1,10 +1,11 @@
 //! Tests topic lookup against fake brokers: redirects, several owners, and a proxy.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use pulsar::message::proto::command_lookup_topic_response::LookupType;
 use pulsar::message::proto::{
     BaseCommand, CommandConnected, CommandError, CommandLookupTopicResponse, CommandPartitionedTopicMetadataResponse,
@@ -71,7 +72,7 @@ async fn serve(mut client: TcpStream, name: &'static str, log: Log, lookup: Look
 }
 
 fn answer(command: &BaseCommand, name: &str, log: &Log, lookup: &Lookup) -> BaseCommand {
-    let note = |what: String| log.lock().unwrap().push(format!("{name}: {what}"));
+    let note = |what: String| log.lock().push(format!("{name}: {what}"));
     let mut answer = BaseCommand::default();
     if let Some(connect) = &command.connect {
         if let Some(proxied) = &connect.proxy_to_broker_url {
@@ -126,7 +127,7 @@ async fn opened(url: &str, partition: u32, brokers: Vec<BoxFuture<'static, ()>>)
 }
 
 fn sorted(log: &Log) -> Vec<String> {
-    let mut log = log.lock().unwrap().clone();
+    let mut log = log.lock().clone();
     log.sort();
     log
 }

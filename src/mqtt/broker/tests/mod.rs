@@ -13,9 +13,10 @@ mod subscribing;
 
 use std::collections::HashSet;
 use std::num::NonZeroU16;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::record::{AppMessage, BrokerRecord, Millis};
 use super::*;
@@ -113,13 +114,13 @@ struct Today {
 
 impl Authority for Today {
     fn may_publish(&self, owner: &str, topic: &str) -> bool {
-        !self.is_blocked(owner) && !self.lost.lock().unwrap().contains(&(owner, topic))
+        !self.is_blocked(owner) && !self.lost.lock().contains(&(owner, topic))
     }
     fn is_still_valid(&self, owner: &str, topic: &str) -> bool {
         self.may_publish(owner, topic)
     }
     fn is_blocked(&self, owner: &str) -> bool {
-        self.out.lock().unwrap().contains(owner)
+        self.out.lock().contains(owner)
     }
     fn is_operator_topic(&self, topic: &str) -> bool {
         topic.starts_with("cmd/")

@@ -3,11 +3,11 @@
 use super::*;
 
 fn shut_out(site: &Site, owner: &'static str) {
-    site.today.out.lock().unwrap().insert(owner);
+    site.today.out.lock().insert(owner);
 }
 
 fn let_in(site: &Site, owner: &'static str) {
-    site.today.out.lock().unwrap().remove(owner);
+    site.today.out.lock().remove(owner);
 }
 
 /// Connects a client whose credential is valid until `owner` is blocked.
@@ -71,7 +71,7 @@ fn will_on_newly_forbidden_topic_is_not_published() {
     let mut site = Site::new();
     let a = client(&mut site, with_will(lasting("a"), "cmd/stop", 12), "a");
     site.lose(a);
-    site.today.lost.lock().unwrap().insert(("a", "cmd/stop"));
+    site.today.lost.lock().insert(("a", "cmd/stop"));
     site.restart();
     site.pass(12);
     assert_eq!((topics(&site).len(), site.withheld.len()), (0, 1));
@@ -109,7 +109,7 @@ fn retained_messages_of_revoked_identity_are_not_delivered() {
     let all = ["cmd/open", "devices/thief/x", "site/x", "site/y"];
     assert_eq!(sees(&mut site), all);
     shut_out(&site, "thief");
-    site.today.lost.lock().unwrap().insert(("boss", "cmd/open"));
+    site.today.lost.lock().insert(("boss", "cmd/open"));
     assert_eq!(sees(&mut site), ["site/y"]);
     site.restart();
     assert_eq!(sees(&mut site), ["site/y"], "also after a restart");

@@ -12,10 +12,11 @@ mod router;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 
@@ -177,7 +178,7 @@ impl Multiplexer {
     }
 
     fn slot(&self, key: Key) -> SharedSlot {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         slots.retain(|(_, slot)| Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|slot| slot.is_open()));
         if let Some((_, slot)) = slots.iter().find(|(known, _)| *known == key) {
             return slot.clone();

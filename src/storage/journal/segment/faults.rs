@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
+
+use parking_lot::Mutex;
 
 /// A disk operation of the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,21 +25,21 @@ static DISK: LazyLock<Mutex<Disk>> = LazyLock::new(Mutex::default);
 
 /// Makes `bad` calls in `dir` fail after `good` more successful ones.
 pub fn refuse(dir: &Path, good: u32, bad: u32) {
-    DISK.lock().unwrap().refuse.insert(dir.to_owned(), (good, bad));
+    DISK.lock().refuse.insert(dir.to_owned(), (good, bad));
 }
 
 /// Returns the number of injected failures that are still pending.
 pub fn refusals_left(dir: &Path) -> u32 {
-    DISK.lock().unwrap().refuse.get(dir).map_or(0, |r| r.1)
+    DISK.lock().refuse.get(dir).map_or(0, |r| r.1)
 }
 
 /// Returns how many bytes of a segment have been synced.
 pub fn synced_len(path: &Path) -> u32 {
-    DISK.lock().unwrap().synced.get(path).copied().unwrap_or(0)
+    DISK.lock().synced.get(path).copied().unwrap_or(0)
 }
 
 pub fn check(path: &Path, call: FileOperation) -> io::Result<()> {
-    let mut disk = DISK.lock().unwrap();
+    let mut disk = DISK.lock();
     let Some((good, bad)) = disk.refuse.get_mut(path.parent().unwrap()) else { return Ok(()) };
     if *good > 0 {
         *good -= 1;
@@ -49,5 +51,5 @@ pub fn check(path: &Path, call: FileOperation) -> io::Result<()> {
 }
 
 pub fn synced(path: &Path, len: u32) {
-    DISK.lock().unwrap().synced.insert(path.to_owned(), len);
+    DISK.lock().synced.insert(path.to_owned(), len);
 }

@@ -1,12 +1,13 @@
 //! Tests full disks, failing disks and overload.
 
 use std::fs;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::*;
 use crate::journal::segment::faults;
 use crate::testing::Mount;
+use parking_lot::Mutex;
 
 /// Retries compaction until it succeeds, and returns the elapsed time.
 async fn recover(journal: &Journal, alive: &[Vec<u8>]) -> Duration {
@@ -233,7 +234,7 @@ async fn journal_with_backpressure_never_rejects_an_append() {
     let alive = (journal.disk_limit() / 2 / 1016) as usize;
     let state = Arc::new(Mutex::new(vec![vec![0; 1000]; alive]));
     let set = |journal: &Journal, state: &Mutex<Vec<Vec<u8>>>, key: usize, n: u8| {
-        let mut state = state.lock().unwrap();
+        let mut state = state.lock();
         state[key] = vec![n; 1000];
         journal.append(&[&state[key]])
     };
@@ -243,7 +244,7 @@ async fn journal_with_backpressure_never_rejects_an_append() {
             let Some(tidy) = journal.compact((alive * 1016) as u64) else { continue };
             for key in 0..alive {
                 {
-                    let state = state.lock().unwrap();
+                    let state = state.lock();
                     tidy.append(&[&state[key]]).unwrap();
                 }
                 tidy.wait_for_capacity().await;

@@ -5,9 +5,9 @@
 use std::io;
 use std::ops::Range;
 
+use tidegate_config::EPISODES_LANE;
 use tidegate_store::stored::scan::{Scan, Selection, StoredEvents};
 use tidegate_store::stored::{FileKind, FrameId, StoredFile};
-use tidegate_config::EPISODES_LANE;
 
 /// Maximum size of the lines that are sorted at once.
 const LINE_BYTES_MAX: usize = 64 << 20;

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use self::arrivals::Window;
 use self::simulation::Simulation;
-use tidegate_control::state::alert_rules::RuleTargets;
-use tidegate_history::{History, HistoryError};
-use tidegate_store::stored::scan::StoredEvents;
-use tidegate_store::stored::{self, StoredFile};
 use tidegate_api::rules::DryRun;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_config::EPISODES_LANE;
+use tidegate_control::state::alert_rules::RuleTargets;
+use tidegate_history::{History, HistoryError};
 use tidegate_readings::rules::Rule;
+use tidegate_store::stored::scan::StoredEvents;
+use tidegate_store::stored::{self, StoredFile};
 
 mod arrivals;
 mod simulation;

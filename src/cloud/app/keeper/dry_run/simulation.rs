@@ -6,13 +6,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use tidegate_control::state::alert_rules::RuleTargets;
-use tidegate_store::stored::StoredEvent;
 use tidegate_api::rules::{DryRun, GatewayNames, PastEpisode, RuleOutcome};
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
+use tidegate_control::state::alert_rules::RuleTargets;
 use tidegate_readings::rules::{Arrival, Episode, Evaluator, Rule};
 use tidegate_readings::steps::TimeSpan;
+use tidegate_store::stored::StoredEvent;
 
 /// Number of episodes that the outcome of a rule lists.
 const LONGEST_MAX: usize = 3;
@@ -221,8 +221,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use tidegate_control::state::alert_rules::RuleTarget;
     use tidegate_common::event::Timestamp;
+    use tidegate_control::state::alert_rules::RuleTarget;
 
     const START_MS: i64 = 1_800_000_000_000;
     const HOUR_MS: i64 = 3_600_000;

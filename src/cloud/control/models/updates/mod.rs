@@ -28,10 +28,10 @@ use self::source::SourceError;
 use super::PublishError;
 use super::publish::{PublishResult, Publisher};
 use super::upload::anonymous_file;
-use tidegate_topics::{Consumer, EntryId, OutgoingMessage, TopicError, Writer, failover, unpack};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_fleet::manifest::SignedManifest;
 use tidegate_pulsar::names;
+use tidegate_topics::{Consumer, EntryId, OutgoingMessage, TopicError, Writer, failover, unpack};
 
 /// Message property that names the model update to which a message belongs. One update spans several messages.
 pub const UPDATE: &str = "tg_update";

@@ -3,12 +3,12 @@
 use super::*;
 use crate::state::rollout::{Audience, GatewayName, GatewayVerdict, RolloutId, RolloutPlan, Verdict};
 use crate::topics::{ReaderId, TopicInputs};
-use tidegate_topics::{Entry, EntryId};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::report::{self, RunningConfig};
+use tidegate_topics::{Entry, EntryId};
 
 const NOW_MS: i64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;

@@ -8,13 +8,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::rollout::{
-    Audience, GatewayName, RolloutId, RolloutPlan, Stack, TargetDigest, UnixMs, Verdict,
-};
-use tidegate_topics::EntryId;
+use crate::state::rollout::{Audience, GatewayName, RolloutId, RolloutPlan, Stack, TargetDigest, UnixMs, Verdict};
 use tidegate_config::layers::{Labels, Layer};
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::artifact::model::ModelName;
+use tidegate_topics::EntryId;
 
 /// The name of the variant is the version of the format.
 #[derive(Serialize, Deserialize)]

@@ -5,7 +5,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::state::rollout::GatewayName;
-use tidegate_topics::Bookmark;
 use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::model::ModelName;
@@ -13,6 +12,7 @@ use tidegate_fleet::artifact::request::AnswerPart;
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, RunningConfig};
+use tidegate_topics::Bookmark;
 
 #[derive(Serialize, Deserialize)]
 pub struct Snapshot {

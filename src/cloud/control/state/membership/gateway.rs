@@ -3,12 +3,12 @@
 use super::MACHINES_MAX;
 use super::record::{Join, Profile, TokenSpec};
 use crate::state::rollout::GatewayName;
-use tidegate_store::senders::{Sender, SenderKey};
-use tidegate_topics::Cut;
 pub use tidegate_api::members::{Standing, TokenState};
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::names::{self, Shard};
+use tidegate_store::senders::{Sender, SenderKey};
+use tidegate_topics::Cut;
 
 /// The state of one name.
 #[derive(Clone, Debug, Default)]

@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use super::record::Generation;
 use super::{Members, Registration, Standing};
+use tidegate_fleet::artifact::PublicKey;
 use tidegate_store::senders::SenderKey;
 use tidegate_topics::Cut;
-use tidegate_fleet::artifact::PublicKey;
 
 /// Number of hexadecimal digits in the ID of a generation.
 const ID_DIGITS: usize = 16;

@@ -38,10 +38,10 @@ use self::record::{
     Change, Cleanup, Exclusion, ExclusionKind, Generation, Join, Mover, Permit, Profile, Record, TokenSpec,
 };
 use crate::state::rollout::{self, GatewayName};
-use tidegate_store::senders::SenderKey;
-use tidegate_topics::Cut;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_pulsar::names::{self, Shard};
+use tidegate_store::senders::SenderKey;
+use tidegate_topics::Cut;
 
 pub use check::Refused;
 pub use gateway::{Claim, Gateway, Machine, Registration, Standing, Token, TokenState};

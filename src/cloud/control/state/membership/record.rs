@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::state::rollout::{GROUPS_MAX, GatewayName};
-use tidegate_topics::Cut;
 use tidegate_config::ValueError;
 use tidegate_config::labels::{self, LABELS_MAX, LabelError};
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
 use tidegate_pulsar::names::Shard;
+use tidegate_topics::Cut;
 
 const FORMAT_VERSION: u32 = 1;
 

@@ -22,11 +22,11 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 use serde::Deserialize;
 use ureq::{Agent, Body};
 
-pub(crate) use self::erasure::Erasing;
+pub use self::erasure::Erasing;
 use super::shared::{Row, RowChange, SharedCheckpoint, WRITERS};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, RejectedEvents, SinkError, http, unlikely_time};
-use tidegate_audit::SnapshotError;
 use crate::checkpoint::Checkpoint;
+use tidegate_audit::SnapshotError;
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::clock::Clock;
@@ -448,17 +448,18 @@ fn is_row_error(code: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::sync::{Arc, Mutex};
 
+    use parking_lot::Mutex;
     use pulsar::message::proto::MessageMetadata;
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
     use crate::checkpoint::Position;
     use crate::ndjson::{Attributes, EventOrigin};
-    use tidegate_topics::EntryId;
     use tidegate_common::formats::Sample;
+    use tidegate_topics::EntryId;
 
     #[test]
     fn rows_rejected_by_full_clickhouse_are_neither_checkpointed_nor_dead_lettered() {
@@ -475,7 +476,7 @@ mod tests {
                 return ("200 OK", format!("%230\t{version}\t\n").leak());
             }
             let Some((_, into)) = query.split_once("insert into ") else { return ("200 OK", "") };
-            inserted.lock().unwrap().push(into.split(' ').next().unwrap_or_default().to_owned());
+            inserted.lock().push(into.split(' ').next().unwrap_or_default().to_owned());
             if full.load(Ordering::Relaxed) {
                 ("500 Internal Server Error", "Code: 243. DB::Exception: Cannot reserve 1.00 MiB")
             } else {
@@ -501,7 +502,7 @@ mod tests {
             table.add(&event).unwrap();
             account.through.extend([event.at]);
             assert_eq!(table.commit(&account).is_ok(), is_stored);
-            assert_eq!(std::mem::take(&mut *inserts.lock().unwrap()), expected);
+            assert_eq!(std::mem::take(&mut *inserts.lock()), expected);
         }
     }
 

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use proptest::prelude::*;
 
 use super::*;
-use tidegate_audit::{EventArrival, Verdict};
 use crate::checkpoint::Position;
+use tidegate_audit::{EventArrival, Verdict};
 use tidegate_topics::EntryId;
 
 struct LaneFixture {

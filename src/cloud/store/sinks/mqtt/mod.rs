@@ -20,8 +20,8 @@ use super::audit_log::AuditLog;
 use super::files::{FilesError, failed};
 use super::state::{self, FileSinkState, StateError};
 use super::{CommitStats, Event, LaneLock, LaneSink, OpenOutcome, RejectedEvents, SinkError, file_sink, recovery};
-use tidegate_audit::gateway_of;
 use crate::checkpoint::Checkpoint;
+use tidegate_audit::gateway_of;
 use tidegate_common::sys::{files, quarantine};
 use tidegate_config::cloud::MqttSink;
 

@@ -32,13 +32,13 @@ use self::schema::{NewerSchemaError, Statements};
 use self::session::{DbSession, RunningQuery, SessionError};
 use super::shared::SharedCheckpoint;
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, unlikely_time};
-use tidegate_audit::SnapshotError;
 use crate::checkpoint::Checkpoint;
+use tidegate_audit::SnapshotError;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::{PostgresSink, Pulsar};
 
-pub(crate) use self::erasure::Erasing;
+pub use self::erasure::Erasing;
 pub use self::expiry::{ExpiryError, expire};
 pub use self::export::{RowSelection, scan};
 

@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
-use tidegate_audit::STREAM_BYTES_MAX;
 use crate::ndjson;
 use crate::sinks::Event;
+use tidegate_audit::STREAM_BYTES_MAX;
 use tidegate_common::event::data::Data;
 
 /// Column names, in the order in which each row lists its values.

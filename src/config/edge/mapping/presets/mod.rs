@@ -18,7 +18,7 @@ macro_rules! presets {
         pub(crate) const NAMES: &[(&str, &str)] = &[$(($name, $name)),*];
         /// The name and the text of each preset's file.
         pub(crate) const FILES: &[(&str, &str)] =
-            &[$(($name, include_str!(concat!("presets/", $name, ".toml")))),*];
+            &[$(($name, include_str!(concat!($name, ".toml")))),*];
     };
 }
 

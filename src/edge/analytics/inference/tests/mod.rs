@@ -27,7 +27,7 @@ use tidegate_fleet::inputs::ModelInputs;
 use tidegate_fleet::manifest::{Format, Manifest, ModelName, VerifyError};
 
 /// Test fixture with a gateway's models. Each model file is a short script.
-pub(crate) struct Site {
+pub struct Site {
     pub config: EdgeConfig,
     pub metrics: Metrics,
     pub inference: Inference,
@@ -108,7 +108,7 @@ impl Engine for Words {
     }
 }
 
-pub(crate) fn anomaly() -> Config {
+pub fn anomaly() -> Config {
     Config {
         model: "anomaly".to_owned(),
         device: "dev-*".to_owned(),
@@ -180,7 +180,7 @@ impl Site {
     }
 }
 
-pub(crate) fn event(id: &str, a: f32, b: f32) -> Event {
+pub fn event(id: &str, a: f32, b: f32) -> Event {
     let data = format!("{{\"a\":{a},\"b\":{b}}}").into();
     Event { ty: "press.telemetry".to_owned(), data, ..sample(id) }
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::inference::engine::{self, BUILT_IN};
 
 fn file(name: &str) -> Vec<u8> {
-    fs::read(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/models")).join(name)).unwrap()
+    fs::read(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/data/models")).join(name)).unwrap()
 }
 
 fn shape(columns: usize) -> ModelShape {

@@ -1,8 +1,8 @@
 //! Holds the local configuration, and finds out when it changes: by a reload of its file, or by new settings from
 //! joining. A new name or key needs a restart.
 
-use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use crate::upgrade::programs::Programs;
+use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{ConfigErrors, EdgeConfig, LocalConfig};
 use tidegate_fleet::artifact::TrustStore;

@@ -16,12 +16,11 @@ use super::local_file::LocalFile;
 use super::log_selection::{LogStart, newest};
 use super::reporter::ReportHeader;
 use crate::agents::startup::AgentContext;
-use tidegate_common::sys::blocking::{BlockingError, run_blocking};
-use tidegate_ingest::command_json;
 use tidegate_analytics::summaries::{RawAction, RawError, Summaries};
 use tidegate_commands::{CommandError, CommandState, Commands};
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::logs::archive::Archive;
+use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::EdgeConfig;
@@ -32,6 +31,7 @@ use tidegate_downlink::trial::ConfigSource;
 use tidegate_downlink::trial::slots::SlotError;
 use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, PART_BYTES_MAX};
 use tidegate_fleet::artifact::{Action, GatewayRequest};
+use tidegate_ingest::command_json;
 
 /// Maximum number of requests in progress. Further ones are answered with an error, or dropped beyond twice as many.
 const REQUESTS_MAX: usize = 32;

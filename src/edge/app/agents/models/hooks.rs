@@ -8,9 +8,9 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_commands::{Publisher, Retained};
 use tidegate_common::sys::BoxError;
+use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::command::{self, CommandError};
 use tidegate_config::edge::Model;
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::{Models, hooks, steps};
-use tidegate_common::sys::blocking::run_blocking;
 use tidegate_analytics::inference::{self, Inference};
 use tidegate_commands::Publisher;
 use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::blocking::run_blocking;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, quarantine};
 use tidegate_config::EdgeConfig;

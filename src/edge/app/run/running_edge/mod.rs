@@ -17,21 +17,14 @@ use crate::agents::config::gateway::{
     FeatureCheck, FeatureError, ModbusRead, PROBE_TYPE, ProbeRequest, Reconfigurable,
 };
 use tidegate_analytics::alerts::Alerts;
-use tidegate_common::sys::blocking::BlockingError;
 use tidegate_analytics::inference::Inference;
-use tidegate_ingest::bridge::{BridgeManager, BridgeStatuses};
-use tidegate_ingest::http_settings::Settings;
-use tidegate_ingest::listeners::{ListenError, Listeners};
-use tidegate_ingest::modbus::ModbusDevices;
-use tidegate_ingest::mqtt::SharedBroker;
-use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
-use tidegate_ingest::router::{Router, RouterError};
 use tidegate_analytics::summaries::Summaries;
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::logs::archive::Archive;
 use tidegate_common::observe::logs::{Logs, LogsError};
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
+use tidegate_common::sys::blocking::BlockingError;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::command::{self, CommandError};
 use tidegate_common::sys::tasks::Tasks;
@@ -42,6 +35,13 @@ use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::request::RunRange;
 use tidegate_fleet::report;
 use tidegate_identity::{Authenticator, IdentityError};
+use tidegate_ingest::bridge::{BridgeManager, BridgeStatuses};
+use tidegate_ingest::http_settings::Settings;
+use tidegate_ingest::listeners::{ListenError, Listeners};
+use tidegate_ingest::modbus::ModbusDevices;
+use tidegate_ingest::mqtt::SharedBroker;
+use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_ingest::router::{Router, RouterError};
 use tidegate_storage::outbox::{LaneStatus, Loss, OpenError, Outbox, OutboxReader, Run};
 use tidegate_uplink::{AddressAllowlist, LinkUser, StartError, Uplink};
 

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use super::RunningEdge;
 use crate::agents::config::gateway::Reconfigurable as _;
 use crate::run::{Components, summaries};
-use tidegate_ingest::http_settings::Settings;
-use tidegate_ingest::listeners::{Listeners, LocalSockets};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::logs::Logs;
@@ -18,6 +16,8 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{Bridge, OnFull};
 use tidegate_identity::Authenticator;
+use tidegate_ingest::http_settings::Settings;
+use tidegate_ingest::listeners::{Listeners, LocalSockets};
 use tidegate_storage::outbox::{AppendError, testing};
 use tidegate_uplink::{AddressAllowlist, Uplink};
 

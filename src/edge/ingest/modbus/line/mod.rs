@@ -9,8 +9,9 @@
 //!   registers, shows whether the unit is silent only for longer reads.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::error::{ReadError, ReadResult};

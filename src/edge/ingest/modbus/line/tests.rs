@@ -88,8 +88,8 @@ impl SharedBridge {
         Self(Arc::new(Mutex::new(bridge)))
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Bridge> {
-        self.0.lock().unwrap()
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Bridge> {
+        self.0.lock()
     }
 
     fn below(&self, bound: u64) -> u64 {
@@ -107,7 +107,7 @@ impl SharedBridge {
     /// Lets nearly a whole round of requests succeed, so that the next ones reach the IDs of the last ones again.
     fn wrap_around(&self, ids: &SharedIds) {
         self.lock().replies.retain(|reply| reply.is_owed);
-        let mut ids = ids.lock().unwrap();
+        let mut ids = ids.lock();
         for _ in 0..IDS_PER_ROUND - self.below(30) {
             let id = ids.issue();
             ids.mark_answered(id);

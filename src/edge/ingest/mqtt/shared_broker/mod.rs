@@ -11,10 +11,11 @@ mod tasks;
 mod unstored_wills;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
@@ -381,7 +382,7 @@ impl SharedBroker {
     fn lock(&self) -> MutexGuard<'_, LockedState> {
         // Ignore poisoning: a panic in the broker closes only the connection that caused it. The state may be
         // incomplete, but that is better than a gateway that serves no one.
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 }
 

@@ -1,7 +1,6 @@
 //! Runs the broker's background tasks: timers, journal compaction, `$SYS` updates and forwarding of wills.
 
 use std::convert::Infallible;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -68,7 +67,7 @@ impl SharedBroker {
         let stop = stopping.clone();
         tasks.spawn("mqtt journal compaction", async move { until(&stop, shared.run_compactions()).await });
         let BackgroundContext { forwarder, counters, outbox, links, sys_interval } = context;
-        let unstored = self.0.will_receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let unstored = self.0.will_receiver.lock().take();
         if let Some(receiver) = unstored {
             let wills = WillForwarder { broker: self.clone(), receiver, forwarder, counters: counters.clone() };
             let stop = stopping.clone();

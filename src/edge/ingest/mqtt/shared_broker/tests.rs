@@ -78,7 +78,7 @@ async fn wills_queued_for_the_outbox_are_bounded_in_bytes() {
         let ((), effects) = seat.with_guard(|turn| turn.connect(with_will(n, 60_000), who));
         assert_eq!(effects.close, None);
     }
-    let mut unstored = hub.0.will_receiver.lock().unwrap().take().unwrap();
+    let mut unstored = hub.0.will_receiver.lock().take().unwrap();
     let mut bytes = 0;
     while let Ok((will, _lease)) = unstored.try_recv() {
         bytes += will.bytes as u64;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use crate::store::Disk;
+use parking_lot::{Mutex, MutexGuard};
 
 /// A write that is not durable yet.
 #[derive(Clone, Debug)]
@@ -130,7 +131,7 @@ impl Sim {
     }
 
     fn lock(&self) -> MutexGuard<'_, SimState> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Locks the state for one more operation, which may hit the scheduled fault.
