@@ -73,6 +73,8 @@ mod tests {
     use super::*;
 
     proptest::proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn broker_cursor_yields_correct_backlog_after_acknowledgments_in_any_order(
             acks in proptest::collection::vec((0_u64..40, 0_u64..5), 0..30)

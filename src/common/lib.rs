@@ -12,4 +12,6 @@ pub mod observe;
 pub mod openapi;
 pub mod security;
 pub mod sys;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 pub mod websocket;

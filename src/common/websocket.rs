@@ -374,7 +374,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
+        #![proptest_config(crate::cases!(500))]
 
         #[test]
         fn websocket_decoder_yields_payload_at_any_read_boundary(

@@ -173,7 +173,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use tidegate_common::sys::proptest_runs::cases;
 
     fn counts() -> impl Strategy<Value = Measurements> {
         let n = || prop_oneof![4 => 0..400_u64, 1 => any::<u64>()];
@@ -207,7 +206,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: cases(4_000), ..ProptestConfig::default() })]
+        #![proptest_config(tidegate_common::cases!(4_000))]
 
         #[test]
         fn rollout_gate_passes_only_with_enough_events_and_measurements_within_limits(

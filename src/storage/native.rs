@@ -51,6 +51,7 @@ pub(super) fn set_groups(groups: &[u32]) -> std::io::Result<()> {
 /// Injects failures into this process's file system calls. The test binary overrides the C functions that the standard
 /// library and sled call. Unless a fault is armed, they forward to the kernel.
 pub mod faults {
+    use std::collections::BTreeMap;
     use std::sync::OnceLock;
     use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 
@@ -168,27 +169,27 @@ pub mod faults {
         unsafe { libc::pwritev64(fd, &part, 1, at) }
     }
 
-    /// Inode of the file whose syncs are counted (0 for none), and the count.
-    static WATCHED: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
+    /// The number of syncs of each watched file, by inode. Several tests may watch files at once.
+    static WATCHED: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
 
     /// Starts counting the syncs of the file `inode`.
     pub fn watch(inode: u64) {
-        WATCHED[1].store(0, Ordering::Release);
-        WATCHED[0].store(inode, Ordering::Release);
+        WATCHED.lock().insert(inode, 0);
     }
 
-    /// Returns the number of syncs of the file since the call to [`watch`].
-    pub fn syncs() -> u64 {
-        WATCHED[1].load(Ordering::Acquire)
+    /// Returns the number of syncs of the file `inode` since the call to [`watch`].
+    pub fn syncs(inode: u64) -> u64 {
+        WATCHED.lock()[&inode]
     }
 
     fn sync(call: &'static str, number: libc::c_long, fd: i32) -> i32 {
         if fd >= 0 && fails(call) {
             return -1;
         }
-        let watched = WATCHED[0].load(Ordering::Acquire);
-        if fd >= 0 && watched != 0 && has_inode(fd, watched) {
-            WATCHED[1].fetch_add(1, Ordering::AcqRel);
+        for (inode, syncs) in WATCHED.lock().iter_mut() {
+            if fd >= 0 && has_inode(fd, *inode) {
+                *syncs += 1;
+            }
         }
         if is_sync_skipped(fd) {
             return 0;

@@ -34,7 +34,7 @@ fn zero(segment: &Segment, range: Range<usize>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(tidegate_common::cases!(48))]
 
     /// The file has three commits of three entries. Only the last one can have been interrupted.
     #[test]
@@ -132,4 +132,16 @@ fn broker_log_seeks_by_id_and_time_across_segments() {
     assert_eq!(ids.each_ref().map(|id| log.offset(id)), [None, Some(13), None, None, None, Some(29), None]);
     assert_eq!([10, 20, 21].map(|offset| log.id_before(offset)), [(4, NONE), (4, 9), (8, 0)]);
     assert_eq!([0, 17, 20, 29, 30].map(|time| log.seek_time(time).unwrap()), [10, 17, 20, 29, 30]);
+}
+
+/// `/dev/null` accepts every write and fails every sync, so this test also notices a missing sync.
+#[test]
+fn broker_commit_fails_unless_its_segment_is_synced() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut segment = Segment::new(dir.path().into(), 1, 1, 0);
+    append(&mut segment, &Dedup::default(), 0..1, 30);
+    fs::remove_file(segment.path()).unwrap();
+    std::os::unix::fs::symlink("/dev/null", segment.path()).unwrap();
+    let error = segment.append(None, 1, &[(None, &b"entry"[..])], 0).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::InvalidInput, "{error}");
 }

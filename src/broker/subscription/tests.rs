@@ -168,6 +168,8 @@ impl Model {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn shared_subscriptions_deliver_everything_in_key_order_despite_consumer_churn(
         is_keyed: bool,

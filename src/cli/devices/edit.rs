@@ -284,6 +284,8 @@ name = \"gate\"
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// For any file layout, an edit either makes exactly the intended change or fails.
         #[test]
         fn devices_file_edit_makes_exactly_the_intended_change_or_fails(

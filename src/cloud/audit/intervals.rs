@@ -202,6 +202,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn sequence_number_set_reports_same_counts_and_gaps_as_plain_set(
             numbers in proptest::collection::vec(1u64..60, 0..120),

@@ -160,6 +160,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Each step lets some hours pass, and replaces the only piece of one of four topics.
         #[test]
         fn store_has_exactly_the_objects_of_the_kept_snapshots(

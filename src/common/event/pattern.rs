@@ -59,6 +59,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn wildcard_pattern_matching_agrees_with_reference_implementation(
             pattern in "[ab*]{0,6}",

@@ -255,6 +255,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn arbitrary_event_record_round_trips(
             id in "\\PC{1,40}", subject in proptest::option::of("\\PC{1,40}"), ours in any::<bool>(),

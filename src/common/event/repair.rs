@@ -292,6 +292,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn repaired_json_is_valid_whenever_masked_json_is(text in r#"\[("(a|\\|\\u|d8|dc|00|\x00|\n|°|\?){0,6}",|nan,|None,|x,|1e999,|\[|\],){0,6}0\]"#) {
             let sent: Vec<u8> = text.bytes().map(|byte| if byte == b'?' { 0xff } else { byte }).collect();

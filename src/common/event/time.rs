@@ -142,6 +142,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn timestamp_round_trips_through_text(ns in any::<i64>()) {
             let t = Timestamp::from_unix_ns(ns);

@@ -401,7 +401,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(20_000))]
+        #![proptest_config(crate::cases!(20_000))]
 
         #[test]
         fn topic_matching_agrees_with_reference_implementation(

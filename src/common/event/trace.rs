@@ -268,6 +268,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn traceparent_round_trips_through_text(trace in any::<[u8; 16]>(), span in any::<[u8; 8]>()) {
             let parent = TraceParent::new(trace, span);

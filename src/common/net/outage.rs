@@ -119,6 +119,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn retry_waits_under_a_second_or_a_tenth_of_the_outage_up_to_the_cap(phase in 0u64..10_000_000) {
             for failure in [Failure::Unreachable, Failure::Refused] {

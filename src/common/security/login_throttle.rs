@@ -188,7 +188,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2048))]
+        #![proptest_config(crate::cases!(2048))]
 
         /// For any call sequence, the throttle stays bounded and consistent, and allows no more attempts than its
         /// delays permit.

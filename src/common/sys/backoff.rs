@@ -34,6 +34,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn backoff_grows_to_its_cap_and_resets(random in any::<u64>(), failures in 1usize..200) {
             let mut backoff = Backoff::default();

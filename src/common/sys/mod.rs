@@ -20,8 +20,6 @@ pub mod limits;
 pub mod machine;
 pub mod per_sender;
 pub mod polls;
-#[cfg(any(test, feature = "testing"))]
-pub mod proptest_runs;
 pub mod quarantine;
 pub mod random;
 pub mod retention_clock;

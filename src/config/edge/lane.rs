@@ -212,6 +212,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// A pattern matches everything that the patterns it covers match.
         #[test]
         fn event_type_matching_a_narrower_pattern_also_matches_the_wider_pattern(

@@ -109,6 +109,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn public_keys_and_key_ids_round_trip_through_text(raw: [u8; 32], id: [u8; 8], text in ".{0,40}") {
             if let Ok(key) = parse_public_key(&format_public_key(&raw)) {

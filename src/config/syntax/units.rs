@@ -331,6 +331,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn rate_round_trips_through_text(
             bytes in prop_oneof![any::<u64>(), 0_u64..100_000, (0_u64..1 << 20).prop_map(|n| n * 125)]

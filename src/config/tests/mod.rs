@@ -531,6 +531,8 @@ fn config_errors_truncate_and_escape_unusual_keys() {
 }
 
 proptest::proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     /// Any corrupt file either loads or is rejected with a position; loading never panics.
     #[test]
     fn damaged_config_file_is_rejected_with_readable_error(

@@ -346,6 +346,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn command_record_decoder_never_panics_on_random_bytes(
             noise in proptest::collection::vec(any::<u8>(), 0..80),

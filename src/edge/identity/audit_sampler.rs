@@ -123,7 +123,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(512))]
+        #![proptest_config(tidegate_common::cases!(512))]
 
         /// Every denial is either logged or counted, and both are bounded.
         #[test]

@@ -426,6 +426,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Any text yields devices or an error, never a panic, and accepted devices are valid.
         #[test]
         fn devices_file_parser_never_panics_or_accepts_invalid_devices(

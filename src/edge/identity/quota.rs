@@ -198,7 +198,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2048))]
+        #![proptest_config(tidegate_common::cases!(2048))]
 
         /// Any interval admits at most the rate plus one bucket and one batch of debt. A client that waits the
         /// indicated time is admitted.

@@ -403,7 +403,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: crate::tests::cases(1_000), ..ProptestConfig::default() })]
+        #![proptest_config(tidegate_common::cases!(1_000))]
 
         #[test]
         fn assigned_model_version_on_trial_is_never_forgotten_before_its_outcome(ops in ops()) {

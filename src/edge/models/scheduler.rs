@@ -164,7 +164,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         /// Unavailable models are retried repeatedly. Every other model is delayed only by those attempts, and finishes
         /// within two slices of each model before it.

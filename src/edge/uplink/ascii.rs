@@ -105,6 +105,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn uplink_formats_any_timestamp_same_as_standard_formatter(ns in any::<i64>(), unit in 0u32..4) {
             let step = 1000i64.pow(unit);

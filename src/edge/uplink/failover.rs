@@ -71,6 +71,8 @@ mod tests {
         FailoverDelays { fail_over: Duration::from_secs(10), fail_back: Duration::from_secs(30) };
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Clusters fail and recover, and their availability is checked every second.
         #[test]
         fn failover_leaves_working_cluster_only_for_stable_preferred_one(

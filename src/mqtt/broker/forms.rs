@@ -146,7 +146,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2_000))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         #[test]
         fn mqtt_filter_overlap_estimate_never_undercounts_filters_matching_a_topic(

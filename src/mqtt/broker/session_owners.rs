@@ -182,6 +182,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Compares with a plain list. Each step is an owner, the time it went offline, and an operation.
         #[test]
         fn session_eviction_picks_longest_offline_session_of_largest_owner(

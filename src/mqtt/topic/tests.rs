@@ -94,7 +94,7 @@ fn found(tree: &Subscriptions<Key, u32>, topic: &str) -> MatchedSubscribers {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1_000))]
+    #![proptest_config(tidegate_common::cases!(1_000))]
 
     #[test]
     fn subscription_tree_finds_same_subscribers_as_a_linear_search(steps in steps()) {

@@ -333,6 +333,8 @@ fn only_times_of_the_wrong_clock_are_corrected() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn saving_and_restoring_changes_no_transition(
         steps in prop::collection::vec((0..15_i64, prop::option::of(-19.0..-12.0_f64), any::<bool>()), 1..60),

@@ -160,6 +160,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn object_is_read_as_serde_json_reads_it(json in valid_object()) {
             let expected: BTreeMap<String, &RawValue> = serde_json::from_str(&json).unwrap();

@@ -77,6 +77,8 @@ fn brief_state_is_kept_among_many_changes() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn steps_do_not_depend_on_the_length_of_the_summaries(
         texts in prop::collection::vec("[a-j]|[ab1]|null", 1..60),

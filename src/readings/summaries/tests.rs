@@ -123,6 +123,8 @@ fn contradictory_summary_is_rejected() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     /// Readings come in any order, with equal times, states and gaps.
     #[test]
     fn steps_from_summaries_equal_those_from_the_readings(

@@ -141,6 +141,8 @@ fn stored_event_gives_the_samples_that_the_gateway_saw() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn functions_equal_sums_over_the_whole_window(steps in prop::collection::vec((0..4_i64, -50.0..50.0_f64), 1..120)) {
         for (extent, count, span_s) in [("7", 7, i64::MAX), ("9s", usize::MAX, 9)] {

@@ -354,7 +354,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(3000))]
+        #![proptest_config(tidegate_common::cases!(3000))]
 
         #[test]
         fn journal_damage_loses_only_the_affected_records(

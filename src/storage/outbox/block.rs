@@ -581,6 +581,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn outbox_block_preserves_sequence_number_gaps(
             steps in proptest::collection::vec((1..1000_u64, any::<i64>(), prop_oneof![9 => 0..600usize, 1 => 13_000..30_000usize]), 1..60),

@@ -128,6 +128,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn confirmed_position_of_a_lane_never_moves_backward(
             last in 1..60u64,

@@ -372,6 +372,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Compares the window with a plain list of all past events.
         #[test]
         fn deduplication_window_recognizes_same_repeats_as_a_linear_search(

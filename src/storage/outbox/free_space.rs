@@ -140,6 +140,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// The free-space watermark holds as long as other programs write no more than the margin per cache interval.
         #[test]
         fn outbox_space_reservations_always_leave_the_minimum_free_disk_space(

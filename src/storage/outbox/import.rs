@@ -146,10 +146,11 @@ mod tests {
     async fn outbox_import_syncs_its_list_of_imported_events_after_each_batch() {
         let (_dir, config) = config(&["a"]);
         let mut import = Import::start(&config).unwrap();
-        faults::watch(import.hash_file.metadata().unwrap().ino());
+        let inode = import.hash_file.metadata().unwrap().ino();
+        faults::watch(inode);
         for group in 1..=3_u64 {
             import.append("a", vec![sample(&group.to_string())]).await.unwrap();
-            assert!(faults::syncs() >= group, "group {group}");
+            assert!(faults::syncs(inode) >= group, "group {group}");
         }
         import.close().await;
     }

@@ -189,6 +189,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// For disjoint ranges in any order, totals stay exact, entries stay few, and ranges ahead of the cursor keep
         /// their exact bounds.
         #[test]

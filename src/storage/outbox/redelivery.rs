@@ -111,6 +111,8 @@ mod tests {
     const KEEP: Duration = Duration::from_secs(60);
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Everything confirmed within the redelivery window is kept and read again, and little else.
         #[test]
         fn redelivery_window_keeps_and_rereads_recently_confirmed_events(

@@ -52,10 +52,10 @@ pub fn park_surplus(db: &sled::Db) {
 mod tests {
     use std::collections::HashMap;
     use std::fs;
-    use std::process::Command;
 
     use super::*;
     use crate::outbox::testing;
+    use tidegate_common::testing::child_process;
 
     /// Returns how often each of sled's threads has gone to sleep, by thread name.
     fn sleeps() -> HashMap<String, String> {
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     #[ignore = "runs in its own process, because the outboxes of other tests release the threads"]
-    fn helper_process_counts_sled_database_threads_woken_by_writes() {
+    fn thread_counting_child_process() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path()).flush_every_ms(None).open().unwrap();
         park_surplus(&db);
@@ -90,12 +90,7 @@ mod tests {
 
     #[test]
     fn outbox_wakes_one_database_thread_per_lane_for_writes() {
-        let arguments = [
-            "--exact",
-            "outbox::sled_threads::tests::helper_process_counts_sled_database_threads_woken_by_writes",
-            "--ignored",
-        ];
-        let child = Command::new(std::env::current_exe().unwrap()).args(arguments).output().unwrap();
+        let child = child_process("outbox::sled_threads::tests::thread_counting_child_process", "").output().unwrap();
         assert!(String::from_utf8_lossy(&child.stdout).contains("1 passed"), "{child:?}");
     }
 }

@@ -12,11 +12,6 @@ pub use faulty_disk::FaultyDisk;
 pub use mount::{Mount, Mounted, mounted};
 pub use virtual_machine::VirtualMachine;
 
-/// Reads a number from the environment variable `name`.
-pub fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap())
-}
-
 /// A seeded pseudorandom number generator.
 pub struct Seeded(pub u64);
 

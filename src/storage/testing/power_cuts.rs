@@ -10,16 +10,16 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::write_log::{WriteLog, flushed_count};
-use super::{Mount, Mounted, Seeded, mounted, setting};
+use super::{Mount, Mounted, Seeded, mounted};
+use tidegate_common::testing::seed;
 
 const DISK_BYTES: u64 = 64 << 20;
 /// Number of power failures simulated per recording.
 const CUTS_OF_ONE: u64 = 500;
 
-/// Returns the seed and the number of cuts of each recording, from `TIDEGATE_TEST_SEED` and `TIDEGATE_TEST_CUTS`.
-pub fn plan(default_cuts: u64) -> impl Iterator<Item = (u64, u64)> {
-    let cuts = setting("TIDEGATE_TEST_CUTS").unwrap_or(default_cuts);
-    let seed = setting("TIDEGATE_TEST_SEED").unwrap_or_else(|| tidegate_common::sys::random::bits() >> 32);
+/// Divides `cuts` among recordings, and returns the seed and the number of cuts of each.
+pub fn plan(cuts: u64) -> impl Iterator<Item = (u64, u64)> {
+    let seed = seed();
     let recordings = cuts.div_ceil(CUTS_OF_ONE).max(2);
     (0..recordings).map(move |i| (seed + i, cuts / recordings))
 }

@@ -1,7 +1,6 @@
 //! Cuts the power under a broker whose clients publish, subscribe, acknowledge and delete topics at random.
 //!
-//! `TIDEGATE_TEST_CUTS=2000 cargo test -p tidegate-broker power_cut` sets the number of moments. `TIDEGATE_TEST_SEED`
-//! repeats the choices of an earlier run, but not its timing.
+//! A seed repeats the choices of an earlier run, but not its timing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -9,6 +8,7 @@ use super::client::{Client, Id};
 use super::*;
 use crate::catalog::Kind;
 use crate::log::NONE;
+use tidegate_common::testing::size;
 use tidegate_storage::testing::Seeded;
 use tidegate_storage::testing::power_cuts::{self, Disk, Recording};
 
@@ -233,7 +233,7 @@ fn judge(server: &Server, history: &History, promise: &Promise, ledger_max: u64)
 #[test]
 #[ignore = "needs root, mounts, FUSE and QEMU"]
 fn broker_keeps_confirmed_messages_after_power_cut() {
-    for (seed, cuts) in power_cuts::plan(16) {
+    for (seed, cuts) in power_cuts::plan(size(8, 16, 2000)) {
         let (recording, histories) = Recording::of(seed, |disk| record(disk, seed));
         println!("seed {seed}: {cuts} cuts, {} receipts", histories.iter().map(|h| h.ids.len()).sum::<usize>());
         for cut in recording.cuts(cuts) {

@@ -190,6 +190,8 @@ fn flapping_alert_is_damped_at_any_pace() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     /// Episodes of one key may overlap, as those of two clones do.
     #[test]
     fn last_word_is_the_true_state(steps in proptest::collection::vec((0..2usize, 0..6u32, any::<bool>()), 1..40)) {

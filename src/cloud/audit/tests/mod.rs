@@ -41,6 +41,8 @@ impl Model {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn audit_matches_an_exhaustive_reference_model(
         events in proptest::collection::vec((0u8..3, 0u32..3, 1u64..40, any::<bool>()), 0..200),

@@ -181,6 +181,8 @@ fn audit_terminates_when_two_gateway_runs_name_each_other_as_predecessor() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     /// Each event of two runs arrived, was reported lost in some form, both, or neither.
     #[test]
     fn audit_counts_lost_and_missing_events_exactly_for_random_deliveries(

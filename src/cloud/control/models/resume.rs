@@ -233,6 +233,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// The same publisher resumes after an interruption at any point, keeping the original layout.
         #[test]
         fn model_publication_resumes_after_interruption_at_any_point(

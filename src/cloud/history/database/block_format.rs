@@ -283,6 +283,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn any_bucket_keeps_all_but_its_sums_exactly(
             values in prop::collection::vec((prop::option::of(double_or_short_decimal()), prop::option::of(".*")), 1..5),

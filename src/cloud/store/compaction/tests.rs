@@ -254,7 +254,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(tidegate_common::cases!(24))]
 
     #[test]
     fn readers_get_each_event_once_through_kills_and_restores(steps in proptest::collection::vec(step(), 1..30)) {

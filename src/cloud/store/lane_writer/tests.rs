@@ -1,4 +1,4 @@
-//! Tests the store in isolation: acknowledgments, crash recovery and throughput.
+//! Tests the store in isolation: acknowledgments and crash recovery.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -354,41 +354,4 @@ fn third_party_events_are_stored_again_after_table_loses_commits() {
     let mut store = bench.open_table(Table { rows: rows.clone(), ..Table::default() }, account);
     store.handle_chunk(chunk(&acks, vec![message("", 1, 5, 0, 1)])).unwrap();
     assert_eq!(rows.load(Ordering::Relaxed), 1);
-}
-
-/// `cargo test --profile dist --lib -- --ignored --nocapture benchmark_prints_events_per_second_stored_by_file_sink`
-#[test]
-#[ignore = "a figure, not a test"]
-fn benchmark_prints_events_per_second_stored_by_file_sink() {
-    const CHUNKS: u64 = 1200;
-    const EACH: u64 = 500;
-    let bench = Bench::new();
-    let acks = Arc::new(watch::channel(None).0);
-    let streams: Vec<String> = (0..50).map(|n| format!("press-{n}.0123456789abcdef.lane")).collect();
-    let mut chunks: Vec<MessageChunk> = (0..CHUNKS)
-        .map(|entry| {
-            let messages = (0..EACH).map(|i| {
-                let stream = &streams[(i % 50) as usize];
-                message(stream, (entry * EACH + i) / 50 + 1, entry, i as u32, EACH as u32)
-            });
-            chunk(&acks, messages.collect())
-        })
-        .collect();
-    let bytes: usize = chunks.iter().flat_map(|c| &c.messages).map(|m| m.payload.data.len()).sum();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (send, mut receive) = mpsc::channel(CHUNKS as usize);
-    chunks.drain(..).for_each(|c| send.try_send(c).unwrap());
-    drop(send);
-    let store = bench.open();
-    let begun = Instant::now();
-    store.run(&mut receive, runtime.handle()).unwrap();
-    let seconds = begun.elapsed().as_secs_f64();
-    let events = CHUNKS * EACH;
-    println!(
-        "{:.0} events/s of {} B; {} B raw and {} B compressed per event",
-        events as f64 / seconds,
-        bytes as u64 / events,
-        bench.meters.raw_bytes.get() / events,
-        bench.meters.compressed_bytes.get() / events
-    );
 }

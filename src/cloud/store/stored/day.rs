@@ -107,6 +107,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn folder_of_an_event_reaches_each_of_its_readings(
             time_ms in NOW_MS..NOW_MS + DAY_MS,

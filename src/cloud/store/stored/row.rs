@@ -423,6 +423,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn line_of_the_sink_comes_back_from_its_columns(
             text in "\\PC{0,20}|[\\x00-\\x1f]{0,9}",

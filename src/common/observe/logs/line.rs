@@ -136,6 +136,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn logging_arbitrary_text_produces_one_line_of_bounded_length(
             part in "[\\x00-\\xff\u{2028}-\u{202e}]{0,20}",

@@ -282,7 +282,7 @@ fn said() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(800))]
+    #![proptest_config(tidegate_common::cases!(800))]
 
     /// Any document is either rejected with errors at its own lines, or leaves the gateway's identity and trusted
     /// keys unchanged, and its local addresses open. It lets nobody in from the network without saying so.

@@ -175,7 +175,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4096))]
+        #![proptest_config(tidegate_common::cases!(4096))]
 
         #[test]
         fn mapping_filter_agrees_with_reference_implementation(

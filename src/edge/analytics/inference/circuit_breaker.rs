@@ -123,7 +123,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2_000))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         /// A model is always retried within the maximum backoff, and at most once per second while it stays too slow.
         #[test]

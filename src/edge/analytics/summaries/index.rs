@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(8))]
+        #![proptest_config(tidegate_common::cases!(8))]
 
         #[test]
         fn index_finds_every_event_within_its_limits(quarters in prop::collection::vec(-20_000..20_000_i64, 3000)) {

@@ -539,7 +539,7 @@ impl ModelRun {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(800))]
+    #![proptest_config(tidegate_common::cases!(800))]
 
     #[test]
     fn command_queue_matches_reference_model_across_crashes(steps in proptest::collection::vec(step(), 1..60)) {

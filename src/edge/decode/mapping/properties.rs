@@ -212,6 +212,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn event_with_user_properties_stays_valid_and_within_size(
             user in prop::collection::vec(("(?s).{0,4}|[a-z]{50,80}|id|tgscore", "(?s).{0,40}|x{1000,1050}"), 0..40),

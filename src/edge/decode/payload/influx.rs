@@ -321,6 +321,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn line_protocol_parser_yields_valid_json_or_errors(text in r#"(m|°|1|i| v=|[ ,="\\\n\r#?]){0,24}"#) {
             let found = parsed(text.as_bytes().iter().map(|b| if *b == b'?' { 0xff } else { *b }).collect::<Vec<_>>());

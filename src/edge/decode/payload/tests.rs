@@ -375,6 +375,8 @@ fn any_message() -> impl Strategy<Value = Vec<u8>> {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn any_sparkplug_payload_becomes_valid_json_or_stays_unchanged(
         fields in prop::collection::vec(any_message(), 0..4)

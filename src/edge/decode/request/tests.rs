@@ -169,6 +169,8 @@ fn cloudevent_decoder_does_not_copy_event_data_from_request_body() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn body_decoder_never_panics_on_random_input(body in "[\\[\\]{}\",:0-9a-z\\\\\n ]{0,60}") {
         for content_type in ["application/json", "application/x-ndjson", "application/cloudevents+json",

@@ -442,7 +442,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4096))]
+        #![proptest_config(tidegate_common::cases!(4096))]
 
         /// A dependency parses the packets, and must not panic or loop on any input.
         #[test]

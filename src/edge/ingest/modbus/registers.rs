@@ -316,6 +316,8 @@ mod tests {
     }
 
     proptest::proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn every_modbus_read_has_the_scale_factors_of_its_values(
             pairs in proptest::collection::vec((0..300_u16, 0..100_u16), 1..30),

@@ -303,7 +303,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2_000))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         /// At a constant rate, the averages depend on the elapsed time, not on the sampling intervals.
         #[test]

@@ -95,7 +95,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         #[test]
         fn model_download_prefetches_enough_for_fast_links_and_one_message_on_slow_links(

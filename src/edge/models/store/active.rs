@@ -72,7 +72,7 @@ mod tests {
     use tidegate_common::formats::{Sample, Unknown};
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         #[test]
         fn active_model_version_file_decodes_only_when_undamaged(

@@ -133,7 +133,7 @@ impl Link<'_> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
+    #![proptest_config(tidegate_common::cases!(1000))]
 
     #[test]
     fn model_download_completes_within_rate_limit_unless_published_data_is_bad(

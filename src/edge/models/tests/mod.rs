@@ -24,12 +24,6 @@ pub const SMALL: ChunkSizes = ChunkSizes { min: 64, avg: 256, max: 1024 };
 /// Piece size in bytes for small files.
 pub const SMALL_PIECE: usize = 2048;
 
-/// Returns the number of proptest cases. For an overnight run, use `PROPTEST_CASES=100000 cargo test -p tidegate-models
-/// --lib`.
-pub fn cases(default: u32) -> u32 {
-    std::env::var("PROPTEST_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
-}
-
 pub fn key(n: u8) -> SecretKey {
     SecretKey::from_seed(&[n; 32]).unwrap()
 }

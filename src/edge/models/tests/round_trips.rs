@@ -109,7 +109,7 @@ fn read_head(published: &Published) -> pack::PackHeader {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(300)))]
+    #![proptest_config(tidegate_common::cases!(300))]
 
     #[test]
     fn edited_model_is_reassembled_from_missing_pieces(

@@ -4,15 +4,9 @@ use std::time::Instant;
 
 use super::round_trips::file;
 use super::*;
+use tidegate_common::testing::size;
 use tidegate_fleet::chunks::ChunkSizes;
 use tidegate_fleet::pack::{LEVEL, PIECE_BYTES_MAX};
-
-/// Environment variable with the model size in megabytes. The documented guarantee is for 50.
-const SIZE: &str = "TIDEGATE_TEST_MODEL_MB";
-const MEGABYTES: usize = 6;
-
-/// Environment variable with the path of an additional model to measure.
-const FILE: &str = "TIDEGATE_TEST_MODEL_FILE";
 
 /// Generates f32 weights around zero that use all mantissa bits, like trained weights.
 fn weights(bytes: usize, seed: u64) -> Vec<u8> {
@@ -95,7 +89,8 @@ fn travels(published: &Published) -> usize {
 
 #[test]
 fn five_percent_model_change_transfers_at_most_fifteen_percent() {
-    let megabytes = std::env::var(SIZE).ok().and_then(|text| text.parse().ok()).unwrap_or(MEGABYTES);
+    // The documented guarantee is for 50 MB.
+    let megabytes = size(6, 6, 50);
     let bytes = weights(megabytes * 1_000_000, 1);
     let (first, ratio) = first_version("weights", &bytes);
     assert!(ratio <= 1.02, "the first version: {ratio}");
@@ -117,12 +112,9 @@ fn model_transfer_size_is_within_two_percent_of_whole_file_compression() {
     // The same weights as 32-bit floats, as many runtimes store them.
     let floats: Vec<u8> = eight_bits.iter().flat_map(|weight| (f32::from(*weight) * 0.00123).to_le_bytes()).collect();
     let eight_bits: Vec<u8> = eight_bits.iter().map(|weight| weight.to_le_bytes()[0]).collect();
-    let mut models = vec![("8-bit weights".to_owned(), eight_bits), ("floats of 8-bit weights".to_owned(), floats)];
-    if let Ok(path) = std::env::var(FILE) {
-        models.push((path.clone(), std::fs::read(path).unwrap()));
-    }
+    let models = [("8-bit weights", eight_bits), ("floats of 8-bit weights", floats)];
     for (what, bytes) in models {
-        let (_, ratio) = first_version(&what, &bytes);
+        let (_, ratio) = first_version(what, &bytes);
         assert!(ratio <= 1.02, "the first version of {what}: {ratio}");
     }
 }

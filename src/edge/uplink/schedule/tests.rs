@@ -228,7 +228,7 @@ fn live_events_overtake_backlog_on_high_latency_link() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(12))]
 
     #[test]
     fn live_events_overtake_backlog_while_link_stays_fully_used(link in 16_000u64..5_000_000, way_ms in 1u64..700) {
@@ -310,6 +310,8 @@ enum ScheduleInput {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     /// No combination of lane changes and varying response times may cause a panic.
     #[test]
     fn uplink_scheduler_grants_nonzero_batch_size_after_any_link_activity(

@@ -122,6 +122,8 @@ fn check_entries(mut payload: &[u8], events: &[(Event, bool)]) -> Result<(), Tes
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn uplink_batch_is_decodable_by_the_pulsar_crate(events in prop::collection::vec((event(), any::<bool>()), 1..6)) {
         let message = write_batch(&events, Compression::None);

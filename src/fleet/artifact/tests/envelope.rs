@@ -152,7 +152,7 @@ fn largest_document_fits_into_an_inbox_message() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1000))]
+    #![proptest_config(tidegate_common::cases!(1000))]
 
     #[test]
     fn dsse_envelope_is_unchanged_after_encoding_and_decoding(

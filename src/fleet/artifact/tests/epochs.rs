@@ -46,7 +46,7 @@ fn stolen() -> impl Strategy<Value = (u64, u64, Option<u64>)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(150))]
+    #![proptest_config(tidegate_common::cases!(150))]
 
     /// Whatever a controller key signed, a newer bundle with a higher epoch and a new controller key makes that key's
     /// number 1 acceptable. Earlier epochs are then rejected, regardless of the signer, of attached old bundles, and

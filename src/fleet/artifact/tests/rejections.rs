@@ -219,7 +219,7 @@ impl PushScenario {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(tidegate_common::cases!(300))]
 
     /// In any order of messages, exactly the valid ones are accepted and the number only grows. A process that crashes
     /// before storing the accepted state is offered the same message again.

@@ -193,7 +193,7 @@ fn forge(known: &TrustBundle, changes: u8) -> TrustBundle {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(80))]
+    #![proptest_config(tidegate_common::cases!(80))]
 
     /// However long a gateway was away and whatever it took from a thief, it ends with the owner's bundle.
     #[test]

@@ -52,7 +52,7 @@ fn flipped_byte_in_signed_message_is_rejected_or_harmless() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(250))]
+    #![proptest_config(tidegate_common::cases!(250))]
 
     #[test]
     fn spliced_signed_message_is_rejected_or_unchanged_in_meaning(

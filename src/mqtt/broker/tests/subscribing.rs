@@ -493,7 +493,7 @@ mod pulls {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+        #![proptest_config(tidegate_common::cases!(400))]
 
         #[test]
         fn every_retained_message_reaches_every_new_subscription(ops in prop::collection::vec(op(), 1..60)) {

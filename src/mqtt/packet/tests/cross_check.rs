@@ -47,7 +47,7 @@ fn crate_says(packet: &[u8], version: Version) -> Result<Vec<u8>, MqttError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1_000))]
+    #![proptest_config(tidegate_common::cases!(1_000))]
 
     #[test]
     fn mqtt_packets_round_trip_through_the_codec(

@@ -11,7 +11,7 @@ use bytes::BytesMut;
 const VERSIONS: [Version; 2] = [Version::V311, Version::V5];
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
+    #![proptest_config(tidegate_common::cases!(512))]
 
     /// This holds for any fragmentation and any following packet.
     #[test]

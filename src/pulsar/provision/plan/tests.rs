@@ -192,6 +192,8 @@ fn one_observed(me: String, names: Vec<String>) -> impl Strategy<Value = Observe
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn provisioning_needs_at_most_two_passes_from_any_conflict_free_cluster_state(
         (clusters, mut seen) in (1..4usize).prop_flat_map(|n| (Just(n), observed((0..n).map(|i| format!("c{i}")).collect()))),

@@ -75,6 +75,8 @@ fn seen(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, usize) {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn pulsar_frames_are_reassembled_at_any_read_boundary(
         sizes in prop::collection::vec(prop_oneof![0usize..3000, Just(ENTRY_BYTES_MAX), Just(3 << 20)], 1..6),

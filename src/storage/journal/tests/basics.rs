@@ -1,10 +1,12 @@
 //! Tests the journal without faults.
 
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use super::*;
 use crate::journal::frame::{FRAME_LEN, HEADER_LEN};
 use crate::journal::segment::faults;
+use crate::native;
 
 #[tokio::test]
 async fn journal_returns_appended_records_in_order() {
@@ -19,6 +21,20 @@ async fn journal_returns_appended_records_in_order() {
         assert!(journal.durable_now() >= position);
         journal.close().await;
         assert_eq!(journal.append(&[b"late"]), Err(AppendError::Closed));
+    }
+}
+
+/// The simulated power cuts believe the segment that it has synced. This test counts the system calls.
+#[tokio::test]
+async fn journal_syncs_its_file_before_a_record_is_durable() {
+    let dir = tempfile::tempdir().unwrap();
+    let (journal, _) = open(dir.path(), small());
+    journal.durable(journal.append(&[b"first"]).unwrap()).await.unwrap();
+    let inode = std::fs::metadata(dir.path().join(segment::name(1))).unwrap().ino();
+    for record in 0..5_u8 {
+        native::faults::watch(inode);
+        journal.durable(journal.append(&[[record]]).unwrap()).await.unwrap();
+        assert!(native::faults::syncs(inode) > 0, "record {record}");
     }
 }
 

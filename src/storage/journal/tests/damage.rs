@@ -88,7 +88,7 @@ fn hurt(path: &Path, harm: &Harm, place: prop::sample::Index) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(60))]
+    #![proptest_config(tidegate_common::cases!(60))]
 
     #[test]
     fn damaged_journal_segment_loses_only_its_own_records(

@@ -282,7 +282,7 @@ fn play(steps: &[Step], settings: Settings) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(100), max_shrink_iters: 2000, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(100))]
 
     #[test]
     fn journal_crash_recovery_keeps_all_acknowledged_records(steps in steps()) {
@@ -296,9 +296,4 @@ proptest! {
             steps.into_iter().map(|s| if matches!(s, Step::Kill(..)) { Step::Kill(ALL, None) } else { s }).collect();
         play(&without_power_cuts, Settings { durable: false, ..small() })?;
     }
-}
-
-/// Returns the number of test cases. Use `PROPTEST_CASES=20000 cargo test --lib journal` for an overnight run.
-fn cases(default: u32) -> u32 {
-    std::env::var("PROPTEST_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }

@@ -263,6 +263,8 @@ fn largest_state_fits_its_slot() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn sent_event_never_changes_and_known_time_is_true(
         steps in prop::collection::vec((0..8, -500..500_i64, any::<prop::sample::Index>()), 1..30),

@@ -111,11 +111,10 @@ fn files_below(dir: &Path, out: &mut Vec<PathBuf>) {
 }
 
 /// Damages any file, including metadata, by flipping a byte, truncating it or zeroing 512 bytes.
-/// `TIDEGATE_TEST_DAMAGE=20000` sets the number of cases, and `TIDEGATE_TEST_SEED` repeats an earlier run.
 #[tokio::test]
 async fn outbox_opens_with_any_damaged_file_and_keeps_the_rest() {
-    let cases = setting("TIDEGATE_TEST_DAMAGE").unwrap_or(100);
-    let seed = setting("TIDEGATE_TEST_SEED").unwrap_or_else(tidegate_common::sys::random::bits);
+    let cases = size(30, 100, 5000);
+    let seed = seed();
     let mut random = Seeded(seed);
     let mut below = |n| random.below(n);
     let plain = with_ledger(stopped(true).await).await;

@@ -89,7 +89,6 @@ async fn outbox_loses_nothing_on_externally_filled_disk_and_recovers() {
     assert!(read.iter().map(|r| r.0).eq(1..=durable.last), "after a restart");
 }
 
-/// `TIDEGATE_TEST_FULL_ROUNDS=100` sets the number of rounds.
 #[tokio::test]
 #[ignore = "needs root and mounts"]
 async fn repeatedly_filling_and_draining_small_disk_loses_no_events() {
@@ -104,7 +103,7 @@ async fn repeatedly_filling_and_draining_small_disk_loses_no_events() {
     config.outbox.durability = Durability::Disk;
     config.outbox.max_bytes = 1 << 30;
     let (mut outbox, mut delivered) = (open(&config), 0);
-    for round in 0..setting("TIDEGATE_TEST_FULL_ROUNDS").unwrap_or(6) {
+    for round in 0..size(3, 3, 30) {
         // Odd rounds disable the free-space watermark, so the disk itself rejects writes.
         if round % 2 == 1 {
             outbox.0.context.budget.clear_watermark();

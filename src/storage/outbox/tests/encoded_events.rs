@@ -4,7 +4,6 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::kill::Dice;
 use super::*;
 
 /// How an outbox encodes its events.
@@ -28,9 +27,9 @@ pub fn sealed(Sealing { compress, encrypt }: Sealing) -> (tempfile::TempDir, Edg
 
 /// Returns a realistic sensor reading with pseudorandom values.
 fn reading(n: u64) -> Event {
-    let mut dice = Dice(n);
-    dice.roll(2);
-    let (temperature, pressure, current) = (dice.roll(1000), dice.roll(100_000), dice.roll(10_000));
+    let mut dice = Seeded(n);
+    dice.below(2);
+    let (temperature, pressure, current) = (dice.below(1000), dice.below(100_000), dice.below(10_000));
     let json = format!(
         r#"{{"n":{n},"temperature":{}.{temperature:03},"pressure":{pressure},"current":{current},"state":"running"}}"#,
         20 + n % 3

@@ -6,10 +6,9 @@ use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use super::disk_budget::PAGE_BYTES;
-use super::kill::Dice;
 use super::*;
 use crate::testing::Mount;
 use tidegate_config::edge::Lane as Lanes;
@@ -330,8 +329,7 @@ async fn evicted_segments_leave_no_open_file_descriptors() {
     }
 }
 
-/// Samples usage every 10 ms on a dedicated file system that counts every page. `TIDEGATE_TEST_OVERLOAD_S=600` sets the
-/// duration.
+/// Samples usage every 10 ms on a dedicated file system that counts every page.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and mounts"]
 async fn smallest_disk_budget_holds_under_overload() {
@@ -347,12 +345,12 @@ async fn smallest_disk_budget_holds_under_overload() {
     let free = || files::free_bytes(mount.path()).unwrap();
     let (empty, start) = (free(), Instant::now());
     let outbox = open(&config);
-    let until = Duration::from_secs(setting("TIDEGATE_TEST_OVERLOAD_S").unwrap_or(5));
+    let until = Duration::from_secs(size(2, 2, 120));
     // A busy machine needs more time to reach `EVENTS` and to take enough samples.
     let total = || outbox.status().iter().map(|lane| lane.last).sum::<u64>();
     let samples = std::cell::Cell::new(0_u64);
     let is_enough = || total() > EVENTS && samples.get() > 100;
-    let goes_on = || start.elapsed() < until || (!is_enough() && start.elapsed() < 12 * until);
+    let goes_on = || start.elapsed() < until || (!is_enough() && start.elapsed() < until + Duration::from_secs(60));
     let lanes = ["refuse", "drop", "thin"].map(|name| {
         let (writer, mut reader) = (outbox.writer(name).unwrap(), outbox.reader(name).unwrap());
         async move {
@@ -457,21 +455,21 @@ async fn dead_lettered_event_is_skipped_and_counted_once() {
 /// Under random appends, deliveries, outages and restarts, acknowledged = delivered + lost + stored.
 #[tokio::test]
 async fn every_acknowledged_event_is_stored_delivered_or_logged_as_lost() {
-    let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
-    let mut dice = Dice(seed);
+    let seed = seed();
+    let mut dice = Seeded(seed);
     let (_dir, mut config) = small(OnFull::Thin);
     let mut outbox = open(&config);
     let (mut next, mut delivered) = (1, BTreeSet::new());
     for step in 0..150 {
-        match dice.roll(12) {
+        match dice.below(12) {
             0 => {
-                config.lanes[0].on_full = if dice.roll(2) == 0 { OnFull::Thin } else { OnFull::DropOldest };
+                config.lanes[0].on_full = if dice.below(2) == 0 { OnFull::Thin } else { OnFull::DropOldest };
                 outbox = open_again(outbox, &config).await;
             }
             1..4 => {
                 // One uplink session: some events are delivered, and some in flight stay unconfirmed.
                 let mut reader = outbox.reader("a").unwrap();
-                let (mut from, lives) = (reader.first_unconfirmed(), dice.roll(6));
+                let (mut from, lives) = (reader.first_unconfirmed(), dice.below(6));
                 for _ in 0..lives {
                     if from >= next {
                         break;
@@ -479,7 +477,7 @@ async fn every_acknowledged_event_is_stored_delivered_or_logged_as_lost() {
                     let read = reader.read(from, 100_000).await.unwrap();
                     next = fill(&outbox.writer("a").unwrap(), next, 100).await;
                     let last = read.last().unwrap().seq;
-                    if dice.roll(5) > 0 {
+                    if dice.below(5) > 0 {
                         reader.confirm(last);
                         delivered.extend(read.iter().map(|stored| stored.seq));
                         from = last + 1;
@@ -487,7 +485,7 @@ async fn every_acknowledged_event_is_stored_delivered_or_logged_as_lost() {
                 }
                 reader.release();
             }
-            _ => next = fill(&outbox.writer("a").unwrap(), next, 100 * (1 + dice.roll(6))).await,
+            _ => next = fill(&outbox.writer("a").unwrap(), next, 100 * (1 + dice.below(6))).await,
         }
         if step % 10 == 9 {
             let there = present(&outbox).await;
@@ -500,9 +498,6 @@ async fn every_acknowledged_event_is_stored_delivered_or_logged_as_lost() {
     assert!(lost(&outbox) > 0 && !delivered.is_empty(), "seed {seed}: the test did something");
 }
 
-/// Environment variable that passes the data directory and the eviction policy to the child process.
-const CHILD_DIR: &str = "TIDEGATE_TEST_FULL_DIR";
-
 fn child_config(dir: &Path, on_full: OnFull) -> EdgeConfig {
     let (_unused, mut config) = small(on_full);
     config.gateway.data_dir = dir.to_owned();
@@ -512,8 +507,8 @@ fn child_config(dir: &Path, on_full: OnFull) -> EdgeConfig {
 /// Entry point of the child process; not a test itself. Appends and prints its progress until it is killed.
 #[tokio::test]
 #[ignore = "the child process of kill_during_eviction_leaves_every_event_stored_or_logged_as_lost"]
-async fn helper_process_overfills_outbox_for_the_eviction_kill_test() {
-    let Ok(dir) = std::env::var(CHILD_DIR) else { return };
+async fn overfilling_child_process() {
+    let Some(dir) = child_argument() else { return };
     let (dir, thins) = dir.rsplit_once('#').unwrap();
     let on_full = if thins == "1" { OnFull::Thin } else { OnFull::DropOldest };
     let outbox = open(&child_config(Path::new(dir), on_full));
@@ -528,34 +523,29 @@ async fn helper_process_overfills_outbox_for_the_eviction_kill_test() {
 #[tokio::test]
 async fn kill_during_eviction_leaves_every_event_stored_or_logged_as_lost() {
     let dir = tempfile::tempdir().unwrap();
-    let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
-    let mut dice = Dice(seed);
+    let seed = seed();
+    let mut dice = Seeded(seed);
     let mut acknowledged = 0;
     let mut round = 0;
     // A busy machine needs more rounds before anything is evicted.
-    while round < 24 || acknowledged <= 10_000 {
+    while round < size(4, 10, 100) || acknowledged <= 10_000 {
         round += 1;
         assert!(round < 200, "seed {seed}: only {acknowledged} events; nothing was evicted");
-        let thins = dice.roll(2);
-        let mut child = Command::new(std::env::current_exe().unwrap())
-            .args([
-                "--exact",
-                "outbox::tests::evicting::helper_process_overfills_outbox_for_the_eviction_kill_test",
-                "--ignored",
-                "--nocapture",
-                "--test-threads=1",
-            ])
-            .env(CHILD_DIR, format!("{}#{thins}", dir.path().display()))
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+        let thins = dice.below(2);
+        let mut child = child_process(
+            "outbox::tests::evicting::overfilling_child_process",
+            &format!("{}#{thins}", dir.path().display()),
+        )
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
         let out = BufReader::new(child.stdout.take().unwrap());
         let told = tasks::thread("child-output", move || {
             let lines = out.lines().map_while(Result::ok);
             lines.filter_map(|line| line.strip_prefix("A ")?.parse::<u64>().ok()).max()
         });
-        std::thread::sleep(Duration::from_millis(150 + dice.roll(400)));
+        std::thread::sleep(Duration::from_millis(150 + dice.below(400)));
         child.kill().unwrap(); // SIGKILL
         child.wait().unwrap();
         acknowledged = told.unwrap().join().unwrap().unwrap_or(0).max(acknowledged);

@@ -1,16 +1,8 @@
 //! Fails the outbox's nth file operation (write, sync, rename or create), for n = 1, 2, … until a run needs fewer than
 //! n.
 
-use std::process::Command;
-
 use super::*;
 use crate::native::faults;
-
-/// Environment variable that passes the first n and its increment to the child process.
-const CHILD: &str = "TIDEGATE_TEST_FAULTS_FROM";
-
-/// CI fails only every 12th call, at a different offset in each run. `TIDEGATE_TEST_FAULTS=1` tries every call.
-const STEP: u64 = 12;
 
 pub(super) fn event(n: u64) -> Event {
     let mut data = format!("{n} ").into_bytes();
@@ -50,8 +42,8 @@ async fn live(config: &EdgeConfig) -> Vec<(Seq, u64)> {
 /// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of no_failing_file_call_loses_acknowledged_events"]
-async fn helper_process_checks_outbox_keeps_events_under_injected_file_errors() {
-    let Ok(text) = std::env::var(CHILD) else { return };
+async fn failing_file_calls_child_process() {
+    let Some(text) = child_argument() else { return };
     let (from, step) = text.split_once('+').unwrap();
     let (from, step): (u64, u64) = (from.parse().unwrap(), step.parse().unwrap());
     for errno in [libc::EIO, libc::ENOSPC] {
@@ -88,20 +80,13 @@ async fn helper_process_checks_outbox_keeps_events_under_injected_file_errors() 
 
 #[test]
 fn no_failing_file_call_loses_acknowledged_events() {
-    let step = std::env::var("TIDEGATE_TEST_FAULTS").map_or(STEP, |step| step.parse().unwrap());
-    let from = 1 + tidegate_common::sys::random::bits() % step;
-    let run = Command::new(std::env::current_exe().unwrap())
-        .args([
-            "--exact",
-            "outbox::tests::faults::helper_process_checks_outbox_keeps_events_under_injected_file_errors",
-            "--ignored",
-            "--nocapture",
-            "--test-threads=1",
-        ])
-        .env(CHILD, format!("{from}+{step}"))
+    // The shorter sizes fail only some of the calls, at a different offset in each run.
+    let step = size(48, 12, 1);
+    let from = 1 + seed() % step;
+    let run = child_process("outbox::tests::faults::failing_file_calls_child_process", &format!("{from}+{step}"))
         .output()
         .unwrap();
     let text = format!("{}{}", String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
     let tail = &text[text.len().saturating_sub(3000)..];
-    assert!(run.status.success() && text.contains("calls were tried"), "{CHILD}={from}+{step}: {tail}");
+    assert!(run.status.success() && text.contains("calls were tried"), "from call {from} in steps of {step}: {tail}");
 }

@@ -1,31 +1,16 @@
-//! Kills an appending process with SIGKILL at random moments. `TIDEGATE_TEST_KILL_ROUNDS` sets the number of rounds.
+//! Kills an appending process with SIGKILL at random moments.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use super::*;
 use crate::native::faults;
 use tidegate_common::sys::BoxError;
 
-/// Environment variable that passes the data directory to the child process.
-pub(super) const CHILD_DIR: &str = "TIDEGATE_TEST_KILL_DIR";
-/// Environment variable that names the syncs for the child process to skip.
-pub(super) const CHILD_WITHOUT: &str = "TIDEGATE_TEST_KILL_WITHOUT";
-const ROUNDS: u64 = 12;
 const WRITERS: u64 = 8;
-
-/// A seeded pseudorandom number generator.
-pub struct Dice(pub u64);
-
-impl Dice {
-    pub fn roll(&mut self, sides: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % sides
-    }
-}
 
 fn child_config(dir: &Path) -> EdgeConfig {
     let mut config = EdgeConfig::default();
@@ -38,9 +23,9 @@ fn child_config(dir: &Path) -> EdgeConfig {
 
 /// Returns the payload of event `index` in batch `count` of `writer`. A few are too large for a single value.
 fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
-    let mut dice = Dice(round ^ (writer << 40) ^ (count << 8) ^ index);
-    dice.roll(2);
-    let len = if dice.roll(50) == 0 { 20_000 + dice.roll(60_000) } else { dice.roll(400) };
+    let mut dice = Seeded(round ^ (writer << 40) ^ (count << 8) ^ index);
+    dice.below(2);
+    let len = if dice.below(50) == 0 { 20_000 + dice.below(60_000) } else { dice.below(400) };
     let mut text = format!("{round} {writer} {count} {index} ");
     text.extend((0..len).map(|i| char::from(b'a' + u8::try_from(i % 26).unwrap_or(0))));
     text.into()
@@ -49,12 +34,10 @@ fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
 /// Entry point of the child process; not a test itself. Appends and reports to standard output until it is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of killed_outbox_loses_no_events_and_leaves_no_gap"]
-async fn helper_process_appends_events_for_the_outbox_kill_test() {
-    let Ok(dir) = std::env::var(CHILD_DIR) else { return };
-    if let Ok(without) = std::env::var(CHILD_WITHOUT) {
-        faults::skip_syncs(&without);
-    }
-    let (dir, round) = dir.rsplit_once('#').unwrap();
+async fn appending_child_process() {
+    let Some(text) = child_argument() else { return };
+    let [dir, round, without] = text.split('#').collect::<Vec<_>>()[..] else { panic!("{text}") };
+    faults::skip_syncs(without);
     let round: u64 = round.parse().unwrap();
     let outbox = open(&child_config(Path::new(dir)));
     let say = |line: String| {
@@ -66,9 +49,9 @@ async fn helper_process_appends_events_for_the_outbox_kill_test() {
     for w in 0..WRITERS {
         let writer = outbox.writer("a").unwrap();
         tasks.spawn("writer", async move {
-            let mut dice = Dice(round * 100 + w);
+            let mut dice = Seeded(round * 100 + w);
             for count in 0.. {
-                let events = 1 + dice.roll(6);
+                let events = 1 + dice.below(6);
                 let batch = (0..events).map(|i| ours(content(round, w, count, i))).collect();
                 let durable = writer.append(batch).await?;
                 say(format!("\nA {w} {count} {events} {}\n", durable.first));
@@ -91,19 +74,12 @@ async fn helper_process_appends_events_for_the_outbox_kill_test() {
 
 /// Runs the child for about `life`, kills it and returns its output.
 fn run_child(dir: &Path, round: u64, life: Duration) -> Vec<String> {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args([
-            "--exact",
-            "outbox::tests::kill::helper_process_appends_events_for_the_outbox_kill_test",
-            "--ignored",
-            "--nocapture",
-            "--test-threads=1",
-        ])
-        .env(CHILD_DIR, format!("{}#{round}", dir.display()))
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let mut child =
+        child_process("outbox::tests::kill::appending_child_process", &format!("{}#{round}#nothing", dir.display()))
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
     let out = BufReader::new(child.stdout.take().unwrap());
     let lines = tasks::thread("child-output", move || out.lines().map_while(Result::ok).collect()).unwrap();
     std::thread::sleep(life);
@@ -194,13 +170,13 @@ impl AckHistory {
 #[tokio::test]
 async fn killed_outbox_loses_no_events_and_leaves_no_gap() {
     let dir = tempfile::tempdir().unwrap();
-    let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
-    let (mut dice, mut account) = (Dice(seed), AckHistory::new(seed));
-    let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS").unwrap_or(ROUNDS);
+    let seed = seed();
+    let (mut dice, mut account) = (Seeded(seed), AckHistory::new(seed));
+    let rounds = size(4, 12, 100);
     let mut round = 0;
     // On a slow disk the children write less, so it takes more rounds to fill the outbox.
-    while round < rounds || !account.is_filled() && round < 10 * rounds {
-        let life = Duration::from_millis(60 + dice.roll(350));
+    while round < rounds || !account.is_filled() && round < rounds + 200 {
+        let life = Duration::from_millis(60 + dice.below(350));
         account.hear(round, run_child(dir.path(), round, life).iter().map(String::as_str)).unwrap();
         // In some rounds the next child has to recover from the kill itself.
         if round % 3 == 2 || round + 1 >= rounds {

@@ -27,11 +27,12 @@ use tokio::sync::oneshot;
 use super::commit_queue::AppendRequest;
 use super::testing::{config, open};
 use super::*;
-use crate::testing::{Seeded, setting};
+use crate::testing::Seeded;
 use tidegate_common::event::content::SCORE;
 use tidegate_common::event::testing::sample;
 use tidegate_common::event::trace::TRACEPARENT;
 use tidegate_common::event::{Event, Timestamp, record};
+use tidegate_common::testing::{child_argument, child_process, seed, size};
 
 fn ours(data: impl Into<Bytes>) -> Event {
     Event { id_is_ours: true, data: data.into(), ..sample("x") }

@@ -1,13 +1,9 @@
 //! Tests that the outbox opens after a simulated power cut, and contains every event acknowledged before it.
-//!
-//! `TIDEGATE_TEST_CUTS=10000 cargo test --lib power_cut` sets the number of moments, and `TIDEGATE_TEST_SEED` repeats
-//! an earlier run.
 
 use std::collections::HashMap;
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::faults::{event, number};
@@ -16,8 +12,6 @@ use crate::native::faults;
 use crate::testing::power_cuts::{self, Disk, Recording};
 use tidegate_common::sys::BoxError;
 
-/// Environment variable that passes the directory, the seed and the sync to skip to the child process.
-const CHILD: &str = "TIDEGATE_TEST_CUTS_FROM";
 /// The child runs until the disk's write log reaches this size.
 const LOG_BYTES: u64 = 24 << 20;
 
@@ -59,8 +53,8 @@ fn settings(dir: &Path, seed: u64) -> EdgeConfig {
 /// Entry point of the child process; not a test itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of the power cuts"]
-async fn helper_process_writes_events_for_the_outbox_power_cut_test() {
-    let Ok(text) = std::env::var(CHILD) else { return };
+async fn recorded_child_process() {
+    let Some(text) = child_argument() else { return };
     let [dir, seed, without] = text.split(' ').collect::<Vec<_>>()[..] else { panic!("{text}") };
     faults::skip_syncs(without);
     let (dir, seed) = (Path::new(dir), seed.parse().unwrap());
@@ -103,17 +97,12 @@ async fn helper_process_writes_events_for_the_outbox_power_cut_test() {
 /// Runs the child on a new disk. Prints the reason and returns `None` if that is not possible here.
 fn record(seed: u64, without: &str) -> (Recording, AckHistory) {
     Recording::of(seed, |Disk(dir)| {
-        let run = Command::new(std::env::current_exe().unwrap())
-            .args([
-                "--exact",
-                "outbox::tests::power_cuts::helper_process_writes_events_for_the_outbox_power_cut_test",
-                "--ignored",
-                "--nocapture",
-                "--test-threads=1",
-            ])
-            .env(CHILD, format!("{} {seed} {without}", dir.display()))
-            .output()
-            .unwrap();
+        let run = child_process(
+            "outbox::tests::power_cuts::recorded_child_process",
+            &format!("{} {seed} {without}", dir.display()),
+        )
+        .output()
+        .unwrap();
         assert!(run.status.success(), "seed {seed}: {run:?}");
         AckHistory::read(&dir.join("account"))
     })
@@ -161,7 +150,7 @@ async fn judge(account: &AckHistory, place: &Path, seed: u64, cut: u64) -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, mounts, FUSE and QEMU"]
 async fn outbox_keeps_acknowledged_events_after_power_cut_at_any_moment() {
-    for (seed, cuts) in power_cuts::plan(24) {
+    for (seed, cuts) in power_cuts::plan(size(8, 24, 2000)) {
         let (recording, account) = record(seed, "nothing");
         println!("seed {seed}: {} events acknowledged", account.acknowledged.len());
         cut(&recording, &account, cuts).await.unwrap();

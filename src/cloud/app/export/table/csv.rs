@@ -144,6 +144,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn text_is_that_of_the_general_formatters(
             start_us in -2_000_000_000_000_000..9_000_000_000_000_000_i64,

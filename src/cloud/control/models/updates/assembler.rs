@@ -242,6 +242,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// For any input, unfinished updates are never acknowledged, and everything is acknowledged once all have
         /// finished.
         #[test]

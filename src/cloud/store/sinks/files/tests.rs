@@ -367,7 +367,7 @@ fn failed_sink_write_or_sync_keeps_the_previous_commit() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(40))]
 
     #[test]
     fn file_sink_loses_no_event_across_restores_and_damage(
@@ -469,4 +469,19 @@ fn damaged_outdated_or_longer_audit_log_costs_no_event() {
         commit_streams(&lane, &mut lane.open(), 1, 3);
         assert_eq!(lane.counted(), 111);
     }
+}
+
+/// `/dev/null` accepts every write and fails every sync, so this test also notices a missing sync.
+#[test]
+fn files_commit_fails_unless_its_events_are_synced() {
+    let lane = LaneFixture::new();
+    let (mut files, mut checkpoint) = lane.open();
+    write(&mut files, &mut checkpoint, 2);
+    files.commit(&checkpoint).unwrap();
+    files.open.as_mut().unwrap().file = File::options().write(true).open("/dev/null").unwrap();
+    write(&mut files, &mut checkpoint, 4);
+    let Err(error) = files.commit(&checkpoint) else { panic!("the commit succeeded without a sync") };
+    assert!(error.to_string().contains("cannot sync"), "{error}");
+    drop(files);
+    assert_eq!(lane.counted(), 2);
 }

@@ -252,6 +252,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn postgres_row_escapes_arbitrary_field_content(
             id in "[\\x00-\\x1f\\\\a-d]{0,20}",

@@ -88,8 +88,7 @@ async fn score_above_threshold_raises_one_alarm() {
     assert_eq!(again, alarms, "the outbox knows it by source and id");
 }
 
-/// Each score identifies the version that produced it. To use this test as a benchmark, set `INFERENCE_SECONDS` and
-/// `INFERENCE_RATE` and run `cargo test --profile dist`.
+/// Each score identifies the version that produced it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_event_is_lost_or_unscored_during_model_switches() {
     let site = Site::new(vec![anomaly()]);
@@ -103,16 +102,10 @@ pub(super) struct Report {
     pub versions: BTreeMap<String, usize>,
 }
 
-fn setting(name: &str, default: f64) -> f64 {
-    std::env::var(name).ok().map_or(default, |text| text.parse().unwrap())
-}
-
 /// Scores events in small per-sender batches, as the listener does, while switching versions ten times. Prints the
 /// results.
 pub(super) async fn under_load(site: &Site, file: &dyn Fn(u64) -> Vec<u8>, seconds: f64, rate: f64) -> Report {
     const TOGETHER: usize = 5;
-    let seconds = setting("INFERENCE_SECONDS", seconds);
-    let rate = setting("INFERENCE_RATE", rate);
     site.switch("current", 1, &file(1));
     site.set().await;
     let stop = AtomicBool::new(false);

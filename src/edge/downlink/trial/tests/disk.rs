@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Instant;
 
 use proptest::prelude::*;
@@ -14,6 +14,7 @@ use crate::trial::{
     Action, AssignmentNumber, ConfigSource, DocumentDigest, Input, Machine, OfferedConfig, Slot, SlotContents, Status,
     TrialPolicy, TrialRecord,
 };
+use tidegate_common::testing::{child_argument, child_process, size};
 
 fn document(number: u64) -> (DocumentDigest, Vec<u8>) {
     let mut digest = [7; 32];
@@ -63,7 +64,7 @@ fn config_trial_store_refuses_to_write_or_read_oversized_document() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(500))]
+    #![proptest_config(tidegate_common::cases!(500))]
 
     #[test]
     fn stored_pushed_document_with_altered_or_missing_bytes_is_reported_damaged(
@@ -86,9 +87,6 @@ proptest! {
     }
 }
 
-const CHILD_DIR: &str = "TIDEGATE_TEST_TRIAL_DIR";
-const ROUNDS: u32 = 60;
-
 /// Returns false for every third document, which fails to apply.
 fn works(number: u64) -> bool {
     !number.is_multiple_of(3)
@@ -101,8 +99,8 @@ fn say(line: &str) {
 /// Child process of the kill test. Runs one trial after another on real files until it is killed.
 #[test]
 #[ignore = "the child process of trial_state_is_loadable_after_kill_at_any_moment"]
-fn helper_process_for_kill_test_runs_config_trials_until_killed() {
-    let Ok(dir) = std::env::var(CHILD_DIR) else { return };
+fn trials_child_process() {
+    let Some(dir) = child_argument() else { return };
     let slots = Slots::open(Path::new(&dir)).unwrap();
     let (mut machine, mut actions) = Machine::start(TrialPolicy::default(), &slots.scan().unwrap(), 0);
     for _ in 0..1_000_000 {
@@ -156,15 +154,7 @@ fn answer(slots: &Slots, action: Action) -> Vec<Input> {
 /// After three documents, waits `moment` thousandths of the last one's duration and kills the child, so the kill lands
 /// inside the next trial at any disk speed.
 fn run_child(dir: &Path, moment: u32) -> Vec<(u64, u64)> {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args([
-            "--exact",
-            "trial::tests::disk::helper_process_for_kill_test_runs_config_trials_until_killed",
-            "--ignored",
-            "--nocapture",
-            "--test-threads=1",
-        ])
-        .env(CHILD_DIR, dir)
+    let mut child = child_process("trial::tests::disk::trials_child_process", dir.to_str().unwrap())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -189,7 +179,7 @@ fn trial_state_is_loadable_after_kill_at_any_moment() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(dir.path()).unwrap();
     let (mut committed, mut settled, mut trials) = (0, 0, 0);
-    for round in 0..ROUNDS {
+    for round in 0..size(18, 60, 600) {
         for (c, s) in run_child(dir.path(), round * 997 % 1300) {
             (committed, settled) = (committed.max(c), settled.max(s));
         }

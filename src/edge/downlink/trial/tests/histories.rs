@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::world::{DiskFault, Document, DocumentBehavior, World, document_of};
 use super::{nth, place_of};
 use crate::trial::{ConfigFailureReason, ConfigSource, Input, Millis, Outcome, Status, TrialPolicy, TrialRecord};
-use tidegate_common::sys::proptest_runs::{cases, count, count_case};
+use tidegate_common::testing::properties::{count, count_case};
 
 const HOUR: Millis = 3_600_000;
 
@@ -165,36 +165,35 @@ fn run_all(steps: &[Step], just: bool, crash_at: Option<(usize, bool)>) -> World
     world
 }
 
-/// Default number of cases. For a long run, use `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture`.
 const CASES: u32 = 1000;
 
 #[test]
 fn config_trials_end_with_working_configuration_after_random_faults() {
-    count("trial, whatever happens", cases(CASES), whatever_happens);
+    count("trial, whatever happens", CASES, whatever_happens);
 }
 
 #[test]
 fn good_document_is_not_reverted_for_earlier_link_outage() {
-    count("trial, links fail", cases(CASES), links_fail);
+    count("trial, links fail", CASES, links_fail);
 }
 
 #[test]
 fn config_trial_recovers_from_crash_at_every_step() {
-    count("trial, every crash", cases(CASES / 10), every_crash);
+    count("trial, every crash", CASES / 10, every_crash);
 }
 
 #[test]
 fn faultless_trials_commit_good_documents_and_revert_bad_ones() {
-    count("trial, in calm", cases(CASES / 10), in_calm);
+    count("trial, in calm", CASES / 10, in_calm);
 }
 
 #[test]
 fn gateway_with_damaged_config_trial_files_keeps_running_and_reports_any_fallback() {
-    count("trial, damage", cases(CASES / 10), damage);
+    count("trial, damage", CASES / 10, damage);
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(CASES), max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(CASES))]
 
     fn whatever_happens(steps in steps()) {
         run_all(&steps, false, None);
@@ -207,7 +206,7 @@ proptest! {
 
 proptest! {
     // Each history is replayed with a crash before and after every durable step, so a tenth of the cases is enough.
-    #![proptest_config(ProptestConfig { cases: cases(CASES) / 10, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(CASES / 10))]
 
     fn every_crash(steps in prop::collection::vec(prop_oneof![
         3 => offer(), 4 => time().prop_map(Step::Run), 1 => any::<bool>().prop_map(Step::Link),
@@ -224,7 +223,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(CASES / 10), max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(CASES / 10))]
 
     /// Baseline: documents arrive one at a time, with no link or disk faults.
     fn in_calm(documents in prop::collection::vec(document(), 1..8)) {

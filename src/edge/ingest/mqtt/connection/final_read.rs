@@ -53,6 +53,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Each step is: bytes that arrive, bytes read (0 under backpressure), whether the outbox accepts them
         /// immediately, and elapsed milliseconds.
         #[test]

@@ -147,7 +147,7 @@ fn stray_files_in_model_store_do_not_prevent_startup() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(150)))]
+    #![proptest_config(tidegate_common::cases!(150))]
 
     /// A flipped bit is either detected or harmless, and every version can be downloaded again.
     #[test]

@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write as _};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use super::*;
+use tidegate_common::testing::{child_argument, child_process, size};
 
 #[test]
 fn model_store_fetches_activates_and_rolls_back_on_real_files() {
@@ -32,9 +33,6 @@ fn model_store_fetches_activates_and_rolls_back_on_real_files() {
     assert_eq!(names.len(), 5, "three versions, the record and the link: {names:?}");
 }
 
-const CHILD_DIR: &str = "TIDEGATE_TEST_MODELS_DIR";
-const ROUNDS: u64 = 60;
-
 fn say(line: &str) {
     std::io::stdout().lock().write_all(format!("\n{line}\n").as_bytes()).unwrap();
 }
@@ -42,8 +40,8 @@ fn say(line: &str) {
 /// Child process of the kill test. Downloads and activates one version after another until it is killed.
 #[test]
 #[ignore = "the child process of active_model_is_intact_after_kill_at_any_moment"]
-fn helper_process_for_kill_test_installs_model_versions_in_a_loop() {
-    let Ok(dir) = std::env::var(CHILD_DIR) else { return };
+fn installing_child_process() {
+    let Some(dir) = child_argument() else { return };
     let family = &FAMILIES[7];
     let (mut store, _) = ModelStore::open(Path::new(&dir), ROOMY).unwrap();
     for round in 0..100_000 {
@@ -73,15 +71,7 @@ fn helper_process_for_kill_test_installs_model_versions_in_a_loop() {
 
 /// Runs the child, kills it after `life`, and returns its output lines.
 fn run_child(dir: &Path, life: Duration) -> Vec<String> {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args([
-            "--exact",
-            "tests::store::files::helper_process_for_kill_test_installs_model_versions_in_a_loop",
-            "--ignored",
-            "--nocapture",
-            "--test-threads=1",
-        ])
-        .env(CHILD_DIR, dir)
+    let mut child = child_process("tests::store::files::installing_child_process", dir.to_str().unwrap())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -104,7 +94,7 @@ fn active_model_is_intact_after_kill_at_any_moment() {
     let family = &FAMILIES[7];
     let current = dir.path().join("models/anomaly/current/model");
     let (mut activated, mut fetched, mut committed, mut again) = (0, 0, BTreeSet::new(), 0);
-    for round in 0..ROUNDS {
+    for round in 0..size(18, 60, 600) {
         if round % 6 == 0 {
             // Start over with an empty store.
             let _ = fs::remove_dir_all(dir.path().join("models"));

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::world::{World, gateway, model, model_works, rollout, target, works};
 use crate::state::rollout::{ALL_PPM, EventKind, Gates, OnFailure, RolloutPlan, Rollouts, Stage, Wave};
-use tidegate_common::sys::proptest_runs::{cases, count, count_case};
+use tidegate_common::testing::properties::{count, count_case};
 use tidegate_fleet::artifact::Mode;
 
 const ROLLOUTS: u8 = 3;
@@ -211,31 +211,30 @@ fn all_is_where_it_should_be(world: &World) {
     }
 }
 
-/// `PROPTEST_CASES=100000 cargo test --lib histories -- --nocapture` is the long run.
 const CASES: u32 = 250;
 
 #[test]
 fn random_rollouts_keep_wave_invariants_and_terminate() {
-    count("rollout, whatever happens", cases(CASES), whatever_happens);
+    count("rollout, whatever happens", CASES, whatever_happens);
 }
 
 #[test]
 fn rollout_terminates_although_controller_dies_after_every_decision() {
-    count("rollout, controllers die", cases(CASES), controllers_die);
+    count("rollout, controllers die", CASES, controllers_die);
 }
 
 #[test]
 fn wave_ends_after_its_soak_despite_wrong_clocks() {
-    count("rollout, clocks are wrong", cases(CASES), clocks_are_wrong);
+    count("rollout, clocks are wrong", CASES, clocks_are_wrong);
 }
 
 #[test]
 fn bad_rollout_stops_in_its_first_wave() {
-    count("rollout, a bad push", cases(CASES), a_bad_push);
+    count("rollout, a bad push", CASES, a_bad_push);
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: cases(CASES), max_shrink_iters: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(CASES))]
 
     /// The reference model checks every event; see `Model::check`.
     fn whatever_happens(steps in prop::collection::vec(step(), 1..120)) {
