@@ -17,56 +17,41 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/storage/outbox", &["crate::journal", "crate::state"]),
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),
-    ("src/edge/app/agents", &["crate::app", "crate::ingest"]),
-    (
-        "src/edge/analytics/alerts",
-        &["crate::agents", "crate::app", "crate::ingest", "tidegate_uplink", "tidegate_pulsar"],
-    ),
+    ("src/edge/app/agents", &["crate::run"]),
+    ("src/edge/analytics", &["tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
     ("src/edge/decode", &["tidegate_identity", "tidegate_storage::outbox::Outbox", "tokio::net"]),
-    (
-        "src/edge/analytics/inference",
-        &["crate::ingest", "crate::agents", "crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"],
-    ),
-    ("src/edge/ingest", &["crate::agents", "crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
-    ("src/edge/ingest/bridge", &["ingest::http::"]),
-    ("src/edge/ingest/mqtt", &["ingest::bridge", "ingest::http::"]),
+    ("src/edge/ingest", &["tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
+    ("src/edge/ingest/bridge", &["crate::http::"]),
+    ("src/edge/ingest/mqtt", &["crate::bridge", "crate::http::"]),
 ];
 
-/// A folder whose modules are rooms.
+/// A crate whose modules are rooms.
 struct House {
     folder: &'static str,
-    /// The number of modules between the crate's root and the rooms: 0 for the folder of a crate.
-    depth: usize,
     /// The rooms from the bottom up. Each may import only those before it, and nothing from the top file.
     rooms: &'static [&'static str],
     /// The rooms that are one file. All others are folders.
     single_files: &'static [&'static str],
-    /// Whether the folder's `lib.rs` or `mod.rs` may do more than declare the rooms.
+    /// Whether the crate's `lib.rs` may do more than declare the rooms.
     has_top_code: bool,
 }
 
 const CLOUD: House = House {
-    folder: "src/cloud",
-    depth: 0,
-    rooms: &[
-        "topics", "audit", "store", "backup", "fleet", "clusters", "history", "alerts", "keeper", "stream", "export",
-        "replay", "migrate", "api", "run",
-    ],
+    folder: "src/cloud/app",
+    rooms: &["keeper", "stream", "export", "replay", "migrate", "api", "run"],
     single_files: &["run"],
     has_top_code: false,
 };
 
 const CONFIG: House = House {
     folder: "src/config",
-    depth: 0,
     rooms: &["syntax", "shared", "edge", "cloud", "load", "documents", "mode", "generate", "descriptions", "tests"],
     single_files: &["load", "mode", "generate", "descriptions"],
     has_top_code: true,
 };
 
-const CLOUD_FLEET: House = House {
+const CONTROL: House = House {
     folder: "src/cloud/control",
-    depth: 1,
     rooms: &["state", "topics", "joining", "rollouts", "requests", "models", "views"],
     single_files: &[],
     has_top_code: true,
@@ -74,13 +59,12 @@ const CLOUD_FLEET: House = House {
 
 const READINGS: House = House {
     folder: "src/readings",
-    depth: 0,
     rooms: &["series", "steps", "summaries", "rules", "windows"],
     single_files: &[],
     has_top_code: false,
 };
 
-const HOUSES: &[House] = &[READINGS, CONFIG, CLOUD, CLOUD_FLEET];
+const HOUSES: &[House] = &[READINGS, CONFIG, CLOUD, CONTROL];
 
 /// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[
@@ -127,17 +111,17 @@ fn code(path: &Path) -> String {
 fn gateway_is_never_called_a_node() {
     /// Files in which it is the word of ONNX, Sparkplug, Node.js or QEMU, or that read old events.
     const EXEMPT: [&str; 16] = [
-        "cloud/store/sinks/clickhouse.rs",
+        "cloud/store/sinks/clickhouse/mod.rs",
         "cloud/store/sinks/postgres/schema.rs",
         "cloud/store/sinks/recovery.rs",
         "cloud/store/stored/event.rs",
         "cloud/store/stored/row.rs",
         "edge/decode/payload",
-        "edge/inference/graph.rs",
-        "edge/inference/leaf_folding.rs",
-        "edge/inference/ml_operators.rs",
-        "edge/inference/model_file.rs",
-        "edge/inference/trees.rs",
+        "edge/analytics/inference/graph.rs",
+        "edge/analytics/inference/leaf_folding.rs",
+        "edge/analytics/inference/ml_operators.rs",
+        "edge/analytics/inference/model_file.rs",
+        "edge/analytics/inference/trees.rs",
         "mqtt/broker",
         "readings/series/formats.rs",
         "readings/series/mod.rs",
@@ -230,7 +214,7 @@ impl House {
         let shown = format!("{}/{}", self.folder, file.display());
         let stem = file.with_extension("");
         let parts: Vec<&str> = stem.iter().map(|part| part.to_str().unwrap()).collect();
-        if let ["lib" | "mod"] = parts[..] {
+        if let ["lib"] = parts[..] {
             let is_code = |line: &&str| !matches!(tokens(line).collect::<Vec<_>>()[..], [] | [.., "mod", _, ";"]);
             let forbidden = text.lines().filter(|line| !self.has_top_code && is_code(line));
             return forbidden.map(|line| format!("{shown} may only declare modules: {line}")).collect();
@@ -239,11 +223,9 @@ impl House {
         let Some(level) = self.rooms.iter().position(|room| *room == parts[0]).filter(|_| is_in_place) else {
             return vec![format!("{shown} is not in the folder of a room")];
         };
-        let folder: Vec<&str> = self.folder.split('/').collect();
-        let house = &folder[folder.len() - self.depth..];
-        let module: Vec<&str> = house.iter().chain(&parts).copied().filter(|part| *part != "mod").collect();
+        let module: Vec<&str> = parts.iter().copied().filter(|part| *part != "mod").collect();
         let paths = imported_paths(text, &module);
-        let names = paths.iter().filter_map(|path| path.strip_prefix(house)?.first());
+        let names = paths.iter().filter_map(|path| path.first());
         let upward = names.filter(|name| !self.rooms[..=level].contains(name));
         upward.map(|name| format!("{shown} imports {name}, which is not below it")).collect()
     }
@@ -268,18 +250,18 @@ fn rooms_never_import_from_a_higher_room() {
 #[test]
 fn module_layering_check_rejects_upward_imports_and_files_outside_any_layer() {
     for (file, text, violations) in [
-        ("store/lane.rs", "use crate::api::Problem;", 1),
-        ("store/lane.rs", "let problem = crate::api::Problem::new();", 1),
-        ("store/lane.rs", "use crate::{\n    audit::{run, api},\n    fleet::Control,\n    stream,\n};", 2),
-        ("store/lane.rs", "use super::super::api;", 1),
-        ("store/lane.rs", "use super::{metrics, super::{audit, api}};", 1),
-        ("store/lane.rs", "use crate::*;", 1),
-        ("store/mod.rs", "use super::api;", 1),
-        ("store/mod.rs", "mod tests {\n    use super::super::api;\n}\nuse super::fleet;", 2),
-        ("store/mod.rs", "mod tests {\n    use super::*;\n}", 0),
-        ("store/sinks/files.rs", "use super::super::lane;", 0),
-        ("store/lane.rs", "pub(crate) use crate::{audit, store, topics}; // not crate::api", 0),
-        ("store.rs", "", 1),
+        ("stream/lane.rs", "use crate::api::Problem;", 1),
+        ("stream/lane.rs", "let problem = crate::api::Problem::new();", 1),
+        ("stream/lane.rs", "use crate::{\n    keeper::{run, api},\n    replay::Control,\n    migrate,\n};", 2),
+        ("stream/lane.rs", "use super::super::api;", 1),
+        ("stream/lane.rs", "use super::{metrics, super::{keeper, api}};", 1),
+        ("stream/lane.rs", "use crate::*;", 1),
+        ("stream/mod.rs", "use super::api;", 1),
+        ("stream/mod.rs", "mod tests {\n    use super::super::api;\n}\nuse super::replay;", 2),
+        ("stream/mod.rs", "mod tests {\n    use super::*;\n}", 0),
+        ("stream/sinks/files.rs", "use super::super::lane;", 0),
+        ("stream/lane.rs", "pub(crate) use crate::{keeper, stream}; // not crate::api", 0),
+        ("stream.rs", "", 1),
         ("loose.rs", "", 1),
         ("unknown/mod.rs", "", 1),
         ("lib.rs", "//! About.\n\npub mod api;\npub use api::bind;", 1),
@@ -290,17 +272,17 @@ fn module_layering_check_rejects_upward_imports_and_files_outside_any_layer() {
 }
 
 #[test]
-fn room_check_in_a_subfolder_rejects_higher_rooms_and_the_top_file() {
+fn room_check_rejects_higher_rooms_and_the_top_file() {
     for (file, text, violations) in [
-        ("topics/log.rs", "use crate::fleet::views::Views;", 1),
-        ("topics/log.rs", "use crate::fleet::{Control, state::ControlState, joining::{seal, Joining}};", 3),
+        ("topics/log.rs", "use crate::views::Views;", 1),
+        ("topics/log.rs", "use crate::{Control, state::ControlState, joining::{seal, Joining}};", 3),
         ("topics/mod.rs", "use super::{models, state};", 1),
-        ("state/mod.rs", "use crate::topics::EntryId;", 0),
+        ("state/mod.rs", "use tidegate_topics::EntryId;", 0),
         ("state/reports/mod.rs", "use super::super::topics;", 1),
-        ("mod.rs", "use self::views::Views;", 0),
+        ("lib.rs", "use self::views::Views;", 0),
         ("loose.rs", "", 1),
     ] {
-        let found = CLOUD_FLEET.violations(Path::new(file), text);
+        let found = CONTROL.violations(Path::new(file), text);
         assert_eq!(found.len(), violations, "{file}: {text}: {found:?}");
     }
 }
@@ -356,6 +338,23 @@ fn source_files_are_short_and_start_with_module_comment() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn module_with_a_folder_starts_in_its_mod_file() {
+    let files = sources(Path::new("src")).into_iter().chain(sources(Path::new("tests")));
+    let wrong: Vec<PathBuf> = files.filter(|path| path.with_extension("").is_dir()).collect();
+    assert!(wrong.is_empty(), "move each of {wrong:?} into its folder, as mod.rs");
+}
+
+#[test]
+fn no_crate_lies_inside_another() {
+    let files = sources(Path::new("src"));
+    let crates: BTreeSet<&Path> =
+        files.iter().map(|path| crate_of(path)).filter(|dir| dir.starts_with("src")).collect();
+    let wrong: Vec<_> =
+        crates.iter().filter(|dir| dir.ancestors().skip(1).any(|outer| crates.contains(outer))).collect();
+    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[test]

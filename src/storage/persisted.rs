@@ -101,7 +101,6 @@ impl<S: JournaledState> PersistentState<S> {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, S> {
-        // Poisoning is harmless: every change is applied in one step, so a panic cannot leave a partial one.
         self.state.lock()
     }
 

@@ -122,7 +122,6 @@ impl SharedJournal {
         }
     }
 
-    /// Locks the state. Poisoning is ignored, because every change is applied in one step.
     pub fn lock(&self) -> MutexGuard<'_, JournalState> {
         self.state.lock()
     }

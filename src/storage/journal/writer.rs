@@ -289,10 +289,11 @@ impl Writer {
     ) -> MutexGuard<'a, JournalState> {
         state.wake_at = appends;
         let asleep = |s: &mut JournalState| s.wake_at > 0;
-        let mut state = match timeout {
-            Some(timeout) => shared.changed.wait_timeout_while(state, timeout, asleep).0,
-            None => shared.changed.wait_while(state, asleep),
-        };
+        if let Some(timeout) = timeout {
+            shared.changed.wait_while_for(&mut state, asleep, timeout);
+        } else {
+            shared.changed.wait_while(&mut state, asleep);
+        }
         state.wake_at = 0;
         state
     }

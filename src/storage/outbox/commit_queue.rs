@@ -244,7 +244,8 @@ impl Queue {
     ) -> MutexGuard<'a, QueueState> {
         state.wake_at = wake_at;
         let few = |s: &mut QueueState| !s.has_enough() && !s.closed && !s.flush_requested;
-        self.changed.wait_timeout_while(state, timeout, few).0
+        self.changed.wait_while_for(&mut state, few, timeout);
+        state
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {

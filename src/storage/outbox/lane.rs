@@ -233,7 +233,6 @@ impl OutboxLane {
         }
     }
 
-    /// Locks the lane's state. Poisoning is ignored, because every change is applied in one step.
     pub fn state(&self) -> MutexGuard<'_, LaneState> {
         self.state.lock()
     }

@@ -79,9 +79,9 @@ impl MaintenanceSignal {
         let quiet = |r: &mut PendingSignals| !r.wake && !r.stop;
         let is_scheduled = || self.is_scheduled.load(Ordering::Acquire);
         let idle = |r: &mut PendingSignals| quiet(r) && !is_scheduled();
-        pending = self.changed.wait_timeout_while(pending, timeout, idle).0;
+        self.changed.wait_while_for(&mut pending, idle, timeout);
         if is_scheduled() {
-            pending = self.changed.wait_timeout_while(pending, PASS_DELAY, quiet).0;
+            self.changed.wait_while_for(&mut pending, quiet, PASS_DELAY);
         }
         self.is_scheduled.swap(false, Ordering::AcqRel);
         pending.wake = false;

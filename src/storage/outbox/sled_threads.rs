@@ -21,8 +21,7 @@ struct Park(usize);
 
 impl Wake for Park {
     fn wake(self: Arc<Self>) {
-        let allowed = ALLOWED.lock();
-        drop(RAISED.wait_while(allowed, |allowed| *allowed < self.0));
+        RAISED.wait_while(&mut ALLOWED.lock(), |allowed| *allowed < self.0);
     }
 }
 

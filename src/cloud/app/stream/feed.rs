@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
     use crate::stream::{Filter, Transport};
-    use tidegate_store::lane_writer::tests::{message, store_with};
+    use tidegate_store::lane_writer::testing::{message, store_with};
     use tidegate_store::observer::Observers;
 
     #[tokio::test]

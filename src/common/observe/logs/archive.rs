@@ -87,7 +87,7 @@ impl Archive {
             state.has_news = true;
             state.is_flushing = true;
             self.0.changed.notify_all();
-            drop(self.0.changed.wait_timeout_while(state, FLUSH_MAX, |state| state.is_flushing));
+            self.0.changed.wait_while_for(&mut state, |state| state.is_flushing, FLUSH_MAX);
         }
     }
 
@@ -108,7 +108,7 @@ impl Archive {
         let started = Instant::now();
         let mut budget = TokenBucket::with_burst(BYTES_PER_S, FILE_BYTES_MAX, Duration::ZERO);
         loop {
-            drop(self.0.changed.wait_while(self.lock(), |state| !state.has_news));
+            self.0.changed.wait_while(&mut self.lock(), |state| !state.has_news);
             let _moving = self.0.moving.lock();
             budget.refill(started.elapsed());
             let (text, was_flushing) = {

@@ -76,39 +76,64 @@ fn log_panics() {
 /// The names that may follow `tidegate::` in `log.level`, and the log targets that each of them selects.
 ///
 /// Every crate has a row. A row also lists the code in other crates that an operator knows by the same name.
-const PARTS: [(&str, &[&str]); 20] = [
+const PARTS: &[(&str, &[&str])] = &[
+    ("alerts", &["tidegate_alerts", "tidegate_analytics::alerts"]),
+    ("analytics", &["tidegate_analytics"]),
     ("api", &["tidegate_api", "tidegate_cloud::api"]),
+    ("audit", &["tidegate_audit"]),
+    ("backup", &["tidegate_backup"]),
     // The embedded broker. The MQTT broker is `mqtt`.
     ("broker", &["tidegate_broker"]),
     ("cli", &["tidegate_cli"]),
-    ("cloud", &["tidegate_cloud"]),
+    (
+        "cloud",
+        &[
+            "tidegate_cloud",
+            "tidegate_alerts",
+            "tidegate_audit",
+            "tidegate_backup",
+            "tidegate_clusters",
+            "tidegate_control",
+            "tidegate_history",
+            "tidegate_store",
+            "tidegate_topics",
+        ],
+    ),
+    ("clusters", &["tidegate_clusters"]),
     ("commands", &["tidegate_commands"]),
     ("common", &["tidegate_common"]),
     ("config", &["tidegate_config", "tidegate_edge::agents::config"]),
     ("console", &["tidegate_console"]),
+    ("control", &["tidegate_control"]),
     ("decode", &["tidegate_decode"]),
     ("downlink", &["tidegate_downlink"]),
     (
         "edge",
         &[
             "tidegate_edge",
+            "tidegate_analytics",
             "tidegate_commands",
             "tidegate_decode",
             "tidegate_downlink",
             "tidegate_identity",
+            "tidegate_ingest",
             "tidegate_membership",
             "tidegate_models",
             "tidegate_uplink",
         ],
     ),
     ("fleet", &["tidegate_fleet", "tidegate_control"]),
+    ("history", &["tidegate_history"]),
     ("identity", &["tidegate_identity"]),
+    ("ingest", &["tidegate_ingest"]),
     ("membership", &["tidegate_membership", "tidegate_control::joining"]),
     ("models", &["tidegate_models", "tidegate_edge::agents::models", "tidegate_control::models"]),
     ("mqtt", &["tidegate_mqtt", "tidegate_ingest::mqtt"]),
     ("pulsar", &["tidegate_pulsar"]),
     ("readings", &["tidegate_readings"]),
     ("storage", &["tidegate_storage"]),
+    ("store", &["tidegate_store"]),
+    ("topics", &["tidegate_topics"]),
     ("uplink", &["tidegate_uplink"]),
 ];
 

@@ -32,7 +32,6 @@ impl AssemblyLocks {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<Version>> {
-        // Poisoning is harmless, because every operation leaves the set consistent.
         self.0.lock()
     }
 }

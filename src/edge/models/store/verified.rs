@@ -38,7 +38,6 @@ impl VerifiedVersions {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Version, Arc<Manifest>>> {
-        // Poisoning is harmless, because every operation leaves the map consistent.
         self.0.lock()
     }
 }

@@ -380,7 +380,7 @@ impl SharedBroker {
     }
 
     fn lock(&self) -> MutexGuard<'_, LockedState> {
-        // Ignore poisoning: a panic in the broker closes only the connection that caused it. The state may be
+        // A panic in the broker closes only the connection that caused it. The state may be
         // incomplete, but that is better than a gateway that serves no one.
         self.0.state.lock()
     }
