@@ -309,7 +309,7 @@ fn source_code_imports_only_message_types_from_third_party_pulsar_crate() {
 fn is_marked_pure(path: &Path) -> bool {
     let text = fs::read_to_string(path).unwrap();
     let about = text.lines().map_while(|line| line.strip_prefix("//! "));
-    about.last().is_some_and(|last| last.ends_with("[pure]"))
+    about.last().is_some_and(|last| last.ends_with("`[pure]`"))
 }
 
 #[test]

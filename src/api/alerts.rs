@@ -1,4 +1,4 @@
-//! Alerts, silences and receivers: `/v1/alerts`. [pure]
+//! Alerts, silences and receivers: `/v1/alerts`. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The delivery audit of a sink: `/v1/audit`. [pure]
+//! The delivery audit of a sink: `/v1/audit`. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The `[[series]]` tables, the labels of devices, the alert rules and the receivers: `/v1/descriptions`. [pure]
+//! The `[[series]]` tables, the labels of devices, the alert rules and the receivers: `/v1/descriptions`. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

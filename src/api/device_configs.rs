@@ -1,4 +1,4 @@
-//! The configurations that operators set for devices, and who has fetched them: `/v1/device-configs`. [pure]
+//! The configurations that operators set for devices, and who has fetched them: `/v1/device-configs`. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 

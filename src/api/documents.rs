@@ -1,4 +1,4 @@
-//! Configuration documents and device lists: `/v1/documents` and `/v1/device-lists`. [pure]
+//! Configuration documents and device lists: `/v1/documents` and `/v1/device-lists`. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Erasures of stored data: `/v1/erasures`. [pure]
+//! Erasures of stored data: `/v1/erasures`. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

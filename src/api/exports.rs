@@ -1,4 +1,4 @@
-//! The progress of an export: `/v1/exports`. [pure]
+//! The progress of an export: `/v1/exports`. `[pure]`
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! The state of a gateway: `/v1/gateways`. [pure]
+//! The state of a gateway: `/v1/gateways`. `[pure]`
 
 use std::collections::BTreeMap;
 

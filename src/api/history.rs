@@ -1,4 +1,4 @@
-//! Devices with their series and events: `/v1/devices`, `/v1/series`, `/v1/comparison` and `/v1/events`. [pure]
+//! Devices with their series and events: `/v1/devices`, `/v1/series`, `/v1/comparison` and `/v1/events`. `[pure]`
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

@@ -1,4 +1,4 @@
-//! The signed items that gateways use, or may get with a rollback or by joining: `/v1/in-use`. [pure]
+//! The signed items that gateways use, or may get with a rollback or by joining: `/v1/in-use`. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

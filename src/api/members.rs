@@ -1,4 +1,4 @@
-//! Which machine has which name: join tokens, unknown keys, and changes to a gateway. [pure]
+//! Which machine has which name: join tokens, unknown keys, and changes to a gateway. `[pure]`
 
 use std::collections::BTreeMap;
 

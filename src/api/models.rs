@@ -1,4 +1,4 @@
-//! Model versions, and how they get to gateways: `/v1/models`. A release is a model too. [pure]
+//! Model versions, and how they get to gateways: `/v1/models`. A release is a model too. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Operators, their roles and the log of their requests: `/v1/operator`, `/v1/operators` and `/v1/operator-log`. [pure]
+//! Operators, their roles and the log of their requests: `/v1/operator`, `/v1/operators` and `/v1/operator-log`.
+//! `[pure]`
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Replays of the events that the broker still holds: `/v1/replays`. [pure]
+//! Replays of the events that the broker still holds: `/v1/replays`. `[pure]`
 
 use std::collections::BTreeMap;
 

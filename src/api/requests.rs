@@ -1,4 +1,4 @@
-//! Commands for a device and requests to a gateway, which the cloud signs and passes on. [pure]
+//! Commands for a device and requests to a gateway, which the cloud signs and passes on. `[pure]`
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

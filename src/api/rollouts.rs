@@ -1,5 +1,5 @@
 //! Rollouts and their log: `/v1/rollouts`. The log and its snapshots also store [`Audience`], [`Stage`] and
-//! [`Verdict`]. [pure]
+//! [`Verdict`]. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

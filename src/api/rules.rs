@@ -1,4 +1,4 @@
-//! The fleet's alert rules and receivers: `/v1/alerts/rules`, `/v1/alerts/receivers` and `/v1/alerts/dry-run`. [pure]
+//! The fleet's alert rules and receivers: `/v1/alerts/rules`, `/v1/alerts/receivers` and `/v1/alerts/dry-run`. `[pure]`
 //!
 //! Both are changed through [`crate::descriptions`].
 

@@ -1,4 +1,4 @@
-//! The state of one cloud process: `/v1/status`, `/v1/forecast`, `/healthz` and `/readyz`. [pure]
+//! The state of one cloud process: `/v1/status`, `/v1/forecast`, `/healthz` and `/readyz`. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The set of entries that a subscription has acknowledged. [pure]
+//! The set of entries that a subscription has acknowledged. `[pure]`
 
 use std::collections::BTreeMap;
 use std::ops::Range;

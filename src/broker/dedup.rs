@@ -1,4 +1,4 @@
-//! Deduplicates a topic's entries with Pulsar's rule. [pure]
+//! Deduplicates a topic's entries with Pulsar's rule. `[pure]`
 //!
 //! An entry is a duplicate if its *lowest* sequence ID is not above the highest one accepted from its producer.
 

@@ -1,5 +1,5 @@
 //! An entry (a message, a batch or a chunk), and the few fields of its metadata that the broker needs. The entry's
-//! bytes are stored and delivered as the producer sent them. [pure]
+//! bytes are stored and delivered as the producer sent them. `[pure]`
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

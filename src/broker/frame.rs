@@ -1,4 +1,4 @@
-//! Encodes and decodes the commands in Pulsar's frames, whose layout `tidegate_pulsar::wire::frame` describes. [pure]
+//! Encodes and decodes the commands in Pulsar's frames, whose layout `tidegate_pulsar::wire::frame` describes. `[pure]`
 //!
 //! A `BaseCommand` has a type, and one field whose number equals that type. The broker reads and writes these two
 //! directly, because the generated struct has room for all commands at once and takes kilobytes.

@@ -1,4 +1,4 @@
-//! Parses topic names. [pure]
+//! Parses topic names. `[pure]`
 
 use pulsar::message::proto::ServerError;
 

@@ -1,4 +1,4 @@
-//! Decides which producers may write to a topic, by Pulsar's access modes. [pure]
+//! Decides which producers may write to a topic, by Pulsar's access modes. `[pure]`
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

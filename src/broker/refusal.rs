@@ -1,4 +1,4 @@
-//! The error with which the broker answers a request. [pure]
+//! The error with which the broker answers a request. `[pure]`
 
 use pulsar::message::proto::ServerError;
 

@@ -1,4 +1,4 @@
-//! Parses the JSON that clients send, and accepts only an object where a struct is expected. [pure]
+//! Parses the JSON that clients send, and accepts only an object where a struct is expected. `[pure]`
 //!
 //! Serde also fills a struct from an array, by position, and gives the missing fields their defaults. `[]` would then
 //! be a valid request. The types here forward every call to serde_json, and deny arrays for structs at any depth.

@@ -1,4 +1,4 @@
-//! Server-side WebSocket framing (RFC 6455 §5). Frames are decoded in place, without buffering their payload. [pure]
+//! Server-side WebSocket framing (RFC 6455 §5). Frames are decoded in place, without buffering their payload. `[pure]`
 //!
 //! Used by MQTT over WebSocket (`ingest::mqtt::websocket`) and by the cloud's live stream (`cloud::stream`).
 //!

@@ -1,4 +1,4 @@
-//! Serves the gateway's status page and the cloud's web console from files embedded in the binary. [pure]
+//! Serves the gateway's status page and the cloud's web console from files embedded in the binary. `[pure]`
 //!
 //! ```text
 //! common.js  style.css                 both

@@ -1,4 +1,4 @@
-//! What a gateway reports about its alert rules and its episodes. [pure]
+//! What a gateway reports about its alert rules and its episodes. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

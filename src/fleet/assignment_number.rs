@@ -1,4 +1,4 @@
-//! Assignment numbers, which put a gateway's assignments in order. [pure]
+//! Assignment numbers, which put a gateway's assignments in order. `[pure]`
 
 use std::fmt;
 

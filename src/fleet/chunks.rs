@@ -1,4 +1,4 @@
-//! Splits a model file into content-defined chunks, so that an edit changes only the chunks it touches. [pure]
+//! Splits a model file into content-defined chunks, so that an edit changes only the chunks it touches. `[pure]`
 //!
 //! Uses FastCDC 2020 (Xia et al., "The Design of Fast Content-Defined Chunking for Data Deduplication Based Storage
 //! Systems"). Readers rely on the index alone, so the chunk boundaries are not part of the format.

@@ -1,5 +1,5 @@
 //! Computes the contents of a model version's pack: the chunks that no stored earlier version has, grouped into
-//! pieces. [pure]
+//! pieces. `[pure]`
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 

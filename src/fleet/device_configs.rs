@@ -1,4 +1,5 @@
-//! The configurations that the center has set for the devices of one gateway, and the gateway's report on them. [pure]
+//! The configurations that the center has set for the devices of one gateway, and the gateway's report on them.
+//! `[pure]`
 //!
 //! The cloud sends a gateway its whole *set* whenever the heartbeat names another one. Both then know the devices, so
 //! the heartbeat needs only one bit for each, in the order of their names.

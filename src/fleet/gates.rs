@@ -1,4 +1,4 @@
-//! Evaluates rollout gates: limits on what a gateway measures for a new model version. [pure]
+//! Evaluates rollout gates: limits on what a gateway measures for a new model version. `[pure]`
 //!
 //! Measurements are per gateway and start when the version begins scoring there. The denominator of a share is never
 //! less than [`Gates::events_min`]. One bad event among the first few therefore does not fail a gate, but the gate

@@ -1,4 +1,4 @@
-//! BLAKE3 hashes, which identify and verify chunks and whole model files. [pure]
+//! BLAKE3 hashes, which identify and verify chunks and whole model files. `[pure]`
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What a gateway knows about its own condition. Its status page and its heartbeats show the same problems. [pure]
+//! What a gateway knows about its own condition. Its status page and its heartbeats show the same problems. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The index of a model version: its chunks in file order, and the pack and piece that hold each one. [pure]
+//! The index of a model version: its chunks in file order, and the pack and piece that hold each one. `[pure]`
 //!
 //! ```text
 //! "TGMI" 1  name length u8  name  version u64  size u64  blake3 [32]

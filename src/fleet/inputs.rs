@@ -1,4 +1,4 @@
-//! The inputs of a model, as its signed manifest and `tidegate export` have them. [pure]
+//! The inputs of a model, as its signed manifest and `tidegate export` have them. `[pure]`
 //!
 //! ```json
 //! {"columns":["current","mean(current,30)"],"missing":"nan","score_output":"probabilities","score_column":1}

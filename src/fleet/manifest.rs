@@ -1,4 +1,4 @@
-//! The model manifest: a signed description of a model version's size, hash and format. [pure]
+//! The model manifest: a signed description of a model version's size, hash and format. `[pure]`
 //!
 //! ```json
 //! {"name":"press-anomaly","version":7,"format":"onnx","size":52428800,"blake3":"<64 hexadecimal digits>",

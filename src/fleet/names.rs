@@ -1,4 +1,4 @@
-//! Validates device names, command names, command IDs and content types. [pure]
+//! Validates device names, command names, command IDs and content types. `[pure]`
 
 /// Maximum length of a device name in bytes. The name appears in paths, topics and every record about the device.
 pub const DEVICE_BYTES_MAX: usize = 256;

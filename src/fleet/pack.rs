@@ -1,4 +1,4 @@
-//! Encodes and decodes packs: the messages that carry a model version's manifest, index and new chunks. [pure]
+//! Encodes and decodes packs: the messages that carry a model version's manifest, index and new chunks. `[pure]`
 //!
 //! ```text
 //! every message   "TGMP" 1  kind u8  position u32  message count u32  …

@@ -1,4 +1,4 @@
-//! The plan of a rollout: its waves and failure thresholds. [pure]
+//! The plan of a rollout: its waves and failure thresholds. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

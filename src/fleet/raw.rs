@@ -1,4 +1,4 @@
-//! What a gateway says about its *raw events*: those that stay on its disk, because summaries stand for them. [pure]
+//! What a gateway says about its *raw events*: those that stay on its disk, because summaries stand for them. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Reason codes that a gateway reports when it rejects or reverts a configuration. [pure]
+//! Reason codes that a gateway reports when it rejects or reverts a configuration. `[pure]`
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigFailureReason {

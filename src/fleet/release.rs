@@ -1,4 +1,4 @@
-//! Releases of Tidegate itself: which programs they have, and which gateways may take them. [pure]
+//! Releases of Tidegate itself: which programs they have, and which gateways may take them. `[pure]`
 //!
 //! A release travels like a model. It is one version of the reserved model [`NAME`], whose file is the JSON of a
 //! [`Release`]. Each program, and each patch from an earlier program, is a version of the reserved model [`FILES`]. A

@@ -1,4 +1,4 @@
-//! The signed reports that a gateway sends to the cloud about its state and its assignments. [pure]
+//! The signed reports that a gateway sends to the cloud about its state and its assignments. `[pure]`
 //!
 //! ```text
 //! {"gateway":"press-7","incarnation":"…","what":{"present":{…}}}                             the report

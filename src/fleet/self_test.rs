@@ -1,4 +1,4 @@
-//! A model's self-test: input rows in its manifest, with the answers that the model gave in training. [pure]
+//! A model's self-test: input rows in its manifest, with the answers that the model gave in training. `[pure]`
 //!
 //! ```json
 //! {"inputs":[[20.5,0.1],[null,3.2]],"outputs":{"label":[0,1],"probabilities":[[0.9,0.1],[0.2,0.8]]}}

@@ -1,4 +1,4 @@
-//! The error for a text that is not the value that it should be. [pure]
+//! The error for a text that is not the value that it should be. `[pure]`
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SyntaxError {

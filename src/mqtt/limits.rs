@@ -1,4 +1,4 @@
-//! Derives the broker's limits from `edge.toml`. [pure]
+//! Derives the broker's limits from `edge.toml`. `[pure]`
 
 use crate::broker::{Limits, MemoryLimit};
 use tidegate_config::EdgeConfig;

@@ -1,4 +1,4 @@
-//! Decides which topics a device may publish and subscribe to, and for which subjects it may send events. [pure]
+//! Decides which topics a device may publish and subscribe to, and for which subjects it may send events. `[pure]`
 //!
 //! A topic pattern is a topic filter (MQTT 5.0 §4.7, 3.1.1 §4.7) whose levels may contain `{device}`, a placeholder for
 //! the client's name. The name is compared literally and never acts as a wildcard.

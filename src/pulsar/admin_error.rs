@@ -1,4 +1,4 @@
-//! Errors of the Pulsar admin API, each with its cause and a remedy for the operator. [pure]
+//! Errors of the Pulsar admin API, each with its cause and a remedy for the operator. `[pure]`
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Computes Murmur3 (x86, 32 bits, seed 0) the way Pulsar clients do to choose a partition. [pure]
+//! Computes Murmur3 (x86, 32 bits, seed 0) the way Pulsar clients do to choose a partition. `[pure]`
 //!
 //! Default hashes differ between clients (Java: `String.hashCode`, Python and C++: `boost::hash`), but all offer this
 //! one as `Murmur3_32Hash`. A producer in another language must select it to preserve a lane's per-key order. The hash

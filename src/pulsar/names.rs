@@ -1,4 +1,4 @@
-//! The names that Tidegate uses in Pulsar: namespaces, topics, producers and message properties. [pure]
+//! The names that Tidegate uses in Pulsar: namespaces, topics, producers and message properties. `[pure]`
 
 pub use crate::shard::Shard;
 

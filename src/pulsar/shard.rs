@@ -1,4 +1,4 @@
-//! Divides a fleet, so that no namespace and no topic of the control plane grows with it. [pure]
+//! Divides a fleet, so that no namespace and no topic of the control plane grows with it. `[pure]`
 //!
 //! Pulsar keeps all permissions of a namespace in one record, which each grant rewrites. A gateway gets its shard when
 //! it joins, and keeps it. Shards can therefore be added at any time, and serve the gateways that join afterward.

@@ -1,4 +1,4 @@
-//! The one definition of a reading. Charts, exports and alerts all use it, so they cannot disagree. [pure]
+//! The one definition of a reading. Charts, exports and alerts all use it, so they cannot disagree. `[pure]`
 //!
 //! An *event* is what a device sent. A *reading* is one value in it, with its series, time and unit.
 //!

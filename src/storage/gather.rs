@@ -1,4 +1,4 @@
-//! Delays a group commit briefly, so that the callers of the previous commit can append again. [pure]
+//! Delays a group commit briefly, so that the callers of the previous commit can append again. `[pure]`
 //!
 //! Without this wait every second commit would contain only the fastest caller's data. A single caller never waits.
 

@@ -1,4 +1,4 @@
-//! Fields of Pulsar's protocol that the `pulsar` crate's generated types do not have yet. [pure]
+//! Fields of Pulsar's protocol that the `pulsar` crate's generated types do not have yet. `[pure]`
 
 use prost::Message;
 

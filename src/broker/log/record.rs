@@ -1,4 +1,4 @@
-//! The format of the records in a segment file. Only zeros that were written ahead may follow them. [pure]
+//! The format of the records in a segment file. Only zeros that were written ahead may follow them. `[pure]`
 //!
 //! ```text
 //! head      length 4 | entry ID 4 | settled 4 | CRC of the body 4 | CRC of salt, position and the 16 bytes before 4

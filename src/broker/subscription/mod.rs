@@ -1,4 +1,4 @@
-//! A subscription: its consumers, their acknowledgments, and which consumer gets which entry. [pure]
+//! A subscription: its consumers, their acknowledgments, and which consumer gets which entry. `[pure]`
 //!
 //! Exclusive and Failover subscriptions send everything to one consumer, and rewind when it changes. Shared and
 //! `Key_Shared` subscriptions track each entry (`shared`).

@@ -1,4 +1,4 @@
-//! Spreads entries over the consumers of a Shared or `Key_Shared` subscription. [pure]
+//! Spreads entries over the consumers of a Shared or `Key_Shared` subscription. `[pure]`
 //!
 //! Two rules keep a key's order while consumers join and leave. An entry waits while another consumer has
 //! unacknowledged entries of its hash, and while an earlier entry of its hash waits.

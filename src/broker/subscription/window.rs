@@ -1,4 +1,4 @@
-//! The entries that a subscription holds in memory, from the latest commit or from a disk read. [pure]
+//! The entries that a subscription holds in memory, from the latest commit or from a disk read. `[pure]`
 
 use std::collections::VecDeque;
 use std::ops::Range;

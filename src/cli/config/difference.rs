@@ -1,4 +1,4 @@
-//! Compares the settings of two documents as they are written. [pure]
+//! Compares the settings of two documents as they are written. `[pure]`
 //!
 //! Keys have the form that `config set` takes: `log.level`, or `modbus.freezer.url` in an array of tables.
 

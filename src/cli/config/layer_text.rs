@@ -1,4 +1,4 @@
-//! Changes single keys in the text of a document, and keeps its comments. [pure]
+//! Changes single keys in the text of a document, and keeps its comments. `[pure]`
 
 use std::fmt;
 

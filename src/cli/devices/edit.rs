@@ -1,4 +1,4 @@
-//! Edits the devices file. [pure]
+//! Edits the devices file. `[pure]`
 //!
 //! `toml_edit` locates entries and keys, and an edit replaces only their lines. Printing the whole document instead
 //! would change its line endings and drop the comments above a deleted key.

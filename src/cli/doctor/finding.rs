@@ -1,4 +1,4 @@
-//! Findings of `tidegate doctor` and their text output. A finding has a state, a consequence and a remedy. [pure]
+//! Findings of `tidegate doctor` and their text output. A finding has a state, a consequence and a remedy. `[pure]`
 
 use std::borrow::Cow;
 use std::fmt::Write as _;

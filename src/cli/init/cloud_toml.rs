@@ -1,4 +1,4 @@
-//! The `cloud.toml` that `tidegate init` writes, and the example that it may replace. [pure]
+//! The `cloud.toml` that `tidegate init` writes, and the example that it may replace. `[pure]`
 
 use super::staging::Place;
 use super::{BUNDLE_FILE, InitArgs, OPERATORS_FILE, SERVICE_DIR};

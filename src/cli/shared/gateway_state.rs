@@ -1,4 +1,4 @@
-//! Describes a gateway's reported state in words. [pure]
+//! Describes a gateway's reported state in words. `[pure]`
 
 use super::text::lasted;
 use tidegate_api::gateways::{GatewayView, ModelsView, RunningView};

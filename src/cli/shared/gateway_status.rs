@@ -1,4 +1,4 @@
-//! The parts of a gateway's `/v1/status` that commands read. [pure]
+//! The parts of a gateway's `/v1/status` that commands read. `[pure]`
 //!
 //! These are not the gateway's own types. After an upgrade, the installed program asks a gateway of another version, so
 //! every field may be missing. A test compares their names with the gateway's OpenAPI document.

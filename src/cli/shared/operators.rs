@@ -1,4 +1,4 @@
-//! Creates operators' tokens, and edits the text of the operators file. [pure]
+//! Creates operators' tokens, and edits the text of the operators file. `[pure]`
 
 use super::bundle::SignedBundle;
 use tidegate_fleet::artifact::Sha256Digest;

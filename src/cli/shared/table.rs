@@ -1,4 +1,4 @@
-//! Formats rows as a table. [pure]
+//! Formats rows as a table. `[pure]`
 
 use std::fmt::Write as _;
 

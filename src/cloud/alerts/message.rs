@@ -1,4 +1,4 @@
-//! Formats notifications for each kind of receiver, within its limits. [pure]
+//! Formats notifications for each kind of receiver, within its limits. `[pure]`
 
 use serde_json::{Map, Value, json};
 

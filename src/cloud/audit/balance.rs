@@ -1,4 +1,4 @@
-//! Explains the events of a stream that have not arrived: lost, waiting, accepted, or else missing. [pure]
+//! Explains the events of a stream that have not arrived: lost, waiting, accepted, or else missing. `[pure]`
 //!
 //! A gateway evicts events that it cannot keep, including some that the broker had already stored when the link failed.
 //! So an event counts as lost only if it was reported *and* did not arrive.

@@ -1,4 +1,4 @@
-//! Detects duplicates, in bounded memory, for streams that exceed the checkpoint's limits. [pure]
+//! Detects duplicates, in bounded memory, for streams that exceed the checkpoint's limits. `[pure]`
 //!
 //! Anyone with write access to a topic can invent any number of streams, so the cache is a segmented LRU. A new stream
 //! starts on probation. After enough events it becomes protected, and new streams can no longer evict it.

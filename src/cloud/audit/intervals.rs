@@ -1,4 +1,4 @@
-//! Stores a set of sequence numbers as intervals, which is compact when they arrive mostly in order. [pure]
+//! Stores a set of sequence numbers as intervals, which is compact when they arrive mostly in order. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Tracks, per stream, which sequence numbers arrived, were duplicated, are missing or came out of order. The result
-//! also drives deduplication. [pure]
+//! also drives deduplication. `[pure]`
 //!
 //! A stream is one lane of one gateway, and consists of runs. The invariant is: acknowledged = delivered + lost +
 //! waiting + accepted + missing. One audit covers all partitions of a lane, because a cloned gateway or a failover can

@@ -1,4 +1,4 @@
-//! Finds the runs that lie on one disk. [pure]
+//! Finds the runs that lie on one disk. `[pure]`
 //!
 //! Each run names its predecessor. With copies of a disk the runs form a tree, and a run that has a successor may
 //! still grow on another machine.

@@ -1,4 +1,4 @@
-//! Holds the ranges of events that a gateway reports as lost. [pure]
+//! Holds the ranges of events that a gateway reports as lost. `[pure]`
 
 use tidegate_fleet::report::LostEvents;
 

@@ -1,4 +1,4 @@
-//! Remembers the settled runs of a stream in a few bytes each. [pure]
+//! Remembers the settled runs of a stream in a few bytes each. `[pure]`
 //!
 //! An old report that is read again, or an old image of the gateway's disk, can name a run years after its end. The
 //! audit must then know that it has counted this run.

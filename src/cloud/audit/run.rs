@@ -1,4 +1,4 @@
-//! Tracks the sequence numbers of one run of a gateway. [pure]
+//! Tracks the sequence numbers of one run of a gateway. `[pure]`
 
 use std::fmt;
 

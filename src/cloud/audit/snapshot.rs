@@ -1,4 +1,4 @@
-//! Serializes the audit of one stream. Numbers are LEB128, and texts and lists start with their length. [pure]
+//! Serializes the audit of one stream. Numbers are LEB128, and texts and lists start with their length. `[pure]`
 
 use prost::encoding::encode_varint;
 

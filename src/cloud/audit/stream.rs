@@ -1,4 +1,4 @@
-//! Tracks the runs of one lane of one gateway, and retires those that are settled. [pure]
+//! Tracks the runs of one lane of one gateway, and retires those that are settled. `[pure]`
 
 use super::balance::{self, RunBalance};
 use super::lineage;

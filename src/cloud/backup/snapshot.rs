@@ -1,4 +1,4 @@
-//! The list of everything in a backup, and the rule for deleting objects. [pure]
+//! The list of everything in a backup, and the rule for deleting objects. `[pure]`
 //!
 //! Objects are numbered in the order of their writing, and a snapshot's own object is the last of its round.
 //!

@@ -1,4 +1,4 @@
-//! Describes the operators' changes among the messages of the fleet's topics. [pure]
+//! Describes the operators' changes among the messages of the fleet's topics. `[pure]`
 
 use tidegate_api::operators::OperatorLogEntry;
 use tidegate_common::sys::text::{escape, shorten};

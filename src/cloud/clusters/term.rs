@@ -1,4 +1,4 @@
-//! Chooses the cluster that a cloud process works with. [pure]
+//! Chooses the cluster that a cloud process works with. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

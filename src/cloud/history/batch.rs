@@ -1,4 +1,4 @@
-//! Collects the readings of many events in memory, grouped by gateway, device and series. [pure]
+//! Collects the readings of many events in memory, grouped by gateway, device and series. `[pure]`
 //!
 //! The tables' markers for "no value" apply here. Numbers are not scaled, so that a new scale applies to all the past.
 

@@ -1,4 +1,4 @@
-//! What the fleet knows about devices beyond their readings: labels, groups, rules and alerts. [pure]
+//! What the fleet knows about devices beyond their readings: labels, groups, rules and alerts. `[pure]`
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

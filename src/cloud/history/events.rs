@@ -1,4 +1,4 @@
-//! Collects the newest events of a device, within limits on their number and size. [pure]
+//! Collects the newest events of a device, within limits on their number and size. `[pure]`
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

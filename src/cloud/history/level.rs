@@ -1,4 +1,4 @@
-//! The three resolutions at which history keeps every series. [pure]
+//! The three resolutions at which history keeps every series. `[pure]`
 //!
 //! A *bucket* is the summary of a series in one step of a level. Its *slot* is the step's start in Unix milliseconds,
 //! divided by the step's length.

@@ -1,4 +1,4 @@
-//! A map from names to values that is fast if the names come in the same order again and again. [pure]
+//! A map from names to values that is fast if the names come in the same order again and again. `[pure]`
 //!
 //! A device sends the same series in each event, and stored events are sorted by device.
 

@@ -1,4 +1,4 @@
-//! Combines the summaries that gateways send with single readings. [pure]
+//! Combines the summaries that gateways send with single readings. `[pure]`
 //!
 //! A summary stands for the readings of one *window*, and cannot be split. Only *fetched* raw events can take its place.
 

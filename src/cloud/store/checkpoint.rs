@@ -1,5 +1,5 @@
 //! Records which sequence numbers of a lane a sink has stored, and how far each partition was read. The sink commits
-//! this checkpoint atomically with the events, so neither is ever ahead of the other. [pure]
+//! this checkpoint atomically with the events, so neither is ever ahead of the other. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Limits the number of events per commit after a commit has failed. [pure]
+//! Limits the number of events per commit after a commit has failed. `[pure]`
 //!
 //! A server can refuse a batch although it takes each event of it: the batch needs too many locks or partitions, too
 //! much memory or time, or is too large for a proxy. Such errors differ by server and version, so every failure lowers

@@ -1,4 +1,4 @@
-//! Detects entries that Pulsar skipped after the stored position. [pure]
+//! Detects entries that Pulsar skipped after the stored position. `[pure]`
 //!
 //! An acknowledgment covers all earlier entries, so an undetected skip loses events. Pulsar 4.0.7 skips entries of a
 //! Failover subscription in two ways (`PersistentDispatcherSingleActiveConsumer`, `OpReadEntry`):

@@ -1,4 +1,4 @@
-//! Encodes an event as one line of NDJSON, and extracts the fields that database sinks also use. [pure]
+//! Encodes an event as one line of NDJSON, and extracts the fields that database sinks also use. `[pure]`
 //!
 //! [`Readable`] decides whether the data becomes JSON, a JSON string or `data_base64`. A message from any Pulsar client
 //! becomes an event. Pulsar metadata that has no field of its own is added to `properties`, as `pulsar.NAME`.

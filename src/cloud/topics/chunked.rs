@@ -1,4 +1,4 @@
-//! Joins the chunks of a message that a Pulsar client has split because of its size (PIP-37). [pure]
+//! Joins the chunks of a message that a Pulsar client has split because of its size (PIP-37). `[pure]`
 //!
 //! Incomplete messages exist only in memory. So no entry may be acknowledged between the first and the last chunk of a
 //! message: after a crash, Pulsar must deliver all chunks again. A chunk that cannot be joined is passed on as it is.

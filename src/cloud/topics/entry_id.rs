@@ -1,4 +1,4 @@
-//! Identifies an entry in a topic. [pure]
+//! Identifies an entry in a topic. `[pure]`
 
 use pulsar::message::proto::MessageIdData;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
 //! Tracks a consumer's flow permits to keep its prefetch window filled. `pulsar::wire::permits` describes how the
-//! broker counts them. [pure]
+//! broker counts them. `[pure]`
 
 use pulsar::message::proto::BaseCommand;
 

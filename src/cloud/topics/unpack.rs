@@ -1,4 +1,4 @@
-//! Unpacks topic entries, such as compressed batches, within the limits of the cloud mode. [pure]
+//! Unpacks topic entries, such as compressed batches, within the limits of the cloud mode. `[pure]`
 
 use pulsar::message::proto::{CompressionType, MessageMetadata};
 use tidegate_pulsar::names;

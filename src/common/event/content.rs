@@ -1,4 +1,4 @@
-//! Defines which parts of an event are compared to detect a duplicate. [pure]
+//! Defines which parts of an event are compared to detect a duplicate. `[pure]`
 //!
 //! A sender that gets no response retries with the same ID. But a device that restarts its ID counter at 1 after a
 //! reboot reuses an ID for a different event, which must not be lost. An event is therefore a duplicate only if its

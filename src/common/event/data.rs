@@ -1,5 +1,5 @@
 //! Decides whether an event's data is JSON, text or binary. Sinks, the command line and models all use this
-//! rule. [pure]
+//! rule. `[pure]`
 //!
 //! | content type | the data is |
 //! |---|---|

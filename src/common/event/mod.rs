@@ -1,4 +1,4 @@
-//! The CloudEvents 1.0 event type with its limits and on-disk format, plus MQTT topic matching. [pure]
+//! The CloudEvents 1.0 event type with its limits and on-disk format, plus MQTT topic matching. `[pure]`
 
 pub mod content;
 pub mod data;

@@ -1,4 +1,4 @@
-//! Wildcard matching for event types. [pure]
+//! Wildcard matching for event types. `[pure]`
 
 /// Returns whether `text` matches `pattern`, in which `*` matches zero or more characters and everything else is
 /// literal.

@@ -1,4 +1,4 @@
-//! Binary encoding of an event on disk. [pure]
+//! Binary encoding of an event on disk. `[pure]`
 //!
 //! ```text
 //! length u32 · crc32 u32 · version u8 · flags u8 · time i64 (ns) ·

@@ -1,4 +1,4 @@
-//! Repairs single values in a device's JSON that would make common parsers or PostgreSQL refuse all of it. [pure]
+//! Repairs single values in a device's JSON that would make common parsers or PostgreSQL refuse all of it. `[pure]`
 //!
 //! Nothing here judges the structure. Callers parse the result, and keep the original if that fails.
 

@@ -1,4 +1,4 @@
-//! UTC timestamps with nanosecond precision, formatted as RFC 3339 as CloudEvents requires. [pure]
+//! UTC timestamps with nanosecond precision, formatted as RFC 3339 as CloudEvents requires. `[pure]`
 
 use chrono::{DateTime, SecondsFormat};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

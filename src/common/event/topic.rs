@@ -1,4 +1,4 @@
-//! Validation and matching of MQTT topic names and topic filters (MQTT 5.0 §4.7, 3.1.1 §4.7). [pure]
+//! Validation and matching of MQTT topic names and topic filters (MQTT 5.0 §4.7, 3.1.1 §4.7). `[pure]`
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Parses W3C Trace Context and stores it in the attributes of the CloudEvents "Distributed Tracing" extension. [pure]
+//! Parses W3C Trace Context and stores it in the attributes of the CloudEvents "Distributed Tracing" extension.
+//! `[pure]`
 //!
 //! The attributes record where the event originated and are never changed in transit. An invalid trace context is
 //! ignored (Trace Context §3.2.2.3) and never causes an event to be rejected.

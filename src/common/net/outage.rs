@@ -1,4 +1,4 @@
-//! Decides when a failed link is tried again. [pure]
+//! Decides when a failed link is tried again. `[pure]`
 //!
 //! A short outage should end within a second, and a long one should cost little data. So the wait grows with the
 //! outage, and never exceeds a tenth of it.

@@ -1,4 +1,4 @@
-//! Lists every limit for which a client can be refused, with the remedy. [pure]
+//! Lists every limit for which a client can be refused, with the remedy. `[pure]`
 //!
 //! `docs/reference/limits.md` has the same list, and [`super::refusals`] reports the refusals.
 

@@ -1,5 +1,5 @@
 //! Keeps web pages of other sites away from the gateway and the cloud, and tells local clients from proxied
-//! ones. [pure]
+//! ones. `[pure]`
 //!
 //! Any page can make a visitor's browser send requests into the visitor's network. It has two ways:
 //!

@@ -1,4 +1,4 @@
-//! Slows down password guessing with an exponential lockout per client address and user name. [pure]
+//! Slows down password guessing with an exponential lockout per client address and user name. `[pure]`
 //!
 //! IPv6 addresses are grouped by /64 prefix, because a single host or home network controls an entire /64.
 

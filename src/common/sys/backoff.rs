@@ -1,4 +1,4 @@
-//! Retry delays: capped exponential backoff with jitter. A gateway's links use `net::Outage` instead. [pure]
+//! Retry delays: capped exponential backoff with jitter. A gateway's links use `net::Outage` instead. `[pure]`
 
 use std::time::Duration;
 

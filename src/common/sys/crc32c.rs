@@ -1,4 +1,4 @@
-//! CRC-32C with a single lookup table shared by all users. [pure]
+//! CRC-32C with a single lookup table shared by all users. `[pure]`
 
 use crc::{CRC_32_ISCSI, Crc, Table};
 

@@ -1,4 +1,4 @@
-//! SHA-256 of bytes in memory. [pure]
+//! SHA-256 of bytes in memory. `[pure]`
 
 use ring::digest::{SHA256, digest};
 

@@ -1,4 +1,4 @@
-//! Converts durations to whole milliseconds. A duration that does not fit becomes the largest value. [pure]
+//! Converts durations to whole milliseconds. A duration that does not fit becomes the largest value. `[pure]`
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Fair share of a limited resource: one holder may have at most a fixed multiple of what is still free. [pure]
+//! Fair share of a limited resource: one holder may have at most a fixed multiple of what is still free. `[pure]`
 //!
 //! No holder can take everything, and the number of holders does not have to be known.
 

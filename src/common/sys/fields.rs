@@ -1,4 +1,5 @@
-//! Reads and writes the fields of binary records: little-endian integers and length-prefixed strings and bytes. [pure]
+//! Reads and writes the fields of binary records: little-endian integers and length-prefixed strings and bytes.
+//! `[pure]`
 
 /// Reads fields from the front of a slice. Each method returns `None` if the input is too short or invalid.
 #[derive(Clone, Copy, Debug)]

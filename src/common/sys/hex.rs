@@ -1,4 +1,4 @@
-//! Lowercase hexadecimal encoding and decoding. [pure]
+//! Lowercase hexadecimal encoding and decoding. `[pure]`
 
 /// Decodes exactly `N` bytes from lowercase hexadecimal digits.
 pub fn parse_hex<const N: usize>(text: &str) -> Option<[u8; N]> {

@@ -1,4 +1,4 @@
-//! Shortens text, and escapes and masks it for logs and terminals. [pure]
+//! Shortens text, and escapes and masks it for logs and terminals. `[pure]`
 
 use std::borrow::Cow;
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! Token bucket rate limiter. [pure]
+//! Token bucket rate limiter. `[pure]`
 //!
 //! A request for more tokens than the capacity waits until the bucket is full and then takes the level below zero. This
 //! allows large batches while preserving the average rate.

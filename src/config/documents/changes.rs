@@ -1,4 +1,4 @@
-//! Compares a new configuration with the running one and determines which changes apply without a restart. [pure]
+//! Compares a new configuration with the running one and determines which changes apply without a restart. `[pure]`
 //!
 //! Such a change is called *live*. [`EdgeConfig::with_changes_of`] decides which keys are live.
 

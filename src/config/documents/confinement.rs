@@ -1,5 +1,5 @@
 //! Confines a pushed document to the files that the local configuration names, and keeps the gateway's secrets from
-//! servers that the document chooses. [pure]
+//! servers that the document chooses. `[pure]`
 //!
 //! The *overlaid* configuration is the local one with the document laid over it. A `Reference` is a file, secret or
 //! server that one of its keys names. There are two rules:

@@ -1,4 +1,4 @@
-//! Compares two configurations or two pushed documents key by key, independent of file layout. [pure]
+//! Compares two configurations or two pushed documents key by key, independent of file layout. `[pure]`
 //!
 //! Each side is flattened into a list of entries, one per key, and the two lists are compared. The tables of an array
 //! such as `[[lane]]` are paired by their names, so moving one changes only the order.

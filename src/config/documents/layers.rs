@@ -1,4 +1,4 @@
-//! Merges the documents that a gateway is assigned into one, and fills in their variables. [pure]
+//! Merges the documents that a gateway is assigned into one, and fills in their variables. `[pure]`
 //!
 //! Each document is one [`Layer`]. A later layer replaces single keys of an earlier one, and arrays of tables such as
 //! `[[lane]]` as a whole. The merged document is later laid over the local configuration in the same way.

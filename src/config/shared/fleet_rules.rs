@@ -1,4 +1,4 @@
-//! A fleet's default alert rules, and the `[[alert]]` tables of the file for `tidegate alerts apply`. [pure]
+//! A fleet's default alert rules, and the `[[alert]]` tables of the file for `tidegate alerts apply`. `[pure]`
 
 use std::time::Duration;
 

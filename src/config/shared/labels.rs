@@ -1,4 +1,4 @@
-//! The labels that operators give to gateways and devices, and their limits. [pure]
+//! The labels that operators give to gateways and devices, and their limits. `[pure]`
 
 use std::collections::BTreeMap;
 

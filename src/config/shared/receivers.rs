@@ -1,4 +1,4 @@
-//! The receivers of a fleet's notifications: their limits, their secrets and their `[[notify]]` tables. [pure]
+//! The receivers of a fleet's notifications: their limits, their secrets and their `[[notify]]` tables. `[pure]`
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Text formats of public keys (`tidegate-pub-ed25519:…`) and key IDs (16 hexadecimal digits). [pure]
+//! Text formats of public keys (`tidegate-pub-ed25519:…`) and key IDs (16 hexadecimal digits). `[pure]`
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

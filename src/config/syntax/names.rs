@@ -1,4 +1,4 @@
-//! Value types for names and patterns: gateway names, lanes, Pulsar names, event types and MQTT topic filters. [pure]
+//! Value types for names and patterns: gateway names, lanes, Pulsar names, event types and MQTT topic filters. `[pure]`
 
 use super::value_error::ValueError;
 use super::value_types::{ValueType, quoted};

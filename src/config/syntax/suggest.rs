@@ -1,4 +1,4 @@
-//! Finds the closest known word for "did you mean" suggestions. [pure]
+//! Finds the closest known word for "did you mean" suggestions. `[pure]`
 
 /// Returns the word in `known` with the smallest edit distance to `given`, if it is close enough to be a typo.
 pub(crate) fn closest<'k>(given: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {

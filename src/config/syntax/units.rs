@@ -1,4 +1,4 @@
-//! Parses and formats sizes, rates and durations such as "2GiB", "100kB", "30s" and "10min". [pure]
+//! Parses and formats sizes, rates and durations such as "2GiB", "100kB", "30s" and "10min". `[pure]`
 //!
 //! An ambiguous unit ("2G", "5m") is never guessed. It is rejected with a suggestion of what to write.
 

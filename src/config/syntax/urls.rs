@@ -1,4 +1,4 @@
-//! Value types for the URLs of Pulsar, MQTT brokers, databases and other servers. [pure]
+//! Value types for the URLs of Pulsar, MQTT brokers, databases and other servers. `[pure]`
 //!
 //! A URL that contains `user:password@` is rejected without being quoted in the error.
 

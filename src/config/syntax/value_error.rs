@@ -1,4 +1,4 @@
-//! The error for a value that a user has written. [pure]
+//! The error for a value that a user has written. `[pure]`
 
 use std::fmt;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! The value types of configuration keys, and how each is parsed, validated and printed. [pure]
+//! The value types of configuration keys, and how each is parsed, validated and printed. `[pure]`
 
 use std::fmt::Display;
 use std::net::SocketAddr;

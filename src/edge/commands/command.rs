@@ -1,4 +1,4 @@
-//! Data types for device commands, their results and device configurations. [pure]
+//! Data types for device commands, their results and device configurations. `[pure]`
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Binary format of the command journal's records. Replaying them in order restores the state. [pure]
+//! Binary format of the command journal's records. Replaying them in order restores the state. `[pure]`
 //!
 //! ```text
 //! record  version u8 · kind u8 · fields

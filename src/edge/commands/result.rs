@@ -1,4 +1,4 @@
-//! Parses a device's response to a command, and builds the result event for the cloud. [pure]
+//! Parses a device's response to a command, and builds the result event for the cloud. `[pure]`
 
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};

@@ -1,5 +1,5 @@
 //! Builds and parses the MQTT topics for commands, results and device configurations, and protects the topics that
-//! announce model versions. [pure]
+//! announce model versions. `[pure]`
 
 use super::command::{check_device, check_id};
 use tidegate_config::EdgeConfig;

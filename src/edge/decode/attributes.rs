@@ -1,4 +1,4 @@
-//! Keeps senders from setting the attributes that only the gateway sets, on every protocol. [pure]
+//! Keeps senders from setting the attributes that only the gateway sets, on every protocol. `[pure]`
 //!
 //! Such an attribute is renamed, so that its event is still stored and no value is lost.
 

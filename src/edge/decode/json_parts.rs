@@ -1,4 +1,4 @@
-//! Finds the members and elements of JSON text without parsing their values, which may be flawed. [pure]
+//! Finds the members and elements of JSON text without parsing their values, which may be flawed. `[pure]`
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Defines the reasons for rejecting a request, each with its HTTP status and advice for the sender. [pure]
+//! Defines the reasons for rejecting a request, each with its HTTP status and advice for the sender. `[pure]`
 
 use std::borrow::Cow;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Splits query strings and percent-decodes the parts of a URL. [pure]
+//! Splits query strings and percent-decodes the parts of a URL. `[pure]`
 
 use std::borrow::Cow;
 

@@ -1,4 +1,5 @@
-//! Samples the audit log: writes one line per reason, source and device every ten seconds, and counts the rest. [pure]
+//! Samples the audit log: writes one line per reason, source and device every ten seconds, and counts the rest.
+//! `[pure]`
 
 use core::net::IpAddr;
 use std::collections::{HashMap, VecDeque};

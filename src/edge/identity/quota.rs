@@ -1,4 +1,4 @@
-//! Enforces device quotas, with token buckets for events and bytes and a count of connections. [pure]
+//! Enforces device quotas, with token buckets for events and bytes and a count of connections. `[pure]`
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Finds devices that may publish on the topics of other devices, but may not speak for them. [pure]
+//! Finds devices that may publish on the topics of other devices, but may not speak for them. `[pure]`
 //!
 //! Their events get the sender's name in front of the subject, so `tidegate doctor config` names them.
 

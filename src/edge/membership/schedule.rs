@@ -1,4 +1,4 @@
-//! Decides when the gateway contacts its cloud next. [pure]
+//! Decides when the gateway contacts its cloud next. `[pure]`
 //!
 //! A *contact* is one attempt to join or to renew the credentials. Each answer names the time of the next one, and a
 //! failure of a lane can move it forward.

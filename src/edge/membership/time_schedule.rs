@@ -1,4 +1,4 @@
-//! Decides when the gateway asks its server for the time, besides the contacts that renew the credentials. [pure]
+//! Decides when the gateway asks its server for the time, besides the contacts that renew the credentials. `[pure]`
 //!
 //! A question costs a TLS handshake, so a gateway whose clock agrees with a trusted one never asks. A gateway whose
 //! clock differs from the server's keeps asking, because the wrong clock may be the server's, and may be corrected.

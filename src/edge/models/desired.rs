@@ -1,4 +1,4 @@
-//! Persistent state machine for the models assigned to a gateway and the progress of each. [pure]
+//! Persistent state machine for the models assigned to a gateway and the progress of each. `[pure]`
 //!
 //! ```text
 //! assigned ─► Fetch ──► Trial ──► Done          active, shadowing, off

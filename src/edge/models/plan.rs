@@ -1,4 +1,4 @@
-//! Determines which chunks of a model version are missing, and which pack messages contain them. [pure]
+//! Determines which chunks of a model version are missing, and which pack messages contain them. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
 //! Chooses which assigned model version to work on next, so that a slow or unavailable one does not block the
-//! others. [pure]
+//! others. `[pure]`
 //!
 //! A trial or revert in progress always runs first and alone. Downloads run round-robin, and each has its own earliest
 //! retry time.

@@ -1,4 +1,4 @@
-//! Restricts which of the configured Pulsar addresses may receive events. [pure]
+//! Restricts which of the configured Pulsar addresses may receive events. `[pure]`
 
 use tidegate_pulsar::wire::Address;
 

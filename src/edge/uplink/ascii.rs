@@ -1,4 +1,4 @@
-//! Formats the numbers and timestamps in event properties without allocating. [pure]
+//! Formats the numbers and timestamps in event properties without allocating. `[pure]`
 
 use tidegate_common::event::Timestamp;
 

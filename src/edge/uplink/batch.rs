@@ -1,4 +1,4 @@
-//! Decides when a batch of events is sent. [pure]
+//! Decides when a batch of events is sent. `[pure]`
 
 /// A partly filled batch is sent only while its lane has fewer than this many unconfirmed batches.
 ///

@@ -1,4 +1,4 @@
-//! Keeps the time by which the days and months of the data limits end. [pure]
+//! Keeps the time by which the days and months of the data limits end. `[pure]`
 //!
 //! A wall clock that jumps must not start a new period. The calendar therefore takes the wall clock's time only once.
 //! After that it follows the trusted time, and without one it counts running time, also across restarts.

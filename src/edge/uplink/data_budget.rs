@@ -1,4 +1,4 @@
-//! Enforces daily and monthly data limits and quiet hours on the uplink. [pure]
+//! Enforces daily and monthly data limits and quiet hours on the uplink. `[pure]`
 //!
 //! The last part of each limit of the whole link is a reserve, which only the control link may use. Its use is counted
 //! separately, so that lanes of priority 1 do not take it when they exceed the limit.

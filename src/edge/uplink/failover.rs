@@ -1,4 +1,4 @@
-//! Selects the Pulsar cluster that receives events: the first one in the configured order that accepts them. [pure]
+//! Selects the Pulsar cluster that receives events: the first one in the configured order that accepts them. `[pure]`
 
 use std::time::{Duration, Instant};
 

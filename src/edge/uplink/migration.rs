@@ -1,4 +1,4 @@
-//! Chooses between a configured cluster and the successor that it names after a blue/green migration. [pure]
+//! Chooses between a configured cluster and the successor that it names after a blue/green migration. `[pure]`
 //!
 //! The successor is kept only in memory. After a restart, the configured cluster names it again.
 

@@ -1,4 +1,4 @@
-//! Decides whether a broker's send error is caused by the event itself. [pure]
+//! Decides whether a broker's send error is caused by the event itself. `[pure]`
 //!
 //! An event that is rejected for its own content becomes a dead letter. If the topic rejects every message, the lane
 //! reports the error and retries, because it must never drain into the dead letters.

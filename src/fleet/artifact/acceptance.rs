@@ -1,4 +1,4 @@
-//! Verifies an inbox message: its signatures, epoch, assignment number and expiry. [pure]
+//! Verifies an inbox message: its signatures, epoch, assignment number and expiry. `[pure]`
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Assignments: signed statements of which document and which models a gateway runs. [pure]
+//! Assignments: signed statements of which document and which models a gateway runs. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The trust bundle: all that a joined gateway knows about its fleet, signed by a root key. [pure]
+//! The trust bundle: all that a joined gateway knows about its fleet, signed by a root key. `[pure]`
 //!
 //! It holds what an operator would otherwise write into each `edge.toml`. The cloud only hands it out, so a stolen
 //! server can neither add a signing key nor send gateways elsewhere. [`super::chain`] decides which bundle may follow

@@ -1,4 +1,4 @@
-//! Decides which trust bundle may follow which, and keeps the bundles that a gateway needs to catch up. [pure]
+//! Decides which trust bundle may follow which, and keeps the bundles that a gateway needs to catch up. `[pure]`
 //!
 //! A root of the bundle before must sign each bundle. The *everyday root* may change addresses, CAs and the other
 //! keys. Whatever its thief signs, the *spare root* can undo it:

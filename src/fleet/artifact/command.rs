@@ -1,4 +1,4 @@
-//! The signed form of a device command, as sent from the cloud to a gateway. [pure]
+//! The signed form of a device command, as sent from the cloud to a gateway. `[pure]`
 
 use std::time::Duration;
 

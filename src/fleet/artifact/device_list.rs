@@ -1,4 +1,4 @@
-//! Device lists: the devices of one gateway or group, with the hashes of their credentials. [pure]
+//! Device lists: the devices of one gateway or group, with the hashes of their credentials. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

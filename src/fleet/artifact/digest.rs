@@ -1,4 +1,4 @@
-//! The SHA-256 digest by which signed messages name a document or a model. [pure]
+//! The SHA-256 digest by which signed messages name a document or a model. `[pure]`
 
 use std::fmt;
 

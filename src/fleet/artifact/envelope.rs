@@ -1,4 +1,4 @@
-//! Implements DSSE, the Dead Simple Signing Envelope v1.0.0. [pure]
+//! Implements DSSE, the Dead Simple Signing Envelope v1.0.0. `[pure]`
 //!
 //! See protocol.md and envelope.md at github.com/secure-systems-lab/dsse.
 

@@ -1,4 +1,4 @@
-//! The short hash by which a join token names a CA or a root key. [pure]
+//! The short hash by which a join token names a CA or a root key. `[pure]`
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Parses untrusted JSON with a size limit, and with errors that never quote the input. [pure]
+//! Parses untrusted JSON with a size limit, and with errors that never quote the input. `[pure]`
 
 use serde::Deserialize;
 

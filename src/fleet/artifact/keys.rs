@@ -1,4 +1,4 @@
-//! Ed25519 keys (RFC 8032), with their text formats and IDs. [pure]
+//! Ed25519 keys (RFC 8032), with their text formats and IDs. `[pure]`
 
 use std::fmt;
 

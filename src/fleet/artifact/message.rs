@@ -1,4 +1,4 @@
-//! The message in a gateway's inbox topic, which carries its full desired state. [pure]
+//! The message in a gateway's inbox topic, which carries its full desired state. `[pure]`
 
 use serde::Deserialize;
 use serde_json::value::RawValue;

@@ -1,4 +1,4 @@
-//! Signed artifacts that the cloud pushes to gateways, and their verification. [pure]
+//! Signed artifacts that the cloud pushes to gateways, and their verification. `[pure]`
 //!
 //! ```text
 //! operators' machine                     cloud                              gateway

@@ -1,4 +1,4 @@
-//! The model entries of an assignment: which version of a model a gateway runs, and in which mode. [pure]
+//! The model entries of an assignment: which version of a model a gateway runs, and in which mode. `[pure]`
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Errors for signed messages that a gateway rejects, each with its cause and remedy. [pure]
+//! Errors for signed messages that a gateway rejects, each with its cause and remedy. `[pure]`
 
 use super::digest::Sha256Digest;
 use super::envelope::PayloadKind;

@@ -1,4 +1,4 @@
-//! Requests for a gateway itself, and their answers. [pure]
+//! Requests for a gateway itself, and their answers. `[pure]`
 //!
 //! A request travels in the queue of device commands, so it waits for a gateway that is offline. The answer travels in
 //! reports, so it arrives even if no lane delivers. The [`Action`]s are all that a request can do: none names a file or

@@ -1,4 +1,4 @@
-//! The roles of signing keys, and what each may sign. [pure]
+//! The roles of signing keys, and what each may sign. `[pure]`
 
 use super::envelope::PayloadKind;
 

@@ -1,4 +1,4 @@
-//! The keys that a gateway or the cloud trusts, and the verification of signatures against them. [pure]
+//! The keys that a gateway or the cloud trusts, and the verification of signatures against them. `[pure]`
 
 use std::collections::BTreeSet;
 

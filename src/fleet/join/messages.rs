@@ -1,4 +1,4 @@
-//! The request and the responses with which a gateway joins or renews its credentials. [pure]
+//! The request and the responses with which a gateway joins or renews its credentials. `[pure]`
 
 use std::fmt;
 

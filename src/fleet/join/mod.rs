@@ -1,4 +1,4 @@
-//! The formats with which a gateway joins a fleet, renews its credentials and tags its batches. [pure]
+//! The formats with which a gateway joins a fleet, renews its credentials and tags its batches. `[pure]`
 //!
 //! ```text
 //! gateway                                                       cloud

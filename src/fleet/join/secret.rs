@@ -1,4 +1,4 @@
-//! A random value that only the cloud and one of its clients know. [pure]
+//! A random value that only the cloud and one of its clients know. `[pure]`
 
 use std::fmt;
 

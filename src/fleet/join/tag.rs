@@ -1,4 +1,4 @@
-//! Tags batches, so that the cloud can tell which gateway wrote them. Pulsar does not record a message's role. [pure]
+//! Tags batches, so that the cloud can tell which gateway wrote them. Pulsar does not record a message's role. `[pure]`
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,5 +1,5 @@
 //! The one string that tells a gateway or an operator where the cloud is, how to recognize it, and how to get in.
-//! [pure]
+//! `[pure]`
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

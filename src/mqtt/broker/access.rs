@@ -1,4 +1,4 @@
-//! What the broker asks about the permissions of clients. [pure]
+//! What the broker asks about the permissions of clients. `[pure]`
 
 use std::sync::Arc;
 

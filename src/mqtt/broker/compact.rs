@@ -1,4 +1,4 @@
-//! Writes the broker's live state as records in batches, so that journal compaction can drop the old ones. [pure]
+//! Writes the broker's live state as records in batches, so that journal compaction can drop the old ones. `[pure]`
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Handles CONNECT: starts or resumes a session, or rejects the client (MQTT 5.0 §3.1, §3.2). [pure]
+//! Handles CONNECT: starts or resumes a session, or rejects the client (MQTT 5.0 §3.1, §3.2). `[pure]`
 
 use std::sync::Arc;
 

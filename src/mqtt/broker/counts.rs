@@ -1,4 +1,4 @@
-//! Broker statistics for `$SYS` topics and metrics. [pure]
+//! Broker statistics for `$SYS` topics and metrics. `[pure]`
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! Tracks QoS 1 messages that reached local subscribers but were not stored, so that a retransmission is not delivered
-//! twice. [pure]
+//! twice. `[pure]`
 
 use std::collections::{HashMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! What the caller must do after a call into the broker. [pure]
+//! What the caller must do after a call into the broker. `[pure]`
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Handles closed connections, the end of sessions, and timers. [pure]
+//! Handles closed connections, the end of sessions, and timers. `[pure]`
 
 use super::publish::Unstored;
 use super::recent_ends::RecentlyEndedSessions;

@@ -1,4 +1,4 @@
-//! Bounds how many subscriptions one message can match, without limiting the number of subscriptions. [pure]
+//! Bounds how many subscriptions one message can match, without limiting the number of subscriptions. `[pure]`
 //!
 //! The *form* of a filter is the position of its wildcards. At most one filter of each form matches a given topic: of
 //! all filters like `tele/{device}/+`, only `tele/lamp/+` matches `tele/lamp/state`. Routing a message to a client with

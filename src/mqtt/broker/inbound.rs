@@ -1,4 +1,4 @@
-//! Tracks a client's unacknowledged PUBLISH packets, and implements the QoS 2 receiver (MQTT 5.0 §4.3.3). [pure]
+//! Tracks a client's unacknowledged PUBLISH packets, and implements the QoS 2 receiver (MQTT 5.0 §4.3.3). `[pure]`
 
 use std::collections::VecDeque;
 use std::sync::Arc;

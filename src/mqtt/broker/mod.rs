@@ -1,4 +1,4 @@
-//! The MQTT broker as one state machine: sessions, subscriptions, retained messages, queues and wills. [pure]
+//! The MQTT broker as one state machine: sessions, subscriptions, retained messages, queues and wills. `[pure]`
 //!
 //! Each method takes an input and the current time, updates the state, and returns [`BrokerEffects`]. The caller
 //! performs them: it writes records, replies once they are durable, and wakes or closes connections. No method blocks.

@@ -1,5 +1,5 @@
 //! Chooses the next packets for a client, within its window, its maximum packet size and the caller's buffer
-//! space. [pure]
+//! space. `[pure]`
 
 use std::num::NonZeroU16;
 use std::sync::Arc;

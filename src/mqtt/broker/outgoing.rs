@@ -1,4 +1,4 @@
-//! The outgoing messages of one session: queued, in flight, and their packet IDs. [pure]
+//! The outgoing messages of one session: queued, in flight, and their packet IDs. `[pure]`
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;

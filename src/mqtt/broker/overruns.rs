@@ -1,4 +1,4 @@
-//! Collects the limits that clients have run into, until the caller reports them. [pure]
+//! Collects the limits that clients have run into, until the caller reports them. `[pure]`
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Handles PUBLISH from clients, and acknowledges each message once it is stored (MQTT 5.0 §3.3, §4.3). [pure]
+//! Handles PUBLISH from clients, and acknowledges each message once it is stored (MQTT 5.0 §3.3, §4.3). `[pure]`
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Queues messages in sessions, tracks their bytes, and evicts messages when the total exceeds its limit. [pure]
+//! Queues messages in sessions, tracks their bytes, and evicts messages when the total exceeds its limit. `[pure]`
 //!
 //! Each connected session may queue [`Limits::guaranteed_bytes`](super::Limits) for free. Anything beyond that, and
 //! everything queued for offline clients, counts against [`Limits::max_total_bytes`](super::Limits). When that budget

@@ -1,4 +1,4 @@
-//! Tracks persistent sessions that ended so recently that the end may not be on disk yet. [pure]
+//! Tracks persistent sessions that ended so recently that the end may not be on disk yet. `[pure]`
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The journal records of the broker. Replaying them in order restores its persistent state. [pure]
+//! The journal records of the broker. Replaying them in order restores its persistent state. `[pure]`
 
 use std::sync::Arc;
 

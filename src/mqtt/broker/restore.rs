@@ -1,4 +1,4 @@
-//! Rebuilds the broker's state from the journal records of an earlier run. [pure]
+//! Rebuilds the broker's state from the journal records of an earlier run. `[pure]`
 
 use std::sync::Arc;
 

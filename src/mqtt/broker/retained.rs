@@ -1,4 +1,4 @@
-//! Stores retained messages and enforces their limits (MQTT 5.0 §3.3.1.3). [pure]
+//! Stores retained messages and enforces their limits (MQTT 5.0 §3.3.1.3). `[pure]`
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Delivers retained messages to new subscriptions. They are fetched as the client can accept them, so they need no
-//! queue. [pure]
+//! queue. `[pure]`
 //!
 //! Each call searches a bounded number of topics and resumes there on the next. A search with 10,000 filters over
 //! 10,000 messages therefore delays only the client that requested it.

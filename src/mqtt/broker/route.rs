@@ -1,4 +1,4 @@
-//! Routes a message to the queues of all matching subscribers. [pure]
+//! Routes a message to the queues of all matching subscribers. `[pure]`
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The broker's state for one client: its session, will and current connection. [pure]
+//! The broker's state for one client: its session, will and current connection. `[pure]`
 
 use std::num::NonZeroU16;
 use std::num::NonZeroU32;

@@ -1,5 +1,5 @@
 //! Limits the memory of session state other than queued messages: names, filters, wills, QoS 2 exchanges and topic
-//! aliases. [pure]
+//! aliases. `[pure]`
 //!
 //! Each session has a guaranteed share. Usage beyond that comes from a common limit, which is checked before the state
 //! grows. Memory and journal therefore have room for everything that was granted, and shrinking is always allowed.

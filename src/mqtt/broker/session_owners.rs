@@ -1,4 +1,4 @@
-//! Tracks sessions per identity, and chooses which session to evict when a limit is reached. [pure]
+//! Tracks sessions per identity, and chooses which session to evict when a limit is reached. `[pure]`
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Holds all sessions with their indexes, subscriptions and timers, and keeps these consistent. [pure]
+//! Holds all sessions with their indexes, subscriptions and timers, and keeps these consistent. `[pure]`
 //!
 //! `queue_budget` has the methods that fill and drain the queues, and `session_memory` those that limit other state.
 

@@ -1,5 +1,5 @@
 //! Shared subscriptions (MQTT 5.0 §4.8.2): chooses the group member for a message, and reassigns the messages of
-//! members that leave. [pure]
+//! members that leave. `[pure]`
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

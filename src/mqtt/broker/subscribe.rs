@@ -1,4 +1,4 @@
-//! Handles SUBSCRIBE and UNSUBSCRIBE (MQTT 5.0 §3.8, §3.10). [pure]
+//! Handles SUBSCRIBE and UNSUBSCRIBE (MQTT 5.0 §3.8, §3.10). `[pure]`
 
 use std::collections::HashMap;
 

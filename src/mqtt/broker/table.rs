@@ -1,4 +1,4 @@
-//! Stores sessions by slot, a small integer that subscriptions and maps hold instead of a name. [pure]
+//! Stores sessions by slot, a small integer that subscriptions and maps hold instead of a name. `[pure]`
 
 /// The index of a session in the broker's table, reused after the session ends.
 pub(super) type Slot = u32;

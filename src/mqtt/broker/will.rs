@@ -1,4 +1,5 @@
-//! Schedules and publishes wills, which are sent when a connection ends without DISCONNECT (MQTT 5.0 §3.1.2.5). [pure]
+//! Schedules and publishes wills, which are sent when a connection ends without DISCONNECT (MQTT 5.0 §3.1.2.5).
+//! `[pure]`
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The numbers that the MQTT standard assigns: packet types, property identifiers and reason codes. [pure]
+//! The numbers that the MQTT standard assigns: packet types, property identifiers and reason codes. `[pure]`
 
 /// All 16 packet types in the order of their numbers, including those that a client may not send (MQTT 5.0 §2.1.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Errors for invalid packets, and the reply that the client gets before it is disconnected. [pure]
+//! Errors for invalid packets, and the reply that the client gets before it is disconnected. `[pure]`
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Reads the property block of an MQTT 5.0 packet (§2.2.2), rejecting duplicate and misplaced properties. [pure]
+//! Reads the property block of an MQTT 5.0 packet (§2.2.2), rejecting duplicate and misplaced properties. `[pure]`
 
 use super::codes::PropertyId;
 use super::error::{ProtocolViolation, forbidden, malformed, violation};

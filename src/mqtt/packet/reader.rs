@@ -1,4 +1,4 @@
-//! Reads and validates the MQTT data types (5.0 §1.5) in a packet. [pure]
+//! Reads and validates the MQTT data types (5.0 §1.5) in a packet. `[pure]`
 //!
 //! Nothing is allocated until the bytes that fill it have arrived.
 

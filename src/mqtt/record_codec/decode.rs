@@ -1,4 +1,4 @@
-//! Decodes broker records from untrusted bytes. Allocation is bounded by the input length. [pure]
+//! Decodes broker records from untrusted bytes. Allocation is bounded by the input length. `[pure]`
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Encodes broker records for the journal. [pure]
+//! Encodes broker records for the journal. `[pure]`
 
 use super::{VERSION, kind};
 use crate::broker::record::{AppMessage, BrokerRecord, Intent, QueuedDelivery, SessionState};

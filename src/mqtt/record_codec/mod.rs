@@ -1,4 +1,4 @@
-//! The binary format of the broker's journal records. [pure]
+//! The binary format of the broker's journal records. `[pure]`
 //!
 //! A record is `version | kind | fields`, with one byte each for version and kind. Numbers are LEB128 of at most ten
 //! bytes. Session IDs are random, so they use eight little-endian bytes. Strings and byte strings are prefixed with

@@ -1,4 +1,4 @@
-//! An index of retained messages by topic name, with a resumable search by topic filter. [pure]
+//! An index of retained messages by topic name, with a resumable search by topic filter. `[pure]`
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};

@@ -1,4 +1,4 @@
-//! The subscription tree, which finds the subscribers of a topic. [pure]
+//! The subscription tree, which finds the subscribers of a topic. `[pure]`
 //!
 //! The tree has one branch per filter level, and is no deeper than `TOPIC_LEVELS_MAX`. Matching allocates nothing, and
 //! visits only branches whose path matches a prefix of the topic, each at most once.

@@ -1,5 +1,5 @@
 //! Checks broker settings that can lose or duplicate events and that no namespace policy overrides. They are never
-//! changed. [pure]
+//! changed. `[pure]`
 
 use serde_json::{Map, Value};
 

@@ -1,4 +1,4 @@
-//! Compares the size of a fleet with the limits of its cluster. [pure]
+//! Compares the size of a fleet with the limits of its cluster. `[pure]`
 
 use super::access::is_embedded;
 use super::desired::DesiredSetup;

@@ -1,4 +1,4 @@
-//! Finds all conflicts that provisioning cannot resolve, before anything is changed. [pure]
+//! Finds all conflicts that provisioning cannot resolve, before anything is changed. `[pure]`
 
 use super::desired::DesiredSetup;
 use super::observe::Observed;

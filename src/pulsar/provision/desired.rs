@@ -1,4 +1,4 @@
-//! Derives the desired Pulsar tenant, namespaces and topics from the configuration. [pure]
+//! Derives the desired Pulsar tenant, namespaces and topics from the configuration. `[pure]`
 
 use std::time::Duration;
 

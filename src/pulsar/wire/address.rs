@@ -1,4 +1,4 @@
-//! The address of a Pulsar broker, and its form as a service URL. [pure]
+//! The address of a Pulsar broker, and its form as a service URL. `[pure]`
 
 use super::error::LinkError;
 

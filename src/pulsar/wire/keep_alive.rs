@@ -1,5 +1,5 @@
 //! Detects dead connections: sends a ping after a period of silence, and closes the connection if no response
-//! arrives. [pure]
+//! arrives. `[pure]`
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Finds the broker that owns a topic, following Pulsar's lookup redirects. [pure]
+//! Finds the broker that owns a topic, following Pulsar's lookup redirects. `[pure]`
 
 use pulsar::message::proto::{
     BaseCommand, CommandLookupTopic, base_command::Type, command_lookup_topic_response::LookupType,

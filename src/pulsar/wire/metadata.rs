@@ -1,4 +1,4 @@
-//! Decodes message metadata whose key or properties are not UTF-8. [pure]
+//! Decodes message metadata whose key or properties are not UTF-8. `[pure]`
 //!
 //! Strings in C++ and Go can hold any bytes, and neither those clients nor the broker check them. A strict decoder
 //! would lose the message, and with it the rest of its batch.

@@ -1,4 +1,4 @@
-//! Reads the notice with which a broker sends its clients to another cluster (blue/green migration, PIP-188). [pure]
+//! Reads the notice with which a broker sends its clients to another cluster (blue/green migration, PIP-188). `[pure]`
 //!
 //! The `pulsar` crate's message types end at protocol version 19, so they lack this command, `CommandTopicMigrated`.
 

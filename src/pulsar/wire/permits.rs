@@ -1,4 +1,4 @@
-//! Computes flow permits the same way as the broker counts them. [pure]
+//! Computes flow permits the same way as the broker counts them. `[pure]`
 //!
 //! The broker charges an entry as many permits as its producer declared messages, which can be any number, and its sums
 //! wrap around (Pulsar 4.0.7, `Consumer.sendMessages`, `flowPermits`). A consumer that counts differently eventually

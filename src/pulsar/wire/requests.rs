@@ -1,4 +1,4 @@
-//! Builds Pulsar requests and parses their responses. [pure]
+//! Builds Pulsar requests and parses their responses. `[pure]`
 
 use pulsar::message::proto::{
     BaseCommand, CommandAck, CommandCloseConsumer, CommandCloseProducer, CommandConnect, CommandConsumerStats,

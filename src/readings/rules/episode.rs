@@ -1,4 +1,4 @@
-//! An episode as events, reports, local MQTT messages and the gateway's status show it. [pure]
+//! An episode as events, reports, local MQTT messages and the gateway's status show it. `[pure]`
 
 use serde::{Deserialize, Serialize};
 use serde_json::Number;

@@ -1,4 +1,4 @@
-//! Turns the events of one gateway, and the passing of time, into the transitions of episodes. [pure]
+//! Turns the events of one gateway, and the passing of time, into the transitions of episodes. `[pure]`
 //!
 //! Durations are measured in *elapsed time*: the caller's count of milliseconds, which never jumps or goes back.
 

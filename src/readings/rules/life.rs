@@ -1,4 +1,4 @@
-//! Decides whether an event shows that its device is alive. [pure]
+//! Decides whether an event shows that its device is alive. `[pure]`
 //!
 //! Any event does, even one without readings, unless somebody else wrote it to say that the device is gone.
 

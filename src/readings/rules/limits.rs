@@ -1,4 +1,4 @@
-//! Limits the series and conditions that an evaluator keeps, and the rate of a device's episodes. [pure]
+//! Limits the series and conditions that an evaluator keeps, and the rate of a device's episodes. `[pure]`
 
 /// Maximum length of the name of a watched device or series.
 pub(super) const NAME_BYTES_MAX: usize = 256;

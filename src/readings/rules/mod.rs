@@ -1,4 +1,4 @@
-//! Applies alert rules to readings. docs/reference/alerts.md has the behavior for users. [pure]
+//! Applies alert rules to readings. docs/reference/alerts.md has the behavior for users. `[pure]`
 //!
 //! A *condition* is one rule's finding about one series. It is *pending* until it has lasted for the rule's `for`.
 //! From then on it is an [`Episode`], whose start and end are its two *transitions*.

@@ -1,4 +1,4 @@
-//! An alert rule: what it watches, its limits, and how long it waits. [pure]
+//! An alert rule: what it watches, its limits, and how long it waits. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The rules, tables and labels that one gateway needs to judge its readings. [pure]
+//! The rules, tables and labels that one gateway needs to judge its readings. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 

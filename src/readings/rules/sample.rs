@@ -1,4 +1,4 @@
-//! A reading as the evaluator remembers it, and its comparison with a rule's limits. [pure]
+//! A reading as the evaluator remembers it, and its comparison with a rule's limits. `[pure]`
 
 use super::evaluator::Arrival;
 use super::rule::Rule;

@@ -1,4 +1,4 @@
-//! The format in which an [`Evaluator`] is saved. It is frozen, and the evaluator's own types are not. [pure]
+//! The format in which an [`Evaluator`] is saved. It is frozen, and the evaluator's own types are not. `[pure]`
 
 use std::collections::BTreeMap;
 

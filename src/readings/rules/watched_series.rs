@@ -1,4 +1,4 @@
-//! The last reading of one series, and the conditions of the rules that watch it. [pure]
+//! The last reading of one series, and the conditions of the rules that watch it. `[pure]`
 //!
 //! ```text
 //! (none) ─► pending ─► firing ─► ending ─► (none)

@@ -1,4 +1,4 @@
-//! The parts of an event from which its readings are made, and the time at which each reading lies. [pure]
+//! The parts of an event from which its readings are made, and the time at which each reading lies. `[pure]`
 //!
 //! A reading lies at the time that its device states. It lies at its arrival on the gateway only if the stated time
 //! cannot be right: before 2001, or later than that arrival.

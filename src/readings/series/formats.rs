@@ -1,4 +1,4 @@
-//! Finds the readings in the formats that name their own values. [pure]
+//! Finds the readings in the formats that name their own values. `[pure]`
 //!
 //! These are Sparkplug, Influx line protocol, SenML, and the messages of Neuron and of Teltonika routers.
 //!

@@ -1,4 +1,4 @@
-//! Parses JSON one level at a time, so that a bad value such as `1e999` spoils only its own field. [pure]
+//! Parses JSON one level at a time, so that a bad value such as `1e999` spoils only its own field. `[pure]`
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Splits an event into readings. docs/reference/history.md has the rules for users. [pure]
+//! Splits an event into readings. docs/reference/history.md has the rules for users. `[pure]`
 //!
 //! A *preset rule* says how the series of one type of event are named, and their units. The operator's
 //! [`SeriesTables`] apply afterward.

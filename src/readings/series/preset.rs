@@ -1,4 +1,4 @@
-//! Says which fields in the messages of a mapping preset are series, and their units. [pure]
+//! Says which fields in the messages of a mapping preset are series, and their units. `[pure]`
 //!
 //! `presets.toml` has the rules.
 

@@ -1,4 +1,4 @@
-//! Splits a JSON object into its fields, which is most of the work of reading stored events back. [pure]
+//! Splits a JSON object into its fields, which is most of the work of reading stored events back. `[pure]`
 //!
 //! The scanner reads only what devices usually send: plain keys, numbers and plain strings. It asks serde_json for the
 //! end of any other value, and accepts nothing that serde_json refuses.

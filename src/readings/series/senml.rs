@@ -1,4 +1,4 @@
-//! Resolves the records of a SenML pack into values with full names and times (RFC 8428 §4.6). [pure]
+//! Resolves the records of a SenML pack into values with full names and times (RFC 8428 §4.6). `[pure]`
 //!
 //! A pack is a JSON array of records. A *base field* applies to its own record and to all later ones, until another
 //! record replaces it.

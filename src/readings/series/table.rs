@@ -1,4 +1,4 @@
-//! The `[[series]]` tables, which say what a payload does not. They change readings, never the stored events. [pure]
+//! The `[[series]]` tables, which say what a payload does not. They change readings, never the stored events. `[pure]`
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};

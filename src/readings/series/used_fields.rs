@@ -1,4 +1,4 @@
-//! Removes the fields from which a mapping has taken an event's names or time, because they measure nothing. [pure]
+//! Removes the fields from which a mapping has taken an event's names or time, because they measure nothing. `[pure]`
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Walks through an event's JSON data, and turns each plain value into a reading named after its path. [pure]
+//! Walks through an event's JSON data, and turns each plain value into a reading named after its path. `[pure]`
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

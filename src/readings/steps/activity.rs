@@ -1,4 +1,4 @@
-//! Records when a device sent readings, to tell when it counts as silent. [pure]
+//! Records when a device sent readings, to tell when it counts as silent. `[pure]`
 
 use crate::series::SILENT_AFTER_MS_MIN;
 

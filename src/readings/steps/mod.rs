@@ -1,4 +1,4 @@
-//! Sums up the readings of one series in *steps* of time. [pure]
+//! Sums up the readings of one series in *steps* of time. `[pure]`
 //!
 //! A value *holds* until the next one, until the device says that it has none, or until the device counts as silent.
 //! Means are weighted by that time, so a device may send only changes.

@@ -1,4 +1,4 @@
-//! Turns the summaries of a series into steps, and fills the time between them with the values that hold. [pure]
+//! Turns the summaries of a series into steps, and fills the time between them with the values that hold. `[pure]`
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Condenses consecutive samples of a series. Two summaries whose times do not overlap merge without loss. [pure]
+//! Condenses consecutive samples of a series. Two summaries whose times do not overlap merge without loss. `[pure]`
 
 use crate::series::{Definition, Reading, TimeQuality, Value};
 use tidegate_common::sys::text::truncate;

@@ -1,4 +1,5 @@
-//! Writes and reads the data of a summary event. Users read it too, so docs/reference/summaries.md describes it. [pure]
+//! Writes and reads the data of a summary event. Users read it too, so docs/reference/summaries.md describes it.
+//! `[pure]`
 //!
 //! A field that has its usual value is left out, because each one costs bytes on the link.
 

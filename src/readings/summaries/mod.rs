@@ -1,5 +1,5 @@
 //! Sums up the readings of a device in one *window* of time, so that a gateway can send that in place of its events.
-//! docs/reference/summaries.md has the behavior and the format. [pure]
+//! docs/reference/summaries.md has the behavior and the format. `[pure]`
 //!
 //! ```text
 //! raw events ─► Summarizer ─► DeviceSummary ─► JSON ─► DeviceSummary ─► steps

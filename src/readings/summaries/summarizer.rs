@@ -1,4 +1,4 @@
-//! Builds the summaries of some windows from their raw events, in bounded memory. [pure]
+//! Builds the summaries of some windows from their raw events, in bounded memory. `[pure]`
 //!
 //! Readings usually come in the order of their times, and are then added up at once. A series whose readings do not
 //! needs another *pass* over the same events, which collects and sorts its samples.

@@ -1,4 +1,4 @@
-//! The windows of one device. [pure]
+//! The windows of one device. `[pure]`
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! One input of a model, and its text, such as `mean(current,30)`. [pure]
+//! One input of a model, and its text, such as `mean(current,30)`. `[pure]`
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,5 +1,5 @@
 //! Computes the inputs of a model from the recent readings of a device. Gateways and exports both use it, so training
-//! sees what a gateway sees. docs/reference/inference.md has the rules for users. [pure]
+//! sees what a gateway sees. docs/reference/inference.md has the rules for users. `[pure]`
 //!
 //! ```text
 //! event ─► Inputs::samples ─► DeviceWindows::add ─► DeviceWindows::row

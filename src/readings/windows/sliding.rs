@@ -1,4 +1,4 @@
-//! A sliding window whose statistics cost the same whatever its length. [pure]
+//! A sliding window whose statistics cost the same whatever its length. `[pure]`
 //!
 //! It never subtracts a value that leaves, because the error of a huge one would stay for good. It is a queue of two
 //! stacks instead: see Tangwongsan, Hirzel and Schneider, "General Incremental Sliding-Window Aggregation" (2015).

@@ -1,4 +1,4 @@
-//! Encodes and scans a journal segment: a header followed by records in checksummed frames. [pure]
+//! Encodes and scans a journal segment: a header followed by records in checksummed frames. `[pure]`
 //!
 //! ```text
 //! header  magic 8 | version 4 | previous_len 4 | number 8 | salt 8 | previous 8 | void_below 8 | rewrite 8 |

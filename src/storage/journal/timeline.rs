@@ -1,4 +1,4 @@
-//! Provides a monotonic timeline for stored deadlines, on machines whose clock may read 1970 after boot. [pure]
+//! Provides a monotonic timeline for stored deadlines, on machines whose clock may read 1970 after boot. `[pure]`
 //!
 //! The timeline advances with the monotonic clock. After a restart it resumes at the last recorded point. It adds the
 //! downtime according to the wall clock, if that clock was plausible both then and now. A wrong clock that is corrected

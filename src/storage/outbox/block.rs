@@ -1,4 +1,4 @@
-//! Encodes events into blocks, the values stored in an outbox segment. [pure]
+//! Encodes events into blocks, the values stored in an outbox segment. `[pure]`
 //!
 //! ```text
 //! magic "TGB" + version u8 · crc32 u32 of all that follows · payload length u32 · kind u8 · form u8 · parts u16 ·

@@ -1,4 +1,4 @@
-//! Tracks a lane's confirmed position and the ranges of lost events beyond it. [pure]
+//! Tracks a lane's confirmed position and the ranges of lost events beyond it. `[pure]`
 
 use super::Seq;
 

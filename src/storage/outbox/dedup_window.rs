@@ -1,4 +1,4 @@
-//! Remembers recent events, so that a sender who repeats one gets the original reply. [pure]
+//! Remembers recent events, so that a sender who repeats one gets the original reply. `[pure]`
 //!
 //! The window is limited by time and by [`ENTRIES_MAX`]. When it is full, it shrinks first for the senders with the
 //! most entries. One sender therefore cannot push out the events of others.

@@ -1,4 +1,4 @@
-//! Chooses which events to evict when the disk budget is exhausted. [pure]
+//! Chooses which events to evict when the disk budget is exhausted. `[pure]`
 //!
 //! Lanes with a lower priority are evicted first, and only if their `on_full` allows it. "drop-oldest" deletes the
 //! oldest segment. "thin" removes every second event of each device from a segment in the older half, so that data

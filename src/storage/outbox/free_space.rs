@@ -1,4 +1,4 @@
-//! Caches the file system's free space, and queries it again only when the result could matter. [pure]
+//! Caches the file system's free space, and queries it again only when the result could matter. `[pure]`
 //!
 //! A result, minus our reservations since, is valid for [`CACHE_TTL`], and only while it exceeds the need by
 //! [`MARGIN_BYTES`]. Closer to the limit, every reservation queries. The minimum free space is therefore kept unless

@@ -1,4 +1,4 @@
-//! Records which events of a lane were lost and why, in a bounded number of sequence ranges. [pure]
+//! Records which events of a lane were lost and why, in a bounded number of sequence ranges. `[pure]`
 //!
 //! The totals always stay exact. The ranges are exact beyond the confirmed position, where the reader needs them.
 //! Behind it, neighboring ranges are merged.

@@ -23,7 +23,7 @@
 //! [`delivered`] decides how long confirmed events stay. When the disk budget is exhausted, [`eviction`] removes the
 //! events that [`eviction_policy`] chooses, and [`loss_log`] records them. [`usage`] tracks disk usage per sender and
 //! device. [`lane_clock`] corrects the times that a wrong clock gave.
-//! [pure]: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_epochs`],
+//! `[pure]`: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_epochs`],
 //! [`restamp`].
 //!
 //! Architecture invariants:

@@ -1,4 +1,4 @@
-//! Reads the metadata of an outbox that is older than 0.3.0, so that its events can still be delivered. [pure]
+//! Reads the metadata of an outbox that is older than 0.3.0, so that its events can still be delivered. `[pure]`
 //!
 //! Such a file has a line of JSON, and a line with its CRC-32. Nothing writes this format any more.
 

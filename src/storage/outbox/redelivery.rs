@@ -1,5 +1,5 @@
 //! Tracks recently confirmed events for redelivery after a failover. A cluster may fail after confirming events but
-//! before passing them on. [pure]
+//! before passing them on. `[pure]`
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

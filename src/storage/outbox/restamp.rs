@@ -1,4 +1,4 @@
-//! Gives a stored event the time and the marks that follow from its clock epoch. [pure]
+//! Gives a stored event the time and the marks that follow from its clock epoch. `[pure]`
 //!
 //! The event on disk never changes. The same epoch always gives the same result, so every resend has the same time.
 

@@ -1,4 +1,4 @@
-//! Tracks which run of the gateway accepted which sequence numbers of a lane. [pure]
+//! Tracks which run of the gateway accepted which sequence numbers of a lane. `[pure]`
 //!
 //! Two copies of a directory assign the same numbers to different events. So every start begins a run with a random
 //! ID, and an event is identified by its run and its number. Each block carries the ID of its run.

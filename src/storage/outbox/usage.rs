@@ -1,5 +1,5 @@
 //! Estimates disk usage per sender and per device. Sender usage limits appends, and device usage guides
-//! eviction. [pure]
+//! eviction. `[pure]`
 //!
 //! A sender is an identity, the address of an anonymous client, or a bridge. Inventing device names does not create
 //! more senders. A device is an event's key. Only the device is stored with the event.

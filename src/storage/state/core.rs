@@ -1,4 +1,4 @@
-//! Implements the key-value store's transactions, revisions and limits. [pure]
+//! Implements the key-value store's transactions, revisions and limits. `[pure]`
 //!
 //! Every stored value gets a revision that no value of any key has had before. Programs see it as the ETag. A key that
 //! is deleted and set again can therefore never match an old ETag.

@@ -1,4 +1,4 @@
-//! Encodes the state store's journal records. Replaying them in order restores the store. [pure]
+//! Encodes the state store's journal records. Replaying them in order restores the store. `[pure]`
 //!
 //! ```text
 //! record  version u8 · kind u8 · fields

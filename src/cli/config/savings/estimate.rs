@@ -1,4 +1,4 @@
-//! Encodes a sample as the uplink would, with and without `[[summary]]` tables, and scales it to a month. [pure]
+//! Encodes a sample as the uplink would, with and without `[[summary]]` tables, and scales it to a month. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 

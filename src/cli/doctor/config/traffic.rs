@@ -1,4 +1,4 @@
-//! Estimates a gateway's monthly traffic from its configuration. [pure]
+//! Estimates a gateway's monthly traffic from its configuration. `[pure]`
 //!
 //! The constants are IP bytes in both directions, over TLS to the embedded broker, with events of 150 bytes.
 //! benches/costs/link.sh measures them. Reconnects, renewals, pushes and models come on top.

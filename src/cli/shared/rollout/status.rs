@@ -1,4 +1,4 @@
-//! Describes a rollout's state in words. [pure]
+//! Describes a rollout's state in words. `[pure]`
 
 use crate::shared::text::{document_label, escape_control};
 use tidegate_api::rollouts::{Progress, RolloutView, Stage, WaitingView};

@@ -1,4 +1,4 @@
-//! Remembers the IDs of a gateway's last episodes, so that none is notified twice. [pure]
+//! Remembers the IDs of a gateway's last episodes, so that none is notified twice. `[pure]`
 //!
 //! After a crash, a gateway repeats only its last transitions, but it may do so a month later. An ID is therefore
 //! pushed out by newer ones, and never expires.

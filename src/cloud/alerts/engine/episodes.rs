@@ -1,4 +1,4 @@
-//! Turns the episodes of gateways into alerts, and heals them from the status in their reports. [pure]
+//! Turns the episodes of gateways into alerts, and heals them from the status in their reports. `[pure]`
 //!
 //! The lane `episodes` is the source of truth. A status only fills in for events that were lost or are stuck.
 

@@ -1,4 +1,4 @@
-//! Raises and ends the alerts of the rules that the cloud checks, and ends those that nobody watches any more. [pure]
+//! Raises and ends the alerts of the rules that the cloud checks, and ends those that nobody watches any more. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Defines the stored state of the alerts. [pure]
+//! Defines the stored state of the alerts. `[pure]`
 //!
 //! The engine's types of the same names explain the fields. A reader ignores unknown ones, except in rules and
 //! receivers, which it shares with the descriptions topic.

@@ -1,4 +1,4 @@
-//! Keeps the alerts, and knows what each receiver has been told about them. [pure]
+//! Keeps the alerts, and knows what each receiver has been told about them. `[pure]`
 //!
 //! ```text
 //! Pending ─► Firing ◄─► Resolved

@@ -1,4 +1,4 @@
-//! Chooses the notifications that a receiver gets next, and notes what it has accepted. [pure]
+//! Chooses the notifications that a receiver gets next, and notes what it has accepted. `[pure]`
 //!
 //! The gateways take turns, and so do the devices of each gateway. News comes before repeats.
 

@@ -1,4 +1,4 @@
-//! One alert with what each receiver knows of it, and the time at which the next notification is due. [pure]
+//! One alert with what each receiver knows of it, and the time at which the next notification is due. `[pure]`
 //!
 //! An alert *flaps* if it fires again soon after it was resolved. It is then still the same alert. That it fires is
 //! never held back, but its end is sent only once it has stayed away.

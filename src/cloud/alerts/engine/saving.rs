@@ -1,4 +1,4 @@
-//! Converts the engine's state to its stored format, and back. [pure]
+//! Converts the engine's state to its stored format, and back. `[pure]`
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Holds the alerts of one gateway within its limits, and counts what they drop. [pure]
+//! Holds the alerts of one gateway within its limits, and counts what they drop. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 

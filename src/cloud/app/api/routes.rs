@@ -1,5 +1,5 @@
 //! Lists every API route with its required role, body and parameters. Both request routing and `openapi.json` are
-//! derived from this table. [pure]
+//! derived from this table. `[pure]`
 
 use percent_encoding::percent_decode_str;
 use warp::http::{Method, StatusCode};

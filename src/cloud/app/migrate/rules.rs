@@ -1,4 +1,4 @@
-//! Decides which topics are copied, under which producer name, and which copies a subscription acknowledges. [pure]
+//! Decides which topics are copied, under which producer name, and which copies a subscription acknowledges. `[pure]`
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Validates a replay request and turns it into a [`ReplayPlan`]. [pure]
+//! Validates a replay request and turns it into a [`ReplayPlan`]. `[pure]`
 
 use crate::stream::{Filter, FilterError};
 pub use tidegate_api::replays::ReplayRequest;

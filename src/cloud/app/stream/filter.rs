@@ -1,4 +1,4 @@
-//! Filters live events by their attributes and data. [pure]
+//! Filters live events by their attributes and data. `[pure]`
 //!
 //! Data conditions are evaluated directly on the event's JSON text, without building values for the rest. There may be
 //! 100,000 subscribers, mostly with different filters.

@@ -1,4 +1,4 @@
-//! Buffers the latest events for subscribers that lag or reconnect, and encodes them for SSE and WebSocket. [pure]
+//! Buffers the latest events for subscribers that lag or reconnect, and encodes them for SSE and WebSocket. `[pure]`
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Limits the rate of requests to join or renew. [pure]
+//! Limits the rate of requests to join or renew. `[pure]`
 //!
 //! Many gateways share a carrier's address with strangers. A request is therefore charged by what it proves, and each
 //! kind has its own buckets.

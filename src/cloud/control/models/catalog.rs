@@ -1,5 +1,5 @@
 //! Builds the model catalog from its topic. Every process that has read to the same position has the same
-//! catalog. [pure]
+//! catalog. `[pure]`
 //!
 //! A version is appended only after its whole pack is stored, so every listed version can be fetched. Topic order
 //! resolves conflicts: a version is ignored unless its number is higher than all earlier ones.

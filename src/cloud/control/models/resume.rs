@@ -1,4 +1,4 @@
-//! Checks whether an interrupted publication can be resumed from the contents of its pack topic, and where. [pure]
+//! Checks whether an interrupted publication can be resumed from the contents of its pack topic, and where. `[pure]`
 //!
 //! The pack header describes the layout, so resuming needs only the file and the topic. Existing pieces are verified
 //! against the file's chunks, and the remaining ones follow from the same layout.

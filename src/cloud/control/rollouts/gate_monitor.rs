@@ -1,4 +1,4 @@
-//! Evaluates a model rollout's gates against the measurements that gateways report. [pure]
+//! Evaluates a model rollout's gates against the measurements that gateways report. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Schedules retries of failed inbox writes. Each inbox backs off independently and does not block the others. [pure]
+//! Schedules retries of failed inbox writes. Each inbox backs off independently and does not block the others. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

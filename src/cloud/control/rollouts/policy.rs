@@ -1,4 +1,4 @@
-//! Evaluates a Rego policy that can veto a document before any gateway gets it, regardless of who signed it. [pure]
+//! Evaluates a Rego policy that can veto a document before any gateway gets it, regardless of who signed it. `[pure]`
 //!
 //! A policy is a package `tidegate` with a set of messages named `deny`. A document passes if the set is empty. The
 //! input is what the document sets (`config::diff::policy_input`), without any gateway data. Any evaluation error

@@ -1,4 +1,4 @@
-//! Finds gateways that are *ahead*: they report an assignment or a device list that this cloud does not know. [pure]
+//! Finds gateways that are *ahead*: they report an assignment or a device list that this cloud does not know. `[pure]`
 //!
 //! This follows a restore, a lost rollout log or a stolen key. A report can also be forged, so it never changes a
 //! number of the cloud. The operator decides, and starts a new epoch.

@@ -1,4 +1,4 @@
-//! Compares the alert rules that a gateway has reported with those that it should have. [pure]
+//! Compares the alert rules that a gateway has reported with those that it should have. `[pure]`
 //!
 //! A gateway's *selection* is the part of the fleet's rules, tables and labels that can affect it. Its digest decides
 //! whether anything is sent, so a change that does not concern a gateway costs it no byte.

@@ -1,5 +1,5 @@
 //! Tracks the `[[series]]` tables, the labels of devices, the alert rules and the receivers, as a fold over the topic
-//! `rollouts/descriptions`. [pure]
+//! `rollouts/descriptions`. `[pure]`
 //!
 //! Every process checks each change in the topic's order, so all of them refuse the same ones.
 

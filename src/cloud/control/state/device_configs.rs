@@ -1,4 +1,4 @@
-//! Tracks the configurations that operators have set for devices, as a fold over the descriptions topic. [pure]
+//! Tracks the configurations that operators have set for devices, as a fold over the descriptions topic. `[pure]`
 //!
 //! A restored cloud meets gateways whose set is from a change that it has lost. It *recovers* such a set: it asks the
 //! gateway for it, and keeps of its own configurations only those that were set later.

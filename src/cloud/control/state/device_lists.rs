@@ -1,4 +1,4 @@
-//! Compares the device lists in a gateway's last heartbeat with those that it should have. [pure]
+//! Compares the device lists in a gateway's last heartbeat with those that it should have. `[pure]`
 //!
 //! Each list has an *owner*, which is a group or a gateway. A gateway should have its own list and those of its groups.
 

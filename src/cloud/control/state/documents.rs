@@ -1,4 +1,4 @@
-//! Indexes the signed documents and the newest device lists from the documents topic. [pure]
+//! Indexes the signed documents and the newest device lists from the documents topic. `[pure]`
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

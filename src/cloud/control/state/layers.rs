@@ -1,4 +1,5 @@
-//! Decides whether a gateway may run a stack of documents, and when its stack must follow its groups and labels. [pure]
+//! Decides whether a gateway may run a stack of documents, and when its stack must follow its groups and labels.
+//! `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Builds the control plane's state from the rollout log, the documents, the keys topic, the descriptions and the
-//! gateway reports. [pure]
+//! gateway reports. `[pure]`
 //!
 //! A gateway is *fresh* while the leader has yet to look at it. A report makes it fresh, and so does a change that may
 //! call for another assignment, device list or alert rule.

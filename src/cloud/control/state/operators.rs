@@ -1,4 +1,4 @@
-//! The operators that administrators have added or removed through the API. [pure]
+//! The operators that administrators have added or removed through the API. `[pure]`
 //!
 //! A removal names a credential, and holds for ever. So the order of the records does not matter, and two copies of
 //! the roster can be merged.

@@ -1,4 +1,4 @@
-//! Finds documents, device lists and models in use that gateways would reject. [pure]
+//! Finds documents, device lists and models in use that gateways would reject. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Builds the API's responses about the devices' configurations. [pure]
+//! Builds the API's responses about the devices' configurations. `[pure]`
 
 use crate::state::rollout::GatewayName;
 use crate::state::{ControlState, time};

@@ -1,4 +1,4 @@
-//! Filters the list of gateways by the query parameters `group`, `name` and `state`. [pure]
+//! Filters the list of gateways by the query parameters `group`, `name` and `state`. `[pure]`
 
 use super::problems::{current_rejection, problems};
 use crate::state::ControlState;

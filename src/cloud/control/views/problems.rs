@@ -1,4 +1,4 @@
-//! Finds what is wrong with a gateway, for its view, the gauges and the alerts. [pure]
+//! Finds what is wrong with a gateway, for its view, the gauges and the alerts. `[pure]`
 
 use std::collections::BTreeMap;
 

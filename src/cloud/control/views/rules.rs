@@ -1,4 +1,4 @@
-//! Lists the fleet's alert rules, each with the gateways that do not have it yet. [pure]
+//! Lists the fleet's alert rules, each with the gateways that do not have it yet. `[pure]`
 
 use std::collections::BTreeMap;
 

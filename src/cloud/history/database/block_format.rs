@@ -1,4 +1,4 @@
-//! Packs consecutive buckets of a series into a *block*, which is one value in the database. [pure]
+//! Packs consecutive buckets of a series into a *block*, which is one value in the database. `[pure]`
 //!
 //! A *bucket* summarizes one step of time, and its *slot* is the number of that step.
 //!

@@ -1,4 +1,4 @@
-//! Limits the number of *entries*, so that no gateway can crowd out the others. [pure]
+//! Limits the number of *entries*, so that no gateway can crowd out the others. `[pure]`
 //!
 //! A device or series is one entry, or several if its name is long. Any gateway may use the first half of the room. The
 //! second half is shared equally between the gateways.

@@ -1,4 +1,4 @@
-//! Chooses the files of a folder that are merged next. [pure]
+//! Chooses the files of a folder that are merged next. `[pure]`
 //!
 //! A query opens every file of a day, and a merge writes every event again. So a busy folder is merged in tiers, which
 //! writes an event about four times. A quiet one is merged further, but a late event never causes a large rewrite.

@@ -1,4 +1,4 @@
-//! Decides which events the fleet's erasures cover. [pure]
+//! Decides which events the fleet's erasures cover. `[pure]`
 //!
 //! An erasure *covers* an event of its gateway and device if both of these hold:
 //! - The event or one of its readings lies in the range, at the time by which charts and exports select it.

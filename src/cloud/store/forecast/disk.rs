@@ -1,4 +1,4 @@
-//! Lets the sinks, the embedded broker and history grow together on one disk. [pure]
+//! Lets the sinks, the embedded broker and history grow together on one disk. `[pure]`
 //!
 //! Only the sinks can fill a disk. History stops growing before that, and the broker deletes stored events early.
 

@@ -1,4 +1,4 @@
-//! The rules of history's size limit, and what they will leave of it. History itself follows the same rules. [pure]
+//! The rules of history's size limit, and what they will leave of it. History itself follows the same rules. `[pure]`
 //!
 //! A *halving* halves the time for which a gateway's values are kept, at every resolution.
 

@@ -1,4 +1,4 @@
-//! Encodes the state of a lane in the file sink. [pure]
+//! Encodes the state of a lane in the file sink. `[pure]`
 //!
 //! The state names the file being written and its committed bytes, and includes the lane writer's checkpoint. Every
 //! commit replaces the whole state file, so a large audit is kept beside it (`audit_log`).

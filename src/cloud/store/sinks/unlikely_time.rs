@@ -1,4 +1,4 @@
-//! Decides which events a table that is partitioned by time does not get. [pure]
+//! Decides which events a table that is partitioned by time does not get. `[pure]`
 //!
 //! A device with a broken clock would otherwise make a partition for each of its events. Thousands of partitions slow
 //! every query, and a policy that drops old partitions would delete those events at once. They go to the table of

@@ -1,4 +1,4 @@
-//! Decides in which folder an event lies, and which folders can have the events of a range of time. [pure]
+//! Decides in which folder an event lies, and which folders can have the events of a range of time. `[pure]`
 
 use std::ops::Range;
 

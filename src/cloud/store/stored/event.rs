@@ -1,4 +1,4 @@
-//! Gives history, alerts and exports one view of an event, whether it is a line of a log or a row. [pure]
+//! Gives history, alerts and exports one view of an event, whether it is a line of a log or a row. `[pure]`
 
 use std::borrow::Cow;
 

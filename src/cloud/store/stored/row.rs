@@ -1,4 +1,4 @@
-//! Defines the columns of the Parquet files, and turns a line into a row and back, byte for byte. [pure]
+//! Defines the columns of the Parquet files, and turns a line into a row and back, byte for byte. `[pure]`
 //!
 //! Every file has all columns, with fixed types, because Polars 2.2 fails on a column that only later files have.
 //! docs/reference/sinks.md describes them for users.

@@ -1,4 +1,4 @@
-//! Formats a log line as text or JSON. Every value is escaped and cut, because a client may have chosen it. [pure]
+//! Formats a log line as text or JSON. Every value is escaped and cut, because a client may have chosen it. `[pure]`
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! Limits the log lines of each call site, so that no client can cause one line per packet. [pure]
+//! Limits the log lines of each call site, so that no client can cause one line per packet. `[pure]`
 //!
 //! The newest line above the limit waits for its turn and reports how many were dropped. The end of a flood is
 //! therefore always logged.

@@ -1,4 +1,4 @@
-//! OTLP protobuf encoding of spans: the subset of opentelemetry-proto's stable `trace.v1` that Tidegate needs. [pure]
+//! OTLP protobuf encoding of spans: the subset of opentelemetry-proto's stable `trace.v1` that Tidegate needs. `[pure]`
 //!
 //! The official exporter would add eight crates, including a gRPC stack, for these few messages. The queue, connection
 //! handling and TLS would still have to be written here.

@@ -1,4 +1,4 @@
-//! Overlays a pushed document on the local configuration and restricts which keys it may set. [pure]
+//! Overlays a pushed document on the local configuration and restricts which keys it may set. `[pure]`
 //!
 //! Each key in the document replaces the local value. Each array of tables, such as `[[lane]]`, is
 //! replaced as a whole. All other keys keep the values from the local file and environment.

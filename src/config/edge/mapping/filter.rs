@@ -1,4 +1,4 @@
-//! Matches topics against the filters of mappings, in which wildcard levels may have names. [pure]
+//! Matches topics against the filters of mappings, in which wildcard levels may have names. `[pure]`
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Level {

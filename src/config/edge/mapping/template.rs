@@ -1,4 +1,4 @@
-//! Checks the placeholders in the topic filters and templates of mappings. [pure]
+//! Checks the placeholders in the topic filters and templates of mappings. `[pure]`
 
 use super::filter::{is_several, level_named, name_of};
 use super::pointer::Pointer;

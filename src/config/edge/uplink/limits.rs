@@ -1,4 +1,4 @@
-//! Value types for uplink limits: data rates and times of day. [pure]
+//! Value types for uplink limits: data rates and times of day. `[pure]`
 
 use std::fmt;
 

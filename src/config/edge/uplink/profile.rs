@@ -1,4 +1,4 @@
-//! Applies `uplink.profile`, which chooses the defaults of the keys that decide what a link costs. [pure]
+//! Applies `uplink.profile`, which chooses the defaults of the keys that decide what a link costs. `[pure]`
 
 use std::time::Duration;
 

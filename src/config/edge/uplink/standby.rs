@@ -1,4 +1,4 @@
-//! Parses `uplink.standby`, the list of Pulsar clusters for failover. [pure]
+//! Parses `uplink.standby`, the list of Pulsar clusters for failover. `[pure]`
 
 use crate::syntax::names::PULSAR_NAME;
 use crate::syntax::urls::SERVICE_URL;

@@ -1,4 +1,4 @@
-//! All that a watcher must know after a power cut. It is saved as a whole, so its parts always fit together. [pure]
+//! All that a watcher must know after a power cut. It is saved as a whole, so its parts always fit together. `[pure]`
 
 use std::collections::{BTreeSet, VecDeque};
 

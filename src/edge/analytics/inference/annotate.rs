@@ -1,4 +1,4 @@
-//! Writes scores into events as attributes, and builds alarm events. [pure]
+//! Writes scores into events as attributes, and builds alarm events. `[pure]`
 
 use bytes::Bytes;
 use serde_json::json;

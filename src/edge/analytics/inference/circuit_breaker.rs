@@ -1,4 +1,5 @@
-//! Circuit breaker that skips a slow model for a while, so that events do not wait for scores that will be late. [pure]
+//! Circuit breaker that skips a slow model for a while, so that events do not wait for scores that will be late.
+//! `[pure]`
 
 use std::time::{Duration, Instant};
 

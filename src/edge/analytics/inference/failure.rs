@@ -1,4 +1,4 @@
-//! Reasons why an event is stored without a score. [pure]
+//! Reasons why an event is stored without a score. `[pure]`
 
 use super::features::FeatureError;
 

@@ -1,4 +1,4 @@
-//! Moves the arithmetic that follows a single decision tree into its leaves. [pure]
+//! Moves the arithmetic that follows a single decision tree into its leaves. `[pure]`
 //!
 //! skl2onnx writes each tree of an isolation forest as one that returns its leaf, and 26 nodes that turn the leaf into
 //! a path length. With 100 trees, tract would need seconds to load those.

@@ -1,4 +1,4 @@
-//! Rewrites the `ai.onnx.ml` operators of scikit-learn's exports that tract 0.22 lacks to standard ones. [pure]
+//! Rewrites the `ai.onnx.ml` operators of scikit-learn's exports that tract 0.22 lacks to standard ones. `[pure]`
 //!
 //! The rewrites follow ONNX Runtime, and use only operators that mean the same in every opset from 9 on. A node that
 //! cannot be rewritten stays, and fails the load if the selected output needs it.

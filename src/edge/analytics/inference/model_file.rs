@@ -1,4 +1,4 @@
-//! Finds what keeps a gateway from loading an ONNX file, without running it. Builds without tract have it too. [pure]
+//! Finds what keeps a gateway from loading an ONNX file, without running it. Builds without tract have it too. `[pure]`
 //!
 //! The messages are the parts of `onnx.proto` that this needs.
 

@@ -1,4 +1,4 @@
-//! Scoring statistics for the active and shadow versions of a model, as reported to the cloud. [pure]
+//! Scoring statistics for the active and shadow versions of a model, as reported to the cloud. `[pure]`
 
 use super::failure::ScoreError;
 use super::worker::Outcome;

@@ -1,4 +1,4 @@
-//! Runs the self-test of a model's manifest, and warns about what no self-test covers. [pure]
+//! Runs the self-test of a model's manifest, and warns about what no self-test covers. `[pure]`
 //!
 //! The command line and the gateway run the same test.
 

@@ -1,4 +1,4 @@
-//! Runs tree ensembles on the tree classifier of tract 0.22, and corrects where it differs from ONNX Runtime. [pure]
+//! Runs tree ensembles on the tree classifier of tract 0.22, and corrects where it differs from ONNX Runtime. `[pure]`
 //!
 //! `tests/clients/model-exports.sh` compares the results with scikit-learn, LightGBM and XGBoost.
 

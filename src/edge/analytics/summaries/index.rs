@@ -1,5 +1,5 @@
 //! Says where the raw events of a time are in their lane. It is small, because events mostly arrive in the order of
-//! their times. [pure]
+//! their times. `[pure]`
 
 use std::ops::{Range, RangeInclusive};
 

@@ -1,4 +1,5 @@
-//! Decides when a window gets its summaries. All deadlines are running time, so no step of the clock can move one. [pure]
+//! Decides when a window gets its summaries. All deadlines are running time, so no step of the clock can move one.
+//! `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! All that the worker must know after a power cut. It is saved as a whole, so its parts always fit together. [pure]
+//! All that the worker must know after a power cut. It is saved as a whole, so its parts always fit together. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

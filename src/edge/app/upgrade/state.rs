@@ -1,4 +1,4 @@
-//! Records which program runs, and how far an upgrade has come. [pure]
+//! Records which program runs, and how far an upgrade has come. `[pure]`
 //!
 //! ```text
 //! Ready ─► Trial ─┬─► committed

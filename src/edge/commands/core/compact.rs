@@ -1,4 +1,4 @@
-//! Produces the live state as batches of records for journal compaction. [pure]
+//! Produces the live state as batches of records for journal compaction. `[pure]`
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Keeps marks beside the commands: what was published or fetched, who sent it, and which devices are read-only. [pure]
+//! Keeps marks beside the commands: what was published or fetched, who sent it, and which devices are read-only.
+//! `[pure]`
 //!
 //! - Publishing a command over MQTT again at every start would queue another copy for each offline session.
 //! - A device must not execute the commands of a former operator.

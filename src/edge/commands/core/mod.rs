@@ -1,4 +1,4 @@
-//! State machine for the commands and configurations of all devices. [pure]
+//! State machine for the commands and configurations of all devices. `[pure]`
 //!
 //! ```text
 //! add ─► waiting ─┬─ claim ─► (result event stored) ─► end(answer) ─► closed, remembered for a while ─► forgotten

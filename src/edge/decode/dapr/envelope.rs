@@ -1,4 +1,4 @@
-//! Converts a Dapr publish call into an event with the attributes that Dapr would set. [pure]
+//! Converts a Dapr publish call into an event with the attributes that Dapr would set. `[pure]`
 //!
 //! | call | event |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Parses the metadata of a Dapr call from `metadata.*` query parameters and from request bodies. [pure]
+//! Parses the metadata of a Dapr call from `metadata.*` query parameters and from request bodies. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Parses the request bodies of Dapr's state and bulk publish calls. [pure]
+//! Parses the request bodies of Dapr's state and bulk publish calls. `[pure]`
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;

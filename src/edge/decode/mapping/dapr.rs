@@ -1,4 +1,4 @@
-//! Applies `[[mapping]]` rules to events that apps publish through the Dapr API. [pure]
+//! Applies `[[mapping]]` rules to events that apps publish through the Dapr API. `[pure]`
 //!
 //! Such an event is mapped as if it had arrived on the topic `$dapr/<pubsub>/<topic>`. A filter must name that first
 //! level, so `#` and `+/orders` match only device messages. MQTT clients cannot publish to these topics.

@@ -1,5 +1,5 @@
 //! Converts an MQTT message into an event, following the CloudEvents MQTT binding 1.0.2 or else the message's
-//! route. [pure]
+//! route. `[pure]`
 //!
 //! | message | event |
 //! |---|---|

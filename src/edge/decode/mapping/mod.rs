@@ -1,4 +1,4 @@
-//! Maps a message's topic to a lane, an event type and a subject, and builds the event. [pure]
+//! Maps a message's topic to a lane, an event type and a subject, and builds the event. `[pure]`
 //!
 //! ```text
 //! topic ─► the first [[mapping]] that matches ─► local, or upstream: lane, type, subject …

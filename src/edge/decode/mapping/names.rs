@@ -1,4 +1,4 @@
-//! Names an event after fields of its data: its type, its subject and its series. [pure]
+//! Names an event after fields of its data: its type, its subject and its series. `[pure]`
 //!
 //! Architecture invariant: the data stays as it is, and a field that cannot be used never rejects the event. The event
 //! then keeps its default, and has the reason in the attribute `decodeerror`.

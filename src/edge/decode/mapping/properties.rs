@@ -1,4 +1,4 @@
-//! Turns the properties of an MQTT 5.0 message into attributes of its event. [pure]
+//! Turns the properties of an MQTT 5.0 message into attributes of its event. `[pure]`
 //!
 //! A property never makes an event invalid or too large, and never sets an attribute that the gateway owns.
 

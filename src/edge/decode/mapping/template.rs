@@ -1,4 +1,4 @@
-//! Expands the `{name}` placeholders in mapping templates from a message's topic and sender. [pure]
+//! Expands the `{name}` placeholders in mapping templates from a message's topic and sender. `[pure]`
 //!
 //! A placeholder such as `{/id}` stands for a field of the data, which [`super::names`] fills later.
 

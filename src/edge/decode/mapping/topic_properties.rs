@@ -1,4 +1,4 @@
-//! Turns URL-encoded properties at the end of a topic into attributes of its event. [pure]
+//! Turns URL-encoded properties at the end of a topic into attributes of its event. `[pure]`
 //!
 //! The device SDKs of Azure IoT Hub send such a "property bag", because MQTT 3.1.1 has no properties.
 

@@ -1,4 +1,4 @@
-//! The errors of the payload decoders. [pure]
+//! The errors of the payload decoders. `[pure]`
 
 use super::EVENTS_MAX;
 use super::influx::KEYS_MAX;

@@ -1,4 +1,4 @@
-//! Converts Influx line protocol into JSON, line by line. [pure]
+//! Converts Influx line protocol into JSON, line by line. `[pure]`
 //!
 //! ```text
 //! cpu,host=a idle=97.5,cores=4i 1700000000000000000

@@ -1,4 +1,4 @@
-//! Writes JSON piece by piece, within a size limit. [pure]
+//! Writes JSON piece by piece, within a size limit. `[pure]`
 //!
 //! A tree of `serde_json::Value` would need about fifty times the memory of a payload with many small values.
 

@@ -1,4 +1,4 @@
-//! Splits JSON messages that hold several readings, or the readings of several devices, into events. [pure]
+//! Splits JSON messages that hold several readings, or the readings of several devices, into events. `[pure]`
 //!
 //! Each event's data is cut from the message byte for byte, so a flawed value stays in its own event.
 

@@ -1,4 +1,4 @@
-//! Reads the time of an event from a field of its JSON data. [pure]
+//! Reads the time of an event from a field of its JSON data. `[pure]`
 
 use crate::json_parts::{self, find};
 use tidegate_common::event::Timestamp;

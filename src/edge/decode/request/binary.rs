@@ -1,5 +1,5 @@
 //! Decodes CloudEvents in binary mode: attributes are in `ce-*` headers (HTTP) or user properties (MQTT 5.0), and the
-//! body is the data. [pure]
+//! body is the data. `[pure]`
 
 use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderValue};

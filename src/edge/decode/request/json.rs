@@ -1,4 +1,4 @@
-//! Checks the encoding, syntax and nesting depth of JSON bodies before they are decoded. [pure]
+//! Checks the encoding, syntax and nesting depth of JSON bodies before they are decoded. `[pure]`
 
 use bytes::Bytes;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};

@@ -1,4 +1,4 @@
-//! Determines the format of a request body from the request headers. [pure]
+//! Determines the format of a request body from the request headers. `[pure]`
 
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 

@@ -1,4 +1,4 @@
-//! Decodes the CloudEvents JSON format, as a single event or an array, in one pass over the text. [pure]
+//! Decodes the CloudEvents JSON format, as a single event or an array, in one pass over the text. `[pure]`
 //!
 //! `data` is preserved byte for byte, so a device's signature or hash over it stays valid.
 

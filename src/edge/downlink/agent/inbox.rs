@@ -1,4 +1,4 @@
-//! Verifies inbox messages against the trusted keys and the last accepted assignment. [pure]
+//! Verifies inbox messages against the trusted keys and the last accepted assignment. `[pure]`
 
 use std::collections::VecDeque;
 

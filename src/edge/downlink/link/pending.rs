@@ -1,5 +1,5 @@
 //! Buffers link events until they are received. Only the newest state, inbox message and unreadable message are
-//! kept. [pure]
+//! kept. `[pure]`
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,5 @@
 //! Unpacks entries of control topics within the limits of the control link. The cloud sends neither batches nor
-//! compressed messages, but other tools may. [pure]
+//! compressed messages, but other tools may. `[pure]`
 
 use bytes::Bytes;
 use pulsar::message::proto::CommandMessage;

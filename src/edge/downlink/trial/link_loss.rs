@@ -1,5 +1,5 @@
 //! Handles a committed document that has lost Pulsar for a long time: tries earlier settings, and falls back to them if
-//! they reach the cloud. [pure]
+//! they reach the cloud. `[pure]`
 //!
 //! A trial only proves that a configuration worked at that moment. Later, an address may be retired, a token may
 //! expire, or a CA certificate may be replaced. The time without a connection is therefore counted while a committed

@@ -1,4 +1,4 @@
-//! State machine that commits or reverts a configuration on trial. The parent module documents its rules. [pure]
+//! State machine that commits or reverts a configuration on trial. The parent module documents its rules. `[pure]`
 
 use super::link_loss::LinkLoss;
 use super::proof::Evidence;

@@ -1,4 +1,4 @@
-//! Transitions that end a trial: commit, revert, reject, or wait for another attempt. [pure]
+//! Transitions that end a trial: commit, revert, reject, or wait for another attempt. `[pure]`
 
 use super::machine::{Machine, Phase, next_trial_delay};
 use super::record::{ConfigFailureReason, ConfigSource, Failure, Outcome, Stage};

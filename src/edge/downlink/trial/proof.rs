@@ -1,4 +1,4 @@
-//! Collects the evidence that a running configuration works, and schedules the checks that are still missing. [pure]
+//! Collects the evidence that a running configuration works, and schedules the checks that are still missing. `[pure]`
 
 use super::record::{ConfigFailureReason, Failure};
 use super::{Action, HEALTH_RETRY_MS, Millis, PROBE_RETRY_MS};

@@ -1,4 +1,4 @@
-//! Converts the outcome of a trial into the report format that is sent to the cloud. [pure]
+//! Converts the outcome of a trial into the report format that is sent to the cloud. `[pure]`
 
 use super::record::Report;
 use tidegate_fleet::report::ReportBody;

@@ -1,4 +1,4 @@
-//! What a start finds on disk: the trial record and the documents in the two slots. [pure]
+//! What a start finds on disk: the trial record and the documents in the two slots. `[pure]`
 
 use super::record::{ConfigSource, RecordError, Slot, TrialRecord};
 use super::{AssignmentNumber, DocumentDigest};

@@ -1,4 +1,4 @@
-//! Encodes and decodes the client side of MQTT 3.1.1 and 5.0. [pure]
+//! Encodes and decodes the client side of MQTT 3.1.1 and 5.0. `[pure]`
 //!
 //! Only the packet types of `rumqttc` are used. Its event loops have these problems, found by reading 0.25.1
 //! (`state.rs`, `eventloop.rs`, `v5/…`) and observed with mosquitto 2.0.11:

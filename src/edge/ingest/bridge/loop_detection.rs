@@ -1,4 +1,4 @@
-//! Detects messages that loop between brokers. [pure]
+//! Detects messages that loop between brokers. `[pure]`
 //!
 //! Bridged messages are marked when they are published locally, and dropped if they come back. MQTT 3.1.1 has no user
 //! properties and loses the mark, so frequent repeats are detected as well.

@@ -1,4 +1,4 @@
-//! Detects messages that the remote broker dropped, from gaps in its packet IDs. [pure]
+//! Detects messages that the remote broker dropped, from gaps in its packet IDs. `[pure]`
 //!
 //! mosquitto assigns an ID to every message for a client, including those that it silently drops because the client's
 //! queue is full.

@@ -1,4 +1,4 @@
-//! Encodes the four read requests, and finds their replies in the bytes of a TCP or RTU line. [pure]
+//! Encodes the four read requests, and finds their replies in the bytes of a TCP or RTU line. `[pure]`
 //!
 //! A frame's *body* has the unit (the device's address), the function code and the data. TCP puts a header before it,
 //! and RTU a checksum behind it. The reads have the function codes 1 to 4, and their exceptions 0x81 to 0x84.

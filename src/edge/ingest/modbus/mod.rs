@@ -1,7 +1,7 @@
 //! Polls the devices of `[[modbus]]`, and stores their values as events.
 //!
 //! ```text
-//! poller, one task per device ─► line ─► tcp or rtu ─► frame [pure]
+//! poller, one task per device ─► line ─► tcp or rtu ─► frame `[pure]`
 //!    └─► registers [pure] ─► events ─► outbox
 //! ```
 //! Devices with the same address take turns on one [`Line`], and a silent one is asked less often.

@@ -1,4 +1,4 @@
-//! Groups a device's values into reads, and turns the registers into values. [pure]
+//! Groups a device's values into reads, and turns the registers into values. `[pure]`
 //!
 //! A *span* is a range of addresses in one table. A *scale factor* is a register with the power of ten by which a value
 //! is multiplied. A value's *raw* form is its bits in the right order, before they are read as a number.

@@ -1,4 +1,4 @@
-//! Chooses the transaction IDs for one TCP address, so that none is used again while its reply can still come. [pure]
+//! Chooses the transaction IDs for one TCP address, so that none is used again while its reply can still come. `[pure]`
 //!
 //! Some devices swap the two bytes of the ID in their reply. Only IDs whose first byte is the smaller one are therefore
 //! sent, and both spellings count as the same. That leaves 32,640 IDs, and each is used once per round.

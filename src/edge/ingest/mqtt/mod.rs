@@ -1,5 +1,5 @@
 //! Implements the MQTT server for ingest and local messaging: versions 3.1, 3.1.1 and 5.0 over TCP, TLS and
-//! WebSocket. [pure]
+//! WebSocket. `[pure]`
 //!
 //! ```text
 //! bytes ─► packet (decode, strict) ─► connection ─┬─► broker (no I/O): sessions, subscriptions, retained, wills

@@ -1,5 +1,5 @@
 //! Builds the `$SYS` status topics: Mosquitto's standard ones, which dashboards already support, and Tidegate's
-//! own. [pure]
+//! own. `[pure]`
 //!
 //! Names and formats follow mosquitto(8), "Broker Status", and `src/sys_tree.c` in Mosquitto 2.0: plain integers,
 //! averages with two decimals, and uptime as `123 seconds`. Heap statistics and Mosquitto's deprecated topics

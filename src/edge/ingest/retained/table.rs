@@ -1,4 +1,4 @@
-//! Remembers the last value of each bridged topic, and decides whether a message is a replay of it. [pure]
+//! Remembers the last value of each bridged topic, and decides whether a message is a replay of it. `[pure]`
 //!
 //! ```text
 //! body:  (topic hash u64 · payload hash u64 · changes u32 · is_retained u8) per topic

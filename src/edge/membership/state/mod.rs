@@ -1,4 +1,4 @@
-//! What a gateway knows about its membership, and how a token, a trust bundle or a reply changes it. [pure]
+//! What a gateway knows about its membership, and how a token, a trust bundle or a reply changes it. `[pure]`
 //!
 //! A join token starts an *application*, which ends when the cloud *grants* the first credentials. Later requests
 //! renew them. An operator may rename the gateway. It then asks with a new identity, the *successor*. Once that is

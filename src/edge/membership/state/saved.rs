@@ -1,4 +1,4 @@
-//! The part of the membership's [`State`] that is saved. Its format is frozen, like those of the types in it. [pure]
+//! The part of the membership's [`State`] that is saved. Its format is frozen, like those of the types in it. `[pure]`
 //!
 //! Architecture invariant: the installed program of 0.3.0 must be able to run the gateway at any time, and needs this
 //! file for it. A later release may add fields, but no variant and no new version.

@@ -1,4 +1,4 @@
-//! Estimates the Pulsar entry ID of a pack message from its position in the pack. [pure]
+//! Estimates the Pulsar entry ID of a pack message from its position in the pack. `[pure]`
 //!
 //! Pack messages are sent in order and without batching, so entry IDs increase by one within a ledger and restart at 0
 //! in the next. Replication changes the IDs but preserves the order. The result is only an estimate, so readers rely on

@@ -1,4 +1,4 @@
-//! State machine that decides which pack messages to request next during a model download. [pure]
+//! State machine that decides which pack messages to request next during a model download. `[pure]`
 //!
 //! It stays within the bandwidth budget, resumes after a lost link, and abandons a pack that keeps failing.
 //!

@@ -1,4 +1,4 @@
-//! Chooses how many pack messages to request in advance, just enough to keep the link busy. [pure]
+//! Chooses how many pack messages to request in advance, just enough to keep the link busy. `[pure]`
 //!
 //! Messages in flight when the process is killed are transferred again. On a slow link, where a piece takes longer than
 //! a round trip, one message at a time is requested, which keeps the link almost as busy.

@@ -1,4 +1,4 @@
-//! On-disk record of a model's active version and its predecessors. [pure]
+//! On-disk record of a model's active version and its predecessors. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Chooses which model versions to evict to make space for a new one. [pure]
+//! Chooses which model versions to evict to make space for a new one. `[pure]`
 
 /// A model version on disk, as seen by the eviction policy.
 #[derive(Clone, Debug, PartialEq, Eq)]

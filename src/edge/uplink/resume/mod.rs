@@ -1,5 +1,5 @@
 //! State machine that decides which events of a lane are sent individually or in batches, and which are
-//! confirmed. [pure]
+//! confirmed. `[pure]`
 //!
 //! Pulsar's deduplication compares only the lowest sequence ID of a batch with the highest one accepted from the
 //! producer. It drops a batch that fails this check *and still acknowledges it*. The lane therefore follows this resume

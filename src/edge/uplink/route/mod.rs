@@ -1,4 +1,4 @@
-//! Chooses the partition and the producer name of a lane, and detects that a copy of the outbox has used it. [pure]
+//! Chooses the partition and the producer name of a lane, and detects that a copy of the outbox has used it. `[pure]`
 //!
 //! A stream lives in one partition, and keeps its producer name across runs, so that Pulsar removes repeats after
 //! `kill -9`. But Pulsar drops whatever is not above the name's last sequence ID, and a copy of this outbox may have

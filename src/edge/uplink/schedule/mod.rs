@@ -1,5 +1,5 @@
 //! Divides the uplink between lanes and limits the bytes in flight. Live events go first, and backlogs keep a minimum
-//! share. [pure]
+//! share. `[pure]`
 //!
 //! The gateway does not know the capacity of its link. Excess data queues up along the path, for example in a modem,
 //! and delays everything behind it. The lanes together therefore keep only as much in flight as the link carries in

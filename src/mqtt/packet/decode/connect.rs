@@ -1,4 +1,4 @@
-//! Decodes CONNECT packets (MQTT 5.0 §3.1, 3.1.1 §3.1). [pure]
+//! Decodes CONNECT packets (MQTT 5.0 §3.1, 3.1.1 §3.1). `[pure]`
 
 use std::num::NonZeroU16;
 

@@ -1,4 +1,4 @@
-//! Decodes a client's bytes into packets, and rejects everything that the MQTT standards forbid. [pure]
+//! Decodes a client's bytes into packets, and rejects everything that the MQTT standards forbid. `[pure]`
 //!
 //! The parser is our own, although the mqtt-protocol-core crate has one. Its version 0.7.9 accepts 49 of the 125
 //! forbidden packets in `tests/cross_check.rs`. It also rejects some packets that 5.0 allows (a password without a user

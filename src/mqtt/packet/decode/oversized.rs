@@ -1,4 +1,4 @@
-//! Consumes a PUBLISH that exceeds the size limit, discarding its payload. [pure]
+//! Consumes a PUBLISH that exceeds the size limit, discarding its payload. `[pure]`
 //!
 //! MQTT 3.1.1 clients are not told the limit, and some 5.0 libraries ignore it (MQTT.js 5.16 and Paho for Python 2.2,
 //! according to their source). If the connection were closed as 5.0 specifies (§3.2.2.3.6), the client would resend the

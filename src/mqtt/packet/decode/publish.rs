@@ -1,4 +1,4 @@
-//! Decodes PUBLISH packets (MQTT 5.0 §3.3, 3.1.1 §3.3). [pure]
+//! Decodes PUBLISH packets (MQTT 5.0 §3.3, 3.1.1 §3.3). `[pure]`
 //!
 //! The payload is copied out of the read buffer, because a slice would keep the whole buffer alive. A retained message
 //! of 20 bytes would then hold 64 KiB that no limit counts, and the buffer could not be reused. The copy costs an extra

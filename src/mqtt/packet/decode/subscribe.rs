@@ -1,4 +1,4 @@
-//! Decodes SUBSCRIBE and UNSUBSCRIBE packets (§3.8 and §3.10 in both MQTT 5.0 and 3.1.1). [pure]
+//! Decodes SUBSCRIBE and UNSUBSCRIBE packets (§3.8 and §3.10 in both MQTT 5.0 and 3.1.1). `[pure]`
 
 use super::super::codes::PropertyId;
 use super::super::error::{ProtocolViolation, forbidden, malformed, violation};

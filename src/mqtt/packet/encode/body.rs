@@ -1,5 +1,5 @@
 //! Encodes the variable header and payload of each packet type. Runs twice per packet: once to measure, once to
-//! write. [pure]
+//! write. `[pure]`
 
 use super::super::codes::PropertyId;
 use super::super::{

@@ -1,4 +1,4 @@
-//! Encodes packets in the shortest form that the MQTT standards allow. [pure]
+//! Encodes packets in the shortest form that the MQTT standards allow. `[pure]`
 
 mod body;
 

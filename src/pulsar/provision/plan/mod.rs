@@ -1,4 +1,4 @@
-//! Computes the steps from the observed to the desired state, in a safe order. [pure]
+//! Computes the steps from the observed to the desired state, in a safe order. `[pure]`
 //!
 //! Clusters are registered with each other first, followed by tenants, namespaces, topics and subscriptions. A
 //! namespace is created with all its policies in one request, so that no event arrives before deduplication, retention

@@ -1,5 +1,5 @@
 //! Unpacks a topic entry (a single message or a batch, optionally compressed) into messages. Size limits apply, because
-//! 33 kB of zstd can expand to gigabytes. [pure]
+//! 33 kB of zstd can expand to gigabytes. `[pure]`
 
 use std::io::Read as _;
 

@@ -1,4 +1,4 @@
-//! Encodes and decodes the frames of Pulsar's binary protocol. [pure]
+//! Encodes and decodes the frames of Pulsar's binary protocol. `[pure]`
 //!
 //! ```text
 //! command:  size u32 · command size u32 · command

@@ -1,4 +1,5 @@
-//! Merges the frames of several channels into one connection, and returns the broker's frames to their channels. [pure]
+//! Merges the frames of several channels into one connection, and returns the broker's frames to their channels.
+//! `[pure]`
 //!
 //! Channels number their producers, consumers and requests independently. On the connection, the low bits of every such
 //! ID hold the channel's number. A message's checksum does not cover the command, so payloads pass unchanged.

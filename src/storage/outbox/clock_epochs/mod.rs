@@ -1,4 +1,4 @@
-//! Remembers which setting of the clock a lane's events were accepted under, and how wrong it was. [pure]
+//! Remembers which setting of the clock a lane's events were accepted under, and how wrong it was. `[pure]`
 //!
 //! A setting is identified by the time of boot that it implies: the wall clock minus the running time. That changes
 //! only when the clock is set. The true time of boot therefore corrects every event of this boot.

@@ -1,4 +1,4 @@
-//! Passes stored events through one evaluator per gateway, and sums up the episodes of each rule. [pure]
+//! Passes stored events through one evaluator per gateway, and sums up the episodes of each rule. `[pure]`
 //!
 //! An evaluator's elapsed time is the latest arrival so far, in Unix milliseconds.
 

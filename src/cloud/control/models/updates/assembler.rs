@@ -1,5 +1,5 @@
 //! Tracks model updates that arrive in parts: which part comes next, which updates are closed, and what may be
-//! acknowledged. [pure]
+//! acknowledged. `[pure]`
 //!
 //! A publisher may crash between parts, send parts twice, or interleave several updates. The broker also redelivers
 //! everything unacknowledged. Acknowledgments are cumulative, so they stop before the first part of any open update.

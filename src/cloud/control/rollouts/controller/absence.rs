@@ -1,4 +1,4 @@
-//! Finds the gateways that a rollout should stop waiting for. [pure]
+//! Finds the gateways that a rollout should stop waiting for. `[pure]`
 
 use crate::state::ControlState;
 use crate::state::rollout::{BATCH_MAX, EventKind, GatewayName, UnixMs};

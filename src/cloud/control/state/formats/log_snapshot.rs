@@ -1,4 +1,4 @@
-//! Defines the stored snapshot of the rollout log. [pure]
+//! Defines the stored snapshot of the rollout log. `[pure]`
 //!
 //! `rollout` and `recent_changes` explain the fields. A reader ignores unknown ones, except in the types that it shares
 //! with the log's events.

@@ -1,4 +1,4 @@
-//! Defines the snapshots of the control plane's state, as they are stored. [pure]
+//! Defines the snapshots of the control plane's state, as they are stored. `[pure]`
 //!
 //! Architecture invariant: all names that are stored here are frozen. The state's own types are not
 //! serialized, and can change freely. A type from another module appears here only if it is itself a frozen format.

@@ -1,4 +1,4 @@
-//! Defines the stored snapshot of one partition of the reports. [pure]
+//! Defines the stored snapshot of one partition of the reports. `[pure]`
 //!
 //! `reports` explains the fields. A reader ignores unknown ones.
 

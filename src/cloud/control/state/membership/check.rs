@@ -1,4 +1,4 @@
-//! Decides whether a record of the keys topic takes effect. [pure]
+//! Decides whether a record of the keys topic takes effect. `[pure]`
 //!
 //! The parent module defines *receipt*, *claim* and *mover*.
 

@@ -1,4 +1,4 @@
-//! Defines the state of one name and of one join token, as the keys topic gives it. [pure]
+//! Defines the state of one name and of one join token, as the keys topic gives it. `[pure]`
 
 use super::MACHINES_MAX;
 use super::record::{Join, Profile, TokenSpec};

@@ -1,4 +1,4 @@
-//! Replaces all tag secrets when the join secret or the key for broker tokens changes. [pure]
+//! Replaces all tag secrets when the join secret or the key for broker tokens changes. `[pure]`
 //!
 //! A batch with a replaced secret may come from a thief, or from a gateway that has not renewed yet. So the secret ends
 //! only when no honest gateway can use it any more:

@@ -1,4 +1,4 @@
-//! Tracks which key has which name, as a fold over the topic `rollouts/keys`. [pure]
+//! Tracks which key has which name, as a fold over the topic `rollouts/keys`. `[pure]`
 //!
 //! ```text
 //!  Free ─── token ─┬─► Pending ─ approve ─► Joined ─ its machine takes another name ─► Retired

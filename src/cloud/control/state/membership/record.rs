@@ -1,4 +1,4 @@
-//! Defines the records of the keys topic. [pure]
+//! Defines the records of the keys topic. `[pure]`
 //!
 //! A `cut` is the end of all lanes when the record was written. A key or a secret that ends at a cut stays valid for
 //! the events before it. The parent module defines *receipt*, *claim* and *mover*.

@@ -1,5 +1,5 @@
 //! Keeps the newest rollout log events and each gateway's newest assignments, so that operators can see who changed
-//! what and when. [pure]
+//! what and when. `[pure]`
 
 mod snapshot;
 

@@ -1,4 +1,4 @@
-//! Converts the recent changes to the format of their snapshot, and back. [pure]
+//! Converts the recent changes to the format of their snapshot, and back. `[pure]`
 
 use super::{Change, Changes, LogEntry, RecentChanges};
 use crate::state::formats::{convert_values, log_snapshot as format};

@@ -1,4 +1,4 @@
-//! Checks that each report is signed with the key under which its gateway has joined. [pure]
+//! Checks that each report is signed with the key under which its gateway has joined. `[pure]`
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Tracks the state that each gateway last reported. [pure]
+//! Tracks the state that each gateway last reported. `[pure]`
 //!
 //! An *update* is an assignment, and its *serial number* is the assignment's number. A gateway is *fresh* while the
 //! leader has yet to look at it, usually because it has just reported.

@@ -1,4 +1,4 @@
-//! Detects a duplicate identity: several machines that report under one gateway's name at the same time. [pure]
+//! Detects a duplicate identity: several machines that report under one gateway's name at the same time. `[pure]`
 //!
 //! Copies of a disk differ only in the random ID of their process. A restart or a restore replaces one ID with the next
 //! for good. An ID that reports both before and after another one therefore ran beside it.

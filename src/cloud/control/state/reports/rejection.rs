@@ -1,4 +1,4 @@
-//! Defines the reasons for rejecting a gateway's report. [pure]
+//! Defines the reasons for rejecting a gateway's report. `[pure]`
 
 use tidegate_fleet::artifact::KeyId;
 

@@ -1,4 +1,4 @@
-//! Converts what a gateway has reported to the format of its snapshot, and back. [pure]
+//! Converts what a gateway has reported to the format of its snapshot, and back. `[pure]`
 
 use super::keys::KeyConflict;
 use super::processes::{Process, Processes};

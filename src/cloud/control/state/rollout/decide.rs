@@ -1,4 +1,4 @@
-//! Decides which events the controller appends to the rollout log next. [pure]
+//! Decides which events the controller appends to the rollout log next. `[pure]`
 
 use super::event::{EventKind, RolloutId};
 use super::fold::Rollouts;

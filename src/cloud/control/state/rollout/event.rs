@@ -1,4 +1,4 @@
-//! Defines the events of the rollout log, as they are stored. [pure]
+//! Defines the events of the rollout log, as they are stored. `[pure]`
 //!
 //! All processes must compute the same state, so one that cannot read all of `by` and `what` stops leading. A later
 //! release can add fields beside those two, which a reader ignores.

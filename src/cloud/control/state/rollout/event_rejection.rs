@@ -1,4 +1,4 @@
-//! Defines the reasons why an event in the rollout log has no effect. [pure]
+//! Defines the reasons why an event in the rollout log has no effect. `[pure]`
 
 use super::event::{InvalidEventError, RolloutId};
 

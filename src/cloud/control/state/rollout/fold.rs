@@ -1,4 +1,4 @@
-//! Computes the rollout state by applying the log's events in order. [pure]
+//! Computes the rollout state by applying the log's events in order. `[pure]`
 //!
 //! The parent module explains waves, soaks and leadership. The handler of each event returns the gateways that need to
 //! be sent their assignment.

@@ -1,4 +1,4 @@
-//! Holds one gateway's assignment and previous targets, as derived from the rollout log. [pure]
+//! Holds one gateway's assignment and previous targets, as derived from the rollout log. `[pure]`
 //!
 //! A *target* is what the gateway should run: its stack of documents, or the versions of one model. Each update of a
 //! target is a new assignment, whose sequence number is the log index of its event.

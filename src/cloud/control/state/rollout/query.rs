@@ -1,4 +1,4 @@
-//! Provides read-only queries on the rollout state. [pure]
+//! Provides read-only queries on the rollout state. `[pure]`
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! Converts the parts of the rollouts' state to the format of the snapshot, and back. [pure]
+//! Converts the parts of the rollouts' state to the format of the snapshot, and back. `[pure]`
 
 use super::gateway::{Gateway, LastAssigned, Model, ModelSlots};
 use super::target_state::{Earlier, TargetState};

@@ -1,4 +1,4 @@
-//! Defines the stack of documents that one gateway runs together. [pure]
+//! Defines the stack of documents that one gateway runs together. `[pure]`
 
 use serde::{Deserialize, Serialize};
 

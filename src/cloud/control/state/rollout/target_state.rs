@@ -1,4 +1,4 @@
-//! Tracks one target of a gateway (its document or a model), together with the last one that ran successfully. [pure]
+//! Tracks one target of a gateway (its document or a model), together with the last one that ran successfully. `[pure]`
 
 use super::event::{GatewayVerdict, Verdict};
 

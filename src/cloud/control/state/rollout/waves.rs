@@ -1,4 +1,4 @@
-//! Tracks one rollout: the order of its members, the counters of its waves, and the soak. [pure]
+//! Tracks one rollout: the order of its members, the counters of its waves, and the soak. `[pure]`
 //!
 //! A *member* is a gateway in the rollout. It waits until a wave *exposes* it, which assigns it the rollout's target.
 //! An exposed member is pending, succeeded, failed or *absent* (offline, so that the rollout does not wait for it).

@@ -1,4 +1,4 @@
-//! Fills in the topic template. [pure]
+//! Fills in the topic template. `[pure]`
 //!
 //! Senders choose the names. A name must neither reach another level of the topic, nor make the broker disconnect.
 

@@ -1,4 +1,4 @@
-//! Encodes events as rows in the text format of PostgreSQL's `COPY`. [pure]
+//! Encodes events as rows in the text format of PostgreSQL's `COPY`. `[pure]`
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Expands `[[mapping]] preset = "…"` into the ordinary mappings that the files in `presets/` list. [pure]
+//! Expands `[[mapping]] preset = "…"` into the ordinary mappings that the files in `presets/` list. `[pure]`
 //!
 //! In those files, `{base}` stands for the base topic, and the key `base_topic` gives its default.
 //!

@@ -1,4 +1,4 @@
-//! Decides whether a heartbeat is worth its bytes: when something has changed, and otherwise rarely. [pure]
+//! Decides whether a heartbeat is worth its bytes: when something has changed, and otherwise rarely. `[pure]`
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

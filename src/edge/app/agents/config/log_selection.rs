@@ -1,4 +1,4 @@
-//! Selects the lines of the gateway's log that an operator has asked for. [pure]
+//! Selects the lines of the gateway's log that an operator has asked for. `[pure]`
 
 use tidegate_common::event::Timestamp;
 

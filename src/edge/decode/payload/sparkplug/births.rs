@@ -1,4 +1,4 @@
-//! Remembers the names, aliases and data types that birth messages define, within a memory limit. [pure]
+//! Remembers the names, aliases and data types that birth messages define, within a memory limit. `[pure]`
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

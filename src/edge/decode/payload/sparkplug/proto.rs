@@ -1,4 +1,4 @@
-//! The Protocol Buffers messages of Sparkplug B (Sparkplug 3.0 §6.4.1). [pure]
+//! The Protocol Buffers messages of Sparkplug B (Sparkplug 3.0 §6.4.1). `[pure]`
 //!
 //! Lists and nested messages are decoded one at a time, on demand. Otherwise two bytes of an empty metric would take
 //! two hundred bytes of memory.

@@ -1,4 +1,4 @@
-//! Writes a Sparkplug B payload as JSON, with the names and data types of its birth message. [pure]
+//! Writes a Sparkplug B payload as JSON, with the names and data types of its birth message. `[pure]`
 
 use std::borrow::Cow;
 use std::io::Read;

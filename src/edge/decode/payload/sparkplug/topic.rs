@@ -1,4 +1,4 @@
-//! Splits a Sparkplug topic, `spBv1.0/GROUP/MESSAGE/NODE[/DEVICE]`, into its parts (Sparkplug 3.0 §4.1). [pure]
+//! Splits a Sparkplug topic, `spBv1.0/GROUP/MESSAGE/NODE[/DEVICE]`, into its parts (Sparkplug 3.0 §4.1). `[pure]`
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Topic<'a> {

@@ -1,4 +1,4 @@
-//! Finds the newest readable message in the inbox. [pure]
+//! Finds the newest readable message in the inbox. `[pure]`
 //!
 //! Any producer can send a message that brokers cannot parse. They store it, but skip it on delivery. While it is the
 //! last message, brokers either refuse to return the last message ID or return one that is never delivered (Pulsar

@@ -1,4 +1,4 @@
-//! State machine of the control link. It takes inputs with the current time and returns effects. [pure]
+//! State machine of the control link. It takes inputs with the current time and returns effects. `[pure]`
 //!
 //! The link has three channels: inbox, commands and reports. Each is looked up and opened independently, and channels
 //! on the same broker share a connection. The multiplexer keeps the connections alive.

@@ -1,4 +1,4 @@
-//! Opens a channel: looks up the topic's broker, connects to it, and creates the consumer or producer. [pure]
+//! Opens a channel: looks up the topic's broker, connects to it, and creates the consumer or producer. `[pure]`
 //!
 //! The inbox needs two readers in sequence. The first starts at the end of the topic and requests the ID of the last
 //! message; the second starts at that message. A message published in between is either the last one or follows it.

@@ -1,5 +1,5 @@
 //! Handles traffic on open channels: inbox messages, commands and their acknowledgments, and reports and their
-//! receipts. [pure]
+//! receipts. `[pure]`
 
 use std::time::Instant;
 

@@ -1,5 +1,5 @@
 //! Tracks commands that were passed to the receiver but not yet acknowledged to Pulsar. Decides when to request
-//! redelivery and when to return flow permits. [pure]
+//! redelivery and when to return flow permits. `[pure]`
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};

@@ -1,4 +1,4 @@
-//! The durable state of the trial and its binary format. [pure]
+//! The durable state of the trial and its binary format. `[pure]`
 //!
 //! ```text
 //! body       committed · settled number · candidate u8 [candidate] · reports · offline

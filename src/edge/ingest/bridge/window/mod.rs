@@ -1,4 +1,4 @@
-//! Tracks a bridge's unacknowledged messages, recognizes redeliveries and orders the acknowledgments. [pure]
+//! Tracks a bridge's unacknowledged messages, recognizes redeliveries and orders the acknowledgments. `[pure]`
 //!
 //! A packet ID belongs to one message until the sender receives its acknowledgment (MQTT 3.1.1 §2.3.1, §4.3). A message
 //! that arrives after a reconnect with DUP set and a never-acknowledged ID is therefore a redelivery, and is stored

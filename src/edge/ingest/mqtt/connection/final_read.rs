@@ -1,5 +1,5 @@
 //! Bounds a connection's final read: the data that its socket had received when the same client reconnected or shutdown
-//! began. [pure]
+//! began. `[pure]`
 
 use std::time::{Duration, Instant};
 
