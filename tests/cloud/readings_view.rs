@@ -161,4 +161,15 @@ async fn views_have_the_rows_of_the_export_and_answer_grafana() {
     assert_eq!(code, 0, "{error}");
     let count = "select count(*) from events where type = 'tidegate.summary'";
     assert_eq!([postgres.sql(count), clickhouse.sql(count)], ["0", "0"]);
+
+    // The views show an alarm as plain JSON, so it is not among the events that were compared with the export.
+    let alarm = json!({ "type": "tidegate.inference.alarm", "source": "/gateways/g/models/m", "tgmodel": "m@1" });
+    producer.message(0, message(events.len(), &alarm, r#"{"score":0.5}"#)).await;
+    producer.flush().await;
+    for sink in ["postgres", "clickhouse"] {
+        let stored = format!(r#"tidegate_cloud_stored_total{{lane="telemetry",sink="{sink}"}}"#);
+        site.clouds[0].wait_metric(&stored, events.len() as f64 + 2.0);
+    }
+    let score = "select value from events_readings where series = 'score'";
+    assert_eq!([postgres.sql(&format!("set jit = off; {score}")), clickhouse.sql(score)], ["0.5", "0.5"]);
 }

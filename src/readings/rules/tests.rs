@@ -84,6 +84,23 @@ impl Gateway {
 }
 
 #[test]
+fn alarm_of_the_default_type_fires_and_ends_without_another() {
+    let mut gateway = Gateway::with(&json!([{"name": "odd", "when": "alarm"}]));
+    let alarm = EventView {
+        ty: "tidegate.inference.alarm",
+        source: "/gateways/store-7/models/anomaly",
+        device: "freezer",
+        time: Timestamp::from_unix_ms(START_MS),
+        content_type: "application/json",
+        extensions: &Extensions::from_iter([("tgmodel", "anomaly@1"), ("tgscore", "0.9")]),
+        data: Some("{}"),
+    };
+    gateway.evaluator.observe(&alarm, Arrival { event: 2, elapsed_ms: 0, unix_ms: START_MS, has_sender_time: false });
+    assert_eq!(gateway.at(4), ["freezer Firing 0-: model anomaly raised an alarm with the score 0.9"]);
+    assert!(gateway.at(5)[0].starts_with("freezer Resolved"));
+}
+
+#[test]
 fn value_that_holds_fires_without_another_reading() {
     let mut gateway = Gateway::with(&warm(&json!({"for_ms": 10 * MINUTE_MS})));
     gateway.post(1, &json!({"t": -5}));

@@ -96,9 +96,16 @@ pub fn with_view<T>(event: &EventRef<'_>, visit: impl FnOnce(&EventView<'_>) -> 
 }
 
 impl EventView<'_> {
-    /// Returns `false` for Tidegate's own events, such as probes.
+    /// Returns `false` for Tidegate's own events, such as probes. Rules, charts and exports skip them.
+    ///
+    /// A model's alarm is about its device, whatever its type. The databases' `readings.sql` have the same rule.
     pub fn is_about_device(&self) -> bool {
-        !self.ty.starts_with("tidegate.")
+        !self.ty.starts_with("tidegate.") || self.is_alarm()
+    }
+
+    /// Returns whether a gateway's model has raised this event as an alarm.
+    pub fn is_alarm(&self) -> bool {
+        self.extensions.tgmodel.is_some() && self.source.starts_with("/gateways/") && self.source.contains("/models/")
     }
 
     /// Returns the time by which the event is selected. Its readings lie there too, unless its data has other times.

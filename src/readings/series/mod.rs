@@ -101,7 +101,7 @@ pub fn for_each_reading_of(
     visit: &mut dyn FnMut(Reading<'_>),
 ) -> Option<Omission> {
     let rule = PresetRule::of(event.ty);
-    if rule.is_some_and(|rule| rule.ignore) || event.summary_window().is_some() {
+    if !event.is_about_device() || rule.is_some_and(|rule| rule.ignore) {
         return None;
     }
     let placement = Placement::of(event);
@@ -111,7 +111,7 @@ pub fn for_each_reading_of(
         }
     });
     let data = event.data?.trim_ascii();
-    if is_alarm(event) {
+    if event.is_alarm() {
         // An alarm's data only repeats its score.
         return None;
     }
@@ -203,14 +203,6 @@ fn looks_like_identifier(text: &str) -> bool {
     !is_fraction && (!is_plain_integer || is_padded_integer || unsigned.len() > DIGITS_MAX)
 }
 
-/// Returns whether a gateway's model has raised `event` as an alarm.
-fn is_alarm(event: &EventView<'_>) -> bool {
-    let source = event.source;
-    // The second prefix is that of events from before 0.3.0.
-    let is_from_gateway = source.starts_with("/gateways/") || source.starts_with("/nodes/");
-    event.extensions.tgmodel.is_some() && is_from_gateway && source.contains("/models/")
-}
-
 /// Passes the scores that the active model and the shadow model gave to `event`.
 fn visit_scores(event: &EventView<'_>, placement: &Placement, visit: &mut dyn FnMut(Reading<'_>)) {
     let mut visit_score = |prefix: &str, model_and_version: &str, score: &str| {
@@ -228,7 +220,7 @@ fn visit_scores(event: &EventView<'_>, placement: &Placement, visit: &mut dyn Fn
     };
     let extensions = event.extensions;
     if let Some(Text(score)) = &extensions.tgscore {
-        let prefix = if is_alarm(event) { ALARM_PREFIX } else { SCORE_PREFIX };
+        let prefix = if event.is_alarm() { ALARM_PREFIX } else { SCORE_PREFIX };
         visit_score(prefix, text(&extensions.tgmodel), score);
     }
     if let Some(Text(score)) = &extensions.tgshadowscore {

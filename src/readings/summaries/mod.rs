@@ -150,14 +150,13 @@ impl LastValue {
 ///
 /// It cannot for a picture, a text, a waveform or an alarm, nor for an event with a long text or data that is not valid.
 pub fn is_summarizable(event: &EventView<'_>, visit: &mut dyn FnMut(&str)) -> bool {
-    let Some(data) = event.data.filter(|_| event.is_about_device()) else { return false };
+    let Some(data) = event.data.filter(|_| event.is_about_device() && !event.is_alarm()) else { return false };
     let is_single_value = !data.trim_ascii_start().starts_with(['{', '[']);
     let mut has_reading = false;
     let mut has_text = false;
     let omission = series::for_each_reading(event, &mut |reading| {
         has_reading = true;
         has_text |= reading.value == Value::State && (is_single_value || reading.text.len() > STATE_BYTES_MAX);
-        has_text |= reading.series.starts_with(series::ALARM_PREFIX) && event.extensions.tgmodel.is_some();
         visit(reading.series);
     });
     has_reading && !has_text && omission.is_none()

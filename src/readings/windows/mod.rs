@@ -80,9 +80,6 @@ impl Inputs {
     /// Returns the readings of `event` that the inputs use, in the order of their times.
     pub fn samples(&self, event: &EventView<'_>) -> Vec<InputSample> {
         let mut samples = Vec::new();
-        if !event.is_about_device() {
-            return samples;
-        }
         let original_time = Timestamp::parse(series::text(&event.extensions.tgoriginaltime)).ok();
         let as_sent =
             EventView { time: original_time.unwrap_or(event.time), extensions: &as_sent(event.extensions), ..*event };

@@ -72,7 +72,7 @@ impl Arrivals {
         }
         let samples = inputs.samples(&view).into_boxed_slice();
         if samples.is_empty() {
-            self.without_input += usize::from(view.is_about_device());
+            self.without_input += usize::from(view.is_about_device() && !view.is_alarm());
             return Ok(());
         }
         // Sorting needs as much room again for the events themselves.

@@ -72,7 +72,8 @@ pub fn alarm(gateway: &str, ty: &str, event: &Event, score: Score<'_>, above: f6
         id_is_ours: false,
         source: format!("/gateways/{gateway}/models/{}", score.model),
         ty: ty.to_owned(),
-        subject: event.subject.clone(),
+        // Without a subject, the alarm's own source would count as its device.
+        subject: Some(event.key().to_owned()),
         time: event.time,
         time_is_ours: event.time_is_ours,
         datacontenttype: Some("application/json".to_owned()),
@@ -92,6 +93,12 @@ mod tests {
 
     fn score(model: &str, version: u64, score: f32) -> Score<'_> {
         Score { model, version, score }
+    }
+
+    #[test]
+    fn alarm_is_about_the_source_of_an_event_without_a_subject() {
+        let event = Event { subject: None, ..sample("1") };
+        assert_eq!(alarm("press-7", "x.alarm", &event, score("a", 1, 0.9), 0.8).key(), event.source);
     }
 
     #[test]

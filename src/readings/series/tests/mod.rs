@@ -208,7 +208,9 @@ fn scores_and_alarms_of_models_are_series() {
     let scored = r#""extensions":{"tgmodel":"a@3","tgscore":"0.9","tgshadowmodel":"a@4","tgshadowscore":"0.1"},"#;
     assert_eq!(readings("reading", scored, r#"{"t":1}"#), ["score.a=0.9", "shadow-score.a=0.1", "t=1"]);
     let alarm = r#""source":"/gateways/gw/models/a","extensions":{"tgmodel":"a@3","tgscore":"0.9"},"#;
-    assert_eq!(readings("press.alarm", alarm, r#"{"score":0.9,"above":0.8}"#), ["alarm.a=0.9"]);
+    for ty in ["tidegate.inference.alarm", "press.alarm"] {
+        assert_eq!(readings(ty, alarm, r#"{"score":0.9,"above":0.8}"#), ["alarm.a=0.9"]);
+    }
 }
 
 #[test]

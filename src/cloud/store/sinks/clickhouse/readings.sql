@@ -112,7 +112,9 @@ from (
     )
   )
   -- A fetched raw event has a window too. Its readings are in a summary, and must not count twice.
-  where data != '' and not startsWith(type, 'tidegate.') and not JSONHas(extensions, 'tgwindow')
+  where data != '' and not JSONHas(extensions, 'tgwindow')
+    -- Of the events that Tidegate makes, only the alarms of models are about a device.
+    and (not startsWith(type, 'tidegate.') or JSONHas(extensions, 'tgmodel'))
 )
 array join leaves as leaf
 where not match(leaf.2, '^[[{]') and length(series) <= 250

@@ -24,7 +24,8 @@ event as not materialized (
   ) length
   -- A fetched raw event has a window too. Its readings are in a summary, and must not count twice.
   where case
-    when summary_s is null then coalesce(type, '') not like 'tidegate.%'
+    -- Of Tidegate's other events, only a model's alarms are about a device.
+    when summary_s is null then coalesce(type, '') not like 'tidegate.%' or extensions ? 'tgmodel'
     when type = 'tidegate.summary' then not exists (
       select from "{table}" correction
       where (correction.device, correction.time, correction.gateway, correction.type)
