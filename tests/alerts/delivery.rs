@@ -1,6 +1,5 @@
 //! Tests how notifications reach their receivers: through errors, again and again, as e-mail, and as a heartbeat.
 
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,9 +11,8 @@ use serde_json::{Value, json};
 use super::notified::{WARM, impatient, post_temp, start_site};
 use crate::cloud::history::{HOUR_MS, eventually, now_ms};
 use crate::support::broker::{Broker, Options};
-use crate::support::certificates::certificates;
+use crate::support::mail::MailServer;
 use crate::support::ports::free_port;
-use crate::support::python::python;
 use crate::support::receiver::Receiver;
 use crate::support::site::PATIENCE;
 
@@ -132,13 +130,8 @@ fn dead_broker_stops_the_heartbeat_and_is_notified_after_a_restart() {
 #[ignore = "needs Python"]
 fn smtp_server_gets_e_mail_over_tls_and_never_a_password_without() {
     let site = start_site(Broker::shared(), "alerts-mail", WARM, &[]);
-    let [certificate, key, ca] = certificates(site.dir.path(), &["localhost"]);
-    let [starttls, smtps, plain] = [(); 3].map(|()| free_port());
-    let mut command = Command::new(python());
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/alerts/smtp_server.py"));
-    command.args([certificate, key, site.path("mail")]).args([starttls, smtps, plain].map(|port| port.to_string()));
-    let mut server = ServerGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
-    assert_eq!(BufReader::new(server.0.stdout.take().unwrap()).lines().next().unwrap().unwrap(), "ready");
+    let server = MailServer::start();
+    let MailServer { starttls_port: starttls, smtps_port: smtps, plain_port: plain, ca, .. } = &server;
 
     let entry = |name: &str, url: String| json!({ "name": name, "url": url, "format": "email", "from": "tidegate@example.com", "to": [format!("{name}@example.com")] });
     let login = json!({ "token": "s3cret", "ca": std::fs::read_to_string(ca).unwrap() });
@@ -154,7 +147,7 @@ fn smtp_server_gets_e_mail_over_tls_and_never_a_password_without() {
     ];
     site.configure_alerts(&[], &receivers);
     post_temp(&site.gateways[0], "kühlraum", -5.0);
-    let mail = || std::fs::read_to_string(site.path("mail")).unwrap_or_default();
+    let mail = || server.received();
     for name in ["starttls", "smtps", "local"] {
         let summary = "WARNING warm: kühlraum on press-7: temp is -5, above -15";
         let expected = format!("{name}@example.com|{summary}|{summary} (since ");

@@ -311,6 +311,15 @@ impl GatewayBuilder {
     }
 }
 
+/// Posts `body` as an event of `device`, and returns the status, or `None` without a response.
+pub fn post_event(url: &str, device: &str, token: Option<&str>, body: &str) -> Option<u16> {
+    let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).timeout_global(Some(PATIENCE));
+    let request = ureq::Agent::from(config.build()).post(format!("{url}/v1/devices/{device}/events"));
+    let request =
+        token.iter().fold(request, |request, token| request.header("authorization", format!("Bearer {token}")));
+    Some(request.header("content-type", "application/json").send(body).ok()?.status().as_u16())
+}
+
 /// Returns a value for `TZ` in which midnight is hours away.
 pub fn zone_far_from_midnight() -> &'static str {
     if (6..18).contains(&(Clock::system().unix_ms() / 3_600_000 % 24)) { "UTC0" } else { "UTC12" }

@@ -287,6 +287,12 @@ pub fn run_with_env(binary: &Path, env: &[(&str, &str)], args: &[&str]) -> (i32,
     )
 }
 
+/// Returns a release that names `version`, and runs the shell commands `before`, and then the gateway.
+pub fn release_script(version: &str, before: &str) -> String {
+    let real = program(crate::binary()).display().to_string();
+    format!("#!/bin/sh\n[ \"$1\" = --version ] && echo tidegate {version} && exit\n{before}\nexec {real} \"$@\"\n")
+}
+
 /// Opens an empty file for a child's output.
 pub fn output_file(path: &Path) -> File {
     File::create(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))

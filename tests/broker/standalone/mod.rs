@@ -1,33 +1,18 @@
 //! `tidegate standalone`, and `tidegate cloud` with the embedded broker. These tests never use a real Pulsar.
 
-mod guides;
 mod server;
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, chown};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use crate::support::binary;
 use crate::support::files::read_events;
 use crate::support::ports::free_ports;
-use crate::support::process::pause_since;
+use crate::support::standalone::{LISTEN, PATIENCE, Workspace, temporary_dir};
 use tidegate_storage::testing::Mount;
-
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// The variables that move the four ports, in the order of [`Workspace::ports`].
-const LISTEN: [&str; 4] =
-    ["TIDEGATE_HTTP_LISTEN", "TIDEGATE_MQTT_LISTEN", "TIDEGATE_BROKER_LISTEN", "TIDEGATE_CLOUD_HTTP_LISTEN"];
-
-fn temporary_dir() -> TempDir {
-    tempfile::Builder::new().prefix("standalone-").tempdir_in(crate::support::scratch_dir()).unwrap()
-}
 
 fn post(url: &str, body: Value) -> Value {
     ureq::post(url).send_json(body).unwrap().body_mut().read_json().unwrap()
@@ -35,90 +20,6 @@ fn post(url: &str, body: Value) -> Value {
 
 fn get(url: &str) -> Value {
     ureq::get(url).call().unwrap().body_mut().read_json().unwrap()
-}
-
-/// A working directory in which a user runs `tidegate standalone` and other commands.
-struct Workspace {
-    dir: TempDir,
-    /// The ports for HTTP, MQTT, the broker and the console.
-    ports: [u16; 4],
-    env: Vec<(&'static str, String)>,
-    child: Option<Child>,
-}
-
-impl Workspace {
-    fn new() -> Self {
-        let ports = free_ports();
-        let env = LISTEN.into_iter().zip(ports.map(|port| format!("127.0.0.1:{port}"))).collect();
-        Self { dir: temporary_dir(), ports, env, child: None }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap()
-    }
-
-    fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(binary());
-        command.env("XDG_CONFIG_HOME", self.dir.path());
-        command.args(line.split(' ')).envs(self.env.clone()).current_dir(self.dir.path()).stdin(Stdio::null());
-        command
-    }
-
-    /// Runs a command to its end, and returns its exit code and all that it printed.
-    fn run(&self, line: &str) -> (i32, String) {
-        let output = self.command(line).output().unwrap();
-        (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-    }
-
-    fn succeed(&self, line: &str) -> String {
-        let (code, output) = self.run(line);
-        assert_eq!(code, 0, "tidegate {line}:\n{output}");
-        output
-    }
-
-    fn start(&mut self, line: &str) {
-        let [out, err] = ["out", "err"].map(|name| File::create(self.path(name)).unwrap());
-        self.child = Some(self.command(line).stdout(out).stderr(err).spawn().unwrap());
-        self.wait("the last line", |workspace| workspace.read("out").contains("Stop:"));
-    }
-
-    fn wait(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
-        let begun = Instant::now();
-        while !done(self) {
-            let ended = self.child.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none() && begun.elapsed() < PATIENCE, "{what}: {ended:?}\n{}", self.read("err"));
-            std::thread::sleep(pause_since(begun));
-        }
-    }
-
-    /// Sends a signal and returns the exit code.
-    fn stop(&mut self, signal: &str) -> Option<i32> {
-        let mut child = self.child.take()?;
-        Command::new("kill").args([signal, &child.id().to_string()]).status().unwrap();
-        child.wait().unwrap().code()
-    }
-
-    fn post(&self, temperature: u32) -> Value {
-        let url = format!("http://127.0.0.1:{}/v1/devices/sensor-1/events", self.ports[0]);
-        post(&url, json!({ "temperature": temperature }))
-    }
-
-    /// Waits until the audit counts `events` as delivered.
-    fn wait_audited(&mut self, events: u64) {
-        let url = format!("http://127.0.0.1:{}/v1/audit", self.ports[3]);
-        let audit = || ureq::get(&url).call().ok()?.body_mut().read_json::<Value>().ok();
-        self.wait("the audit", |_| audit().is_some_and(|audit| audit["streams"][0]["delivered"] == events));
-    }
-}
-
-impl Drop for Workspace {
-    fn drop(&mut self) {
-        self.stop("-KILL");
-    }
 }
 
 #[test]
@@ -167,15 +68,6 @@ fn embedded_broker_writes_zeros_ahead_of_lone_events() {
         }
         fs::read_dir(workspace.path("tidegate-data/broker/segments")).unwrap().flatten().any(has_zeros_ahead)
     });
-}
-
-#[test]
-fn rule_set_by_command_reaches_the_gateway_of_a_standalone() {
-    let mut workspace = Workspace::new();
-    workspace.start("standalone");
-    workspace.succeed("alerts set hot --series temperature --above 30");
-    workspace.post(31);
-    workspace.wait("the alert", |workspace| workspace.run("alerts").1.contains("temperature is 31, above 30"));
 }
 
 #[test]

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::gateway::{Gateway, GatewayBuilder};
+use crate::support::gateway::{Gateway, GatewayBuilder, post_event as post};
 use crate::support::server::Server;
 
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -88,13 +88,4 @@ impl Site {
     fn wait_gateway(&mut self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         self.server.wait_until(&format!("/v1/gateways/{name}"), wanted)
     }
-}
-
-/// Posts `body` as an event of `device`, and returns the status, or `None` without a response.
-fn post(url: &str, device: &str, token: Option<&str>, body: &str) -> Option<u16> {
-    let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).timeout_global(Some(PATIENCE));
-    let request = ureq::Agent::from(config.build()).post(format!("{url}/v1/devices/{device}/events"));
-    let request =
-        token.iter().fold(request, |request, token| request.header("authorization", format!("Bearer {token}")));
-    Some(request.header("content-type", "application/json").send(body).ok()?.status().as_u16())
 }

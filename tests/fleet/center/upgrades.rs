@@ -9,16 +9,11 @@ use std::time::Duration;
 use super::{PATIENCE, Site, WAVES, post};
 use crate::support::binary;
 use crate::support::gateway::Gateway;
-use crate::support::process::{program, run};
+pub(super) use crate::support::process::release_script as script;
+use crate::support::process::run;
 
 pub(super) const INSTALLED: &str = env!("CARGO_PKG_VERSION");
 const SHORT_TRIAL: &str = "upgrade_trial = \"2s\"";
-
-/// Returns a program that runs the shell commands `before`, and then the gateway.
-pub(super) fn script(version: &str, before: &str) -> String {
-    let real = program(binary()).display().to_string();
-    format!("#!/bin/sh\n[ \"$1\" = --version ] && echo tidegate {version} && exit\n{before}\nexec {real} \"$@\"\n")
-}
 
 impl Site {
     pub(super) fn publish(&self, version: &str, content: impl AsRef<[u8]>, options: &str) -> String {

@@ -10,10 +10,11 @@ use tidegate_config::joined::Joined;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::join::{Fingerprint, JoinRequest, JoinToken, SharedSecret, TokenKind};
 
-use super::forged::{Loot, forged};
+use super::forged::forged;
 use super::post;
 use crate::support::cloud::stored_in;
 use crate::support::gateway::Gateway;
+use crate::support::loot::Loot;
 use crate::support::process::{Tidegate, pause_since};
 use crate::support::proxy::Proxy;
 use crate::support::running_time::RunningTime;

@@ -8,7 +8,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use super::{Workspace, binary};
+use tidegate_support::binary;
+use tidegate_support::standalone::Workspace;
+
+use crate::plant::wait;
 
 const DEFAULT_PORTS: [u16; 4] = [8800, 1883, 6650, 8900];
 
@@ -48,6 +51,23 @@ fn assert_shows(output: &str, samples: &[String]) {
         let at = rest.find(&piece).unwrap_or_else(|| panic!("{piece:?} is missing or out of order in:\n{output}"));
         rest.drain(..at + piece.len());
     }
+}
+
+#[test]
+fn standalone_charts_and_watches_its_first_events() {
+    let mut workspace = Workspace::new();
+    workspace.start("standalone");
+    let console = format!("http://127.0.0.1:{}", workspace.ports[3]);
+    let get = |path| ureq::get(format!("{console}{path}")).call().and_then(|page| page.into_body().read_to_string());
+    assert!(get("/").unwrap().contains("<title>"));
+    workspace.succeed("alerts set hot --series temperature --above 30");
+    for temperature in [21, 31] {
+        assert_eq!(workspace.post(temperature)["accepted"], 1);
+        let chart = || get("/v1/series?device=sensor-1&name=temperature").unwrap_or_default();
+        wait(chart, |chart| chart.contains(&format!(r#""text":"{temperature}""#)));
+    }
+    wait(|| workspace.run("alerts").1, |alerts| alerts.contains("temperature is 31, above 30"));
+    assert_eq!(workspace.stop("-INT"), Some(0));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 """Runs aiosmtpd on three ports: with STARTTLS and a password, with TLS and a password, and with neither.
 
-  smtp_server.py CERTIFICATE KEY MAIL_FILE STARTTLS_PORT SMTPS_PORT PLAIN_PORT
+  mail.py CERTIFICATE KEY MAIL_FILE STARTTLS_PORT SMTPS_PORT PLAIN_PORT
 
 Appends `recipients|subject|body` to MAIL_FILE for each e-mail, and runs until its input is closed.
 """

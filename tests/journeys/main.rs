@@ -1,0 +1,22 @@
+//! One short test for each promise of README.md and CHANGELOG.md.
+//!
+//! A journey runs real processes and the documented commands, and checks what the person finally gets. It uses the
+//! default settings. Only ports, directories and waiting times differ. Edge cases belong to the other tests.
+//!
+//! Some promises take minutes to check, so they have no journey. `tests/fleet` has the standby cluster, and
+//! `tests/cloud/console` has the console in a browser. `scripts/checks` has the installer and the packages.
+
+#![allow(clippy::unwrap_used)] // tests fail by panicking
+#![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
+
+mod alerts;
+mod delivery;
+mod devices;
+mod first_event;
+mod links;
+mod models;
+mod plant;
+mod rollouts;
+mod security;
+mod server;
+mod sinks;
