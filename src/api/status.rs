@@ -103,7 +103,7 @@ pub struct ControlStatus {
     /// Name of the cloud process that most recently became the leader.
     pub leader: Option<String>,
     /// The leader's term.
-    pub epoch: u64,
+    pub leader_term: u64,
     /// Number of gateways that have reported.
     pub gateways: usize,
     /// Number of further gateways that have joined.

@@ -132,7 +132,7 @@ impl Broker {
         }
         for id in catalog.owners(Kind::Trash, "") {
             let (Ok(name), Ok(id)) = (TopicName::parse(&id), id.parse()) else { continue };
-            let row = TopicRow { id, epoch: None, is_terminated: true };
+            let row = TopicRow { id, fencing_token: None, is_terminated: true };
             lock(&self.trash).push(self.build(name, row, segments.remove(&id).unwrap_or_default()));
         }
         for orphan in segments.values().flatten() {
@@ -277,7 +277,7 @@ impl Broker {
     }
 
     fn add(&self, topics: &mut Topics, names: Vec<TopicName>, mut changes: Vec<Change>) -> Result<(), Refusal> {
-        let row = |name| (name, TopicRow { id: random::bits(), epoch: None, is_terminated: false });
+        let row = |name| (name, TopicRow { id: random::bits(), fencing_token: None, is_terminated: false });
         let rows: Vec<(TopicName, TopicRow)> = names.into_iter().map(row).collect();
         changes.extend(rows.iter().map(|(name, row)| Kind::Topic.of(name.path()).set(row)));
         self.store.catalog.create(changes)?;

@@ -176,13 +176,13 @@ impl Outlet for Link {
         }
     }
 
-    fn deliver(&self, entry: &Entry, redeliveries: u32, unacknowledged: &[i64], consumer_epoch: Option<u64>) {
+    fn deliver(&self, entry: &Entry, redeliveries: u32, unacknowledged: &[i64], redelivery_round: Option<u64>) {
         let message = CommandMessage {
             consumer_id: self.id,
             message_id: self.message_id(entry.id),
             redelivery_count: (redeliveries > 0).then_some(redeliveries),
             ack_set: unacknowledged.to_vec(),
-            consumer_epoch,
+            consumer_epoch: redelivery_round,
         };
         self.peer.queue(|out| frame::put(out, Type::Message, &message, entry.bytes.len()), &entry.bytes);
     }

@@ -29,22 +29,22 @@ pub struct Producers<L> {
     open: BTreeMap<u64, Producer<L>>,
     waiting: VecDeque<u64>,
     is_exclusive: bool,
-    /// The topic epoch, which rises with each new exclusive producer. A producer that returns with an older one has
-    /// been replaced.
-    pub epoch: Option<u64>,
+    /// Pulsar's `topic_epoch`, which rises with each new exclusive producer. A producer that returns with an older one
+    /// has been replaced.
+    pub fencing_token: Option<u64>,
 }
 
 impl<L> Producers<L> {
-    pub fn new(epoch: Option<u64>) -> Self {
-        Self { open: BTreeMap::new(), waiting: VecDeque::new(), is_exclusive: false, epoch }
+    pub fn new(fencing_token: Option<u64>) -> Self {
+        Self { open: BTreeMap::new(), waiting: VecDeque::new(), is_exclusive: false, fencing_token }
     }
 
-    /// Opens a producer. `epoch` is the topic epoch that it had before it reconnected.
+    /// Opens a producer. `fencing_token` is the one that it had before it reconnected.
     pub fn admit(
         &mut self,
         producer: Producer<L>,
         mode: ProducerAccessMode,
-        epoch: Option<u64>,
+        fencing_token: Option<u64>,
     ) -> Result<Admission<L>, Refusal> {
         use ProducerAccessMode as Mode;
         let is_reserved = self.is_exclusive || self.waiting.front().is_some_and(|first| *first != producer.key);
@@ -62,7 +62,7 @@ impl<L> Producers<L> {
                 self.open.insert(producer.key, producer);
                 return Ok(Admission::Open { fenced: Vec::new() });
             }
-            _ if epoch.is_some() && epoch < self.epoch => {
+            _ if fencing_token.is_some() && fencing_token < self.fencing_token => {
                 return refuse(ServerError::ProducerFenced, "Topic epoch has already moved to another producer");
             }
             Mode::Exclusive if !is_free => return refuse(ServerError::ProducerFenced, "Topic has existing producers"),
@@ -76,7 +76,7 @@ impl<L> Producers<L> {
         }
         let fenced = self.remove_if(|_| true);
         self.waiting.retain(|key| *key != producer.key);
-        self.epoch = epoch.or(Some(self.epoch.map_or(0, |epoch| epoch.saturating_add(1))));
+        self.fencing_token = fencing_token.or(Some(self.fencing_token.map_or(0, |last| last.saturating_add(1))));
         self.is_exclusive = true;
         self.open.insert(producer.key, producer);
         Ok(Admission::Open { fenced })
@@ -119,10 +119,10 @@ mod tests {
         all: &mut Producers<()>,
         key: u64,
         mode: ProducerAccessMode,
-        epoch: Option<u64>,
+        fencing_token: Option<u64>,
     ) -> Result<Option<Vec<u64>>, ServerError> {
         let producer = Producer { key, name: (key % 10).to_string().into(), link: () };
-        match all.admit(producer, mode, epoch).map_err(|refusal| refusal.code)? {
+        match all.admit(producer, mode, fencing_token).map_err(|refusal| refusal.code)? {
             Admission::Open { fenced } => Ok(Some(fenced.iter().map(|producer| producer.key).collect())),
             Admission::Waiting => Ok(None),
         }
@@ -141,13 +141,13 @@ mod tests {
     #[test]
     fn waiting_producers_take_over_in_order_and_replaced_producer_is_fenced() {
         let all = &mut Producers::new(None);
-        assert_eq!((admit(all, 1, Exclusive, None), all.epoch), (Ok(Some(vec![])), Some(0)));
+        assert_eq!((admit(all, 1, Exclusive, None), all.fencing_token), (Ok(Some(vec![])), Some(0)));
         assert_eq!([2, 3].map(|key| admit(all, key, WaitForExclusive, None)), [Ok(None), Ok(None)]);
         all.remove(1);
         assert_eq!([3, 2].map(|key| admit(all, key, WaitForExclusive, None)), [Ok(None), Ok(Some(vec![]))]);
         all.remove(3);
         all.remove(2);
         assert_eq!(admit(all, 1, Exclusive, Some(0)), Err(ServerError::ProducerFenced));
-        assert_eq!((admit(all, 2, Exclusive, Some(1)), all.epoch), (Ok(Some(vec![])), Some(1)));
+        assert_eq!((admit(all, 2, Exclusive, Some(1)), all.fencing_token), (Ok(Some(vec![])), Some(1)));
     }
 }

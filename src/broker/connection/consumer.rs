@@ -69,7 +69,7 @@ impl Session<'_> {
             key,
             name: command.consumer_name().to_owned(),
             priority: command.priority_level(),
-            epoch: command.consumer_epoch,
+            redelivery_round: command.consumer_epoch,
             hashes,
             permits: 0,
             unacknowledged: 0,

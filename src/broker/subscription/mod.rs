@@ -33,7 +33,7 @@ pub trait Outlet {
     /// Returns whether the client's connection can take another entry now.
     fn has_room(&self) -> bool;
     /// Sends an entry. `unacknowledged` is the bit set of a partly acknowledged batch, and otherwise empty.
-    fn deliver(&self, entry: &Entry, redeliveries: u32, unacknowledged: &[i64], epoch: Option<u64>);
+    fn deliver(&self, entry: &Entry, redeliveries: u32, unacknowledged: &[i64], redelivery_round: Option<u64>);
     /// Tells a Failover consumer whether it is the active one.
     fn set_active(&self, is_active: bool);
 }
@@ -46,7 +46,7 @@ pub struct Consumer<L> {
     /// Consumers with a lower level are served first.
     pub priority: i32,
     /// The client's count of redelivery requests, by which it recognizes entries sent before the last one.
-    pub epoch: Option<u64>,
+    pub redelivery_round: Option<u64>,
     /// The hash ranges that a sticky `Key_Shared` consumer asked for. Empty if the broker assigns the keys.
     pub hashes: Vec<RangeInclusive<i32>>,
     /// Number of messages that the client still asks for. A batch can make it negative.
@@ -196,9 +196,9 @@ impl<L: Outlet> Subscription<L> {
     }
 
     /// Delivers a consumer's unacknowledged entries again. Only a shared subscription can select some by `offsets`.
-    pub fn redeliver(&mut self, key: u64, offsets: Option<&[Offset]>, epoch: Option<u64>) {
+    pub fn redeliver(&mut self, key: u64, offsets: Option<&[Offset]>, redelivery_round: Option<u64>) {
         if let Some(consumer) = self.consumers.iter_mut().find(|consumer| consumer.key == key) {
-            consumer.epoch = consumer.epoch.max(epoch);
+            consumer.redelivery_round = consumer.redelivery_round.max(redelivery_round);
         }
         self.take_back(key, offsets, 1);
         if self.active == Some(key) {
@@ -305,7 +305,7 @@ impl<L: Outlet> Subscription<L> {
         let messages = if left == 0 { all } else { left.min(all) };
         let consumer = &mut self.consumers[index];
         consumer.permits -= messages;
-        consumer.link.deliver(entry, redeliveries, unacknowledged, consumer.epoch);
+        consumer.link.deliver(entry, redeliveries, unacknowledged, consumer.redelivery_round);
         self.sent.messages += messages.cast_unsigned();
         self.sent.bytes += entry.bytes.len() as u64;
         self.is_moving = true;

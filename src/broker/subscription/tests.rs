@@ -47,8 +47,16 @@ impl Site {
 
     fn join(&mut self, key: u64, priority: i32, permits: i64) -> Result<(), Refusal> {
         let (name, link) = (key.to_string(), Recorder(key, self.deliveries.clone()));
-        let consumer =
-            Consumer { key, name, priority, epoch: None, hashes: Vec::new(), permits, unacknowledged: 0, link };
+        let consumer = Consumer {
+            key,
+            name,
+            priority,
+            redelivery_round: None,
+            hashes: Vec::new(),
+            permits,
+            unacknowledged: 0,
+            link,
+        };
         self.subscription.join(self.kind, consumer)
     }
 

@@ -46,7 +46,7 @@ const OPEN_MS_MAX: u64 = 4 * 3600 * 1000;
 pub struct TopicRow {
     /// A random number that names the topic's files. A topic that is created again gets another one.
     pub id: u64,
-    pub epoch: Option<u64>,
+    pub fencing_token: Option<u64>,
     pub is_terminated: bool,
 }
 
@@ -112,7 +112,7 @@ impl Topic {
         let subscriptions = cursors.map(|(key, cursor)| (key, Subscriber::new(cursor, name.index(), true))).collect();
         let state = State {
             log: Log { end: segments.last().map_or(0, |last| last.base), segments, ..Log::default() },
-            producers: Producers::new(row.epoch),
+            producers: Producers::new(row.fencing_token),
             subscriptions,
             is_terminated: row.is_terminated,
             received: Volume::default(),
@@ -176,7 +176,7 @@ impl Topic {
         self.changes.fetch_add(1, SeqCst);
     }
 
-    /// Waits until the topic, its epoch and its subscriptions are on disk.
+    /// Waits until the topic, its fencing token and its subscriptions are on disk.
     pub async fn settle(&self) -> Result<(), Refusal> {
         let changes = self.changes.load(SeqCst);
         if self.settled.load(SeqCst) < changes {
@@ -187,7 +187,8 @@ impl Topic {
     }
 
     fn save_row(&self, state: &State) {
-        let row = TopicRow { id: self.id, epoch: state.producers.epoch, is_terminated: state.is_terminated };
+        let row =
+            TopicRow { id: self.id, fencing_token: state.producers.fencing_token, is_terminated: state.is_terminated };
         self.store.catalog.change(vec![Kind::Topic.of(self.name.path()).set(&row)]);
         self.mark_changed();
     }

@@ -62,7 +62,7 @@ impl Topic {
         self: &Arc<Self>,
         producer: Producer<Link>,
         mode: ProducerAccessMode,
-        epoch: Option<u64>,
+        fencing_token: Option<u64>,
     ) -> Result<CommandProducerSuccess, Refusal> {
         let state = &mut *self.lock_existing()?;
         if state.is_terminated {
@@ -79,13 +79,13 @@ impl Topic {
             producer_ready: Some(false),
             ..CommandProducerSuccess::default()
         };
-        if let Admission::Open { fenced } = state.producers.admit(producer, mode, epoch)? {
+        if let Admission::Open { fenced } = state.producers.admit(producer, mode, fencing_token)? {
             for producer in fenced {
                 self.send_close(state, producer.link);
             }
             success.producer_ready = Some(true);
             if mode != ProducerAccessMode::Shared {
-                success.topic_epoch = state.producers.epoch;
+                success.topic_epoch = state.producers.fencing_token;
                 self.save_row(state);
             }
         }

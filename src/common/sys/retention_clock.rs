@@ -221,8 +221,8 @@ impl DataAges {
 
     /// Gives a file from the future the present as its stamp, so that it starts to age. Blocks on disk I/O.
     pub fn restamp(&self, path: &Path) -> io::Result<()> {
-        let since_epoch = Duration::from_millis(u64::try_from(self.latest_ms).unwrap_or(0));
-        File::open(path)?.set_modified(UNIX_EPOCH + since_epoch)
+        let unix_time = Duration::from_millis(u64::try_from(self.latest_ms).unwrap_or(0));
+        File::open(path)?.set_modified(UNIX_EPOCH + unix_time)
     }
 }
 

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::block_index::{self, BlockIndex};
-use super::clock_epochs::Acceptance;
+use super::clock_periods::Acceptance;
 use super::lane::{OutboxLane, ReadSource};
 use super::{Outbox, ReadError, Seq, StoredEvent, inspect};
 

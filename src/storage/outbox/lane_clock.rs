@@ -1,11 +1,11 @@
-//! Watches the clock for a lane, and keeps its [`Epochs`] on disk.
+//! Watches the clock for a lane, and keeps its [`Periods`] on disk.
 //!
 //! The file has two slots of fixed size, which are overwritten in turn. So a full disk cannot prevent a write, and a
 //! power cut leaves one slot intact. It is written at start and stop, before the first event is sent, and when the
-//! clock is set or the true time arrives. Epochs that no longer fit are in a second file, so that an event which is kept for
+//! clock is set or the true time arrives. Periods that no longer fit are in a second file, so that an event which is kept for
 //! years keeps its time.
 //!
-//! Architecture invariant: an epoch is on disk before its first event is committed, and a correction before the first
+//! Architecture invariant: a period is on disk before its first event is committed, and a correction before the first
 //! event that it changes is sent. Only a disk that fails such a write breaks this, because delivery must go on.
 
 use std::fs::{File, OpenOptions};
@@ -19,7 +19,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
-use super::clock_epochs::{Acceptance, Epoch, Epochs, Start, TimeSample};
+use super::clock_periods::{Acceptance, Period, Periods, Start, TimeSample};
 use super::lane::LaneState;
 use super::restamp::restamp;
 use super::{Seq, StoredEvent};
@@ -61,13 +61,13 @@ pub struct LaneClock {
     state: Mutex<State>,
     /// Locked during a write, and before `state`.
     writer: Mutex<SlotWriter>,
-    /// The newest [`Epochs::version`] whose write has ended.
+    /// The newest [`Periods::version`] whose write has ended.
     written: AtomicU64,
 }
 
 #[derive(Debug)]
 struct State {
-    epochs: Epochs,
+    periods: Periods,
     /// The running time at which the kernel was last asked.
     asked_ms: i64,
     /// The running time at which events were last sent, or none were waiting.
@@ -79,18 +79,18 @@ struct State {
 #[derive(Debug)]
 struct SlotWriter {
     next_slot: usize,
-    /// The first event of the newest epoch in the archive's file.
+    /// The first event of the newest period in the archive's file.
     last_archived: Option<Seq>,
     is_failing: bool,
 }
 
 impl LaneClock {
-    /// Continues the epochs in `lane_dir`. Without a readable file, the stored events keep their times.
+    /// Continues the periods in `lane_dir`. Without a readable file, the stored events keep their times.
     pub fn open(lane_dir: &Path, clock: &Clock, lane: &LaneState, is_joined: bool) -> Self {
         let path = lane_dir.join(FILE);
         quarantine_files_of_other_releases(&path);
-        let (slot, mut epochs) = read(&path).unwrap_or_default();
-        let last_archived = epochs.archived().last().map(|epoch| epoch.first);
+        let (slot, mut periods) = read(&path).unwrap_or_default();
+        let last_archived = periods.archived().last().map(|period| period.first);
         clock.trusted_ms();
         let now = sample(clock);
         let newest = lane.segments.back().filter(|segment| segment.summary.last == lane.last);
@@ -101,9 +101,9 @@ impl LaneClock {
             known_ms: clock.own_ms(),
             is_joined,
         };
-        epochs.prune(lane.oldest());
-        epochs.resume(start, now);
-        let state = State { epochs, asked_ms: now.running_ms, sent_ms: now.running_ms, waited: Duration::ZERO };
+        periods.prune(lane.oldest());
+        periods.resume(start, now);
+        let state = State { periods, asked_ms: now.running_ms, sent_ms: now.running_ms, waited: Duration::ZERO };
         let opened = Self {
             clock: clock.clone(),
             path,
@@ -119,9 +119,9 @@ impl LaneClock {
     /// Returns the wall clock's time for a commit of `events` events from `first` on. Performs blocking I/O.
     pub fn accept(&self, first: Seq, events: u64) -> i64 {
         let mut state = self.state();
-        state.epochs.set_next(first);
+        state.periods.set_next(first);
         let now = self.observe(&mut state);
-        state.epochs.set_next(first + events);
+        state.periods.set_next(first + events);
         self.save_changes(state);
         now.wall_ms
     }
@@ -132,7 +132,7 @@ impl LaneClock {
     pub async fn stamp(self: &Arc<Self>, events: &mut [StoredEvent]) {
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
         self.wait_for_true_time(first.seq, first.accepted_ms, last.seq).await;
-        let (epochs, version) = self.mark_sent(first.seq, last.seq);
+        let (periods, version) = self.mark_sent(first.seq, last.seq);
         if version > self.written.load(Ordering::Acquire) {
             let this = self.clone();
             if let Err(error) = tokio::task::spawn_blocking(move || this.save()).await {
@@ -140,7 +140,7 @@ impl LaneClock {
             }
         }
         for stored in events {
-            if let Some(stamped) = restamp(stored, &epochs) {
+            if let Some(stamped) = restamp(stored, &periods) {
                 *stored = stamped;
             }
         }
@@ -157,25 +157,25 @@ impl LaneClock {
 
     /// Returns a function that stamps the events from `first` to `last`, without any wait. Performs blocking I/O.
     pub fn stamper(&self, first: Seq, last: Seq) -> impl Fn(StoredEvent) -> StoredEvent {
-        let (epochs, version) = self.mark_sent(first, last);
+        let (periods, version) = self.mark_sent(first, last);
         if version > self.written.load(Ordering::Acquire) {
             self.save();
         }
-        move |stored| restamp(&stored, &epochs).unwrap_or(stored)
+        move |stored| restamp(&stored, &periods).unwrap_or(stored)
     }
 
     /// Returns whether the true time could still change the event `seq`.
     pub fn is_correctable(&self, seq: Seq) -> bool {
         let mut state = self.state();
         self.observe(&mut state);
-        state.epochs.is_correctable(seq)
+        state.periods.is_correctable(seq)
     }
 
     /// Returns the time with which an event that arrives now is sent, in Unix milliseconds.
     pub fn corrected_now_ms(&self) -> i64 {
         let mut state = self.state();
         let now = self.observe(&mut state);
-        now.wall_ms.saturating_add(state.epochs.epochs_from(Seq::MAX).last().map_or(0, |epoch| epoch.shift_ms))
+        now.wall_ms.saturating_add(state.periods.periods_from(Seq::MAX).last().map_or(0, |period| period.shift_ms))
     }
 
     /// Looks at the clock while no events arrive, so that a correction survives a reboot. Performs blocking I/O.
@@ -183,12 +183,12 @@ impl LaneClock {
     /// The events from `oldest` to `last` are on disk.
     pub fn maintain(&self, oldest: Seq, last: Seq) {
         let mut state = self.state();
-        state.epochs.prune(oldest);
+        state.periods.prune(oldest);
         let now = self.observe(&mut state);
-        if !state.epochs.is_correctable(last) {
+        if !state.periods.is_correctable(last) {
             state.sent_ms = now.running_ms;
         } else if now.running_ms - state.sent_ms >= PAUSE_MS {
-            state.epochs.mark_paused();
+            state.periods.mark_paused();
         }
         self.save_changes(state);
         if self.writer().is_failing {
@@ -201,29 +201,29 @@ impl LaneClock {
         self.clock.trusted_ms();
         let mut state = self.state();
         self.observe(&mut state);
-        state.epochs.mark_paused();
+        state.periods.mark_paused();
         drop(state);
         self.save();
     }
 
     /// Returns the time from which to compute the age of the event `seq`. Steps of the clock in this boot do not count.
     pub fn now_ms_for(&self, seq: Seq) -> i64 {
-        self.state().epochs.now_ms_for(seq, sample(&self.clock))
+        self.state().periods.now_ms_for(seq, sample(&self.clock))
     }
 
     pub fn acceptance(&self, seq: Seq, accepted_ms: i64) -> Acceptance {
-        self.state().epochs.acceptance(seq, accepted_ms)
+        self.state().periods.acceptance(seq, accepted_ms)
     }
 
     fn must_wait(&self, first: Seq, accepted_ms: i64, last: Seq) -> bool {
         let mut state = self.state();
         let now = self.observe(&mut state);
-        let age_ms = state.epochs.now_ms_for(first, now).abs_diff(accepted_ms);
+        let age_ms = state.periods.now_ms_for(first, now).abs_diff(accepted_ms);
         let server_ms = self.clock.server_ms();
         let is_like_server = server_ms.is_some_and(|server_ms| agree(server_ms, now.wall_ms));
-        let wait_max = if !state.epochs.is_correctable(last) {
+        let wait_max = if !state.periods.is_correctable(last) {
             Duration::ZERO
-        } else if state.epochs.is_in_doubt() || (age_ms >= LONG_BACKLOG_MS && !is_like_server) {
+        } else if state.periods.is_in_doubt() || (age_ms >= LONG_BACKLOG_MS && !is_like_server) {
             TRUE_TIME_WAIT_MAX
         } else if self.is_joined && server_ms.is_none() {
             Duration::from_millis(age_ms / AGE_PER_WAIT)
@@ -233,27 +233,27 @@ impl LaneClock {
         state.waited + TRUE_TIME_POLL_INTERVAL <= wait_max
     }
 
-    /// Returns the epochs of the events, and the version that must be on disk before they are sent.
-    fn mark_sent(&self, first: Seq, last: Seq) -> (Vec<Epoch>, u64) {
+    /// Returns the periods of the events, and the version that must be on disk before they are sent.
+    fn mark_sent(&self, first: Seq, last: Seq) -> (Vec<Period>, u64) {
         let mut state = self.state();
         state.sent_ms = self.clock.running_ms();
-        state.epochs.mark_sent(last);
-        (state.epochs.all_from(first), state.epochs.version())
+        state.periods.mark_sent(last);
+        (state.periods.all_from(first), state.periods.version())
     }
 
     fn observe(&self, state: &mut State) -> TimeSample {
         let mut now = sample(&self.clock);
-        if state.epochs.has_stepped(now) || now.running_ms - state.asked_ms >= ASK_INTERVAL_MS {
+        if state.periods.has_stepped(now) || now.running_ms - state.asked_ms >= ASK_INTERVAL_MS {
             state.asked_ms = now.running_ms;
             self.clock.trusted_ms();
             now = sample(&self.clock);
         }
-        state.epochs.observe(now);
+        state.periods.observe(now);
         now
     }
 
     fn save_changes(&self, state: MutexGuard<'_, State>) {
-        let is_changed = state.epochs.version() > self.written.load(Ordering::Acquire);
+        let is_changed = state.periods.version() > self.written.load(Ordering::Acquire);
         drop(state);
         if is_changed {
             self.save();
@@ -262,15 +262,15 @@ impl LaneClock {
 
     fn save(&self) {
         let mut writer = self.writer();
-        let epochs = self.state().epochs.to_save(self.clock.running_ms());
-        let last_archived = epochs.archived().last().map(|epoch| epoch.first);
+        let periods = self.state().periods.to_save(self.clock.running_ms());
+        let last_archived = periods.archived().last().map(|period| period.first);
         if last_archived > writer.last_archived {
-            match ARCHIVE_FORMAT.write(&self.path.with_file_name(ARCHIVE_FILE), &epochs.archived()) {
+            match ARCHIVE_FORMAT.write(&self.path.with_file_name(ARCHIVE_FILE), &periods.archived()) {
                 Ok(()) => writer.last_archived = last_archived,
                 Err(error) => tracing::warn!(%error, "cannot save the clock's old corrections; retrying with the next"),
             }
         }
-        let result = write(&self.path, writer.next_slot, &epochs);
+        let result = write(&self.path, writer.next_slot, &periods);
         match &result {
             Ok(()) => writer.next_slot = 1 - writer.next_slot,
             Err(error) if !writer.is_failing => tracing::warn!(
@@ -281,7 +281,7 @@ impl LaneClock {
             Err(_) => {}
         }
         writer.is_failing = result.is_err();
-        self.written.store(epochs.version(), Ordering::Release);
+        self.written.store(periods.version(), Ordering::Release);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -293,8 +293,8 @@ impl LaneClock {
     }
 }
 
-/// Returns the saved epochs of the lane in `lane_dir`, oldest first.
-pub fn read_epochs(lane_dir: &Path) -> Vec<Epoch> {
+/// Returns the saved periods of the lane in `lane_dir`, oldest first.
+pub fn read_periods(lane_dir: &Path) -> Vec<Period> {
     read(&lane_dir.join(FILE)).map(|(_, saved)| saved.all_from(0)).unwrap_or_default()
 }
 
@@ -319,7 +319,7 @@ fn sample(clock: &Clock) -> TimeSample {
 /// Quarantines the clock's files if they are intact but cannot be read, because the next write replaces them.
 fn quarantine_files_of_other_releases(path: &Path) {
     let slot_error = |slot: &[u8]| match FORMAT.decode_start(slot) {
-        Ok((body, _)) => serde_json::from_slice::<Epochs>(body).err().map(|_| FormatError::UnknownContent),
+        Ok((body, _)) => serde_json::from_slice::<Periods>(body).err().map(|_| FormatError::UnknownContent),
         Err(FormatError::Damaged) => None,
         Err(error) => Some(error),
     };
@@ -328,7 +328,7 @@ fn quarantine_files_of_other_releases(path: &Path) {
         quarantine::keep(path, error);
     }
     let archive = path.with_file_name(ARCHIVE_FILE);
-    if let Err(ReadError::Format(error)) = ARCHIVE_FORMAT.read::<Vec<Epoch>>(&archive)
+    if let Err(ReadError::Format(error)) = ARCHIVE_FORMAT.read::<Vec<Period>>(&archive)
         && error != FormatError::Damaged
     {
         quarantine::keep(&archive, error);
@@ -336,21 +336,21 @@ fn quarantine_files_of_other_releases(path: &Path) {
 }
 
 /// Returns the newest intact slot, and its content.
-fn read(path: &Path) -> Option<(usize, Epochs)> {
+fn read(path: &Path) -> Option<(usize, Periods)> {
     let file = File::open(path).ok()?;
     let read_slot = |slot: usize| {
         let mut bytes = vec![0; SLOT_BYTES];
         file.read_exact_at(&mut bytes, (slot * SLOT_BYTES) as u64).ok()?;
         let (body, _) = FORMAT.decode_start(&bytes).ok()?;
-        Some((slot, serde_json::from_slice::<Epochs>(body).ok()?))
+        Some((slot, serde_json::from_slice::<Periods>(body).ok()?))
     };
-    let (slot, mut epochs) = (0..2).filter_map(read_slot).max_by_key(|(_, epochs)| epochs.order())?;
-    epochs.set_archived(ARCHIVE_FORMAT.read(&path.with_file_name(ARCHIVE_FILE)).ok().flatten().unwrap_or_default());
-    Some((slot, epochs))
+    let (slot, mut periods) = (0..2).filter_map(read_slot).max_by_key(|(_, periods)| periods.order())?;
+    periods.set_archived(ARCHIVE_FORMAT.read(&path.with_file_name(ARCHIVE_FILE)).ok().flatten().unwrap_or_default());
+    Some((slot, periods))
 }
 
-fn write(path: &Path, slot: usize, epochs: &Epochs) -> io::Result<()> {
-    let bytes = FORMAT.encode_json(epochs);
+fn write(path: &Path, slot: usize, periods: &Periods) -> io::Result<()> {
+    let bytes = FORMAT.encode_json(periods);
     let overwrite = || {
         let file = OpenOptions::new().write(true).open(path)?;
         if file.metadata()?.len() < 2 * SLOT_BYTES as u64 {
@@ -375,19 +375,19 @@ mod tests {
 
     #[test]
     fn clock_files_keep_their_formats() {
-        Sample::named("clock.json").check_state_file::<Epochs>(FORMAT, Unknown::FieldsIgnored);
-        Sample::named("clock-archive.json").check_state_file::<Vec<Epoch>>(ARCHIVE_FORMAT, Unknown::FieldsIgnored);
+        Sample::named("clock.json").check_state_file::<Periods>(FORMAT, Unknown::FieldsIgnored);
+        Sample::named("clock-archive.json").check_state_file::<Vec<Period>>(ARCHIVE_FORMAT, Unknown::FieldsIgnored);
     }
 
     #[test]
     fn clock_files_of_a_later_release_are_quarantined() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
-        write(&path, 1, &Epochs::default()).unwrap();
+        write(&path, 1, &Periods::default()).unwrap();
         quarantine_files_of_other_releases(&path);
         assert!(quarantine::list(dir.path()).is_empty());
 
-        StateFormat::new("clock", 2, 0).write(&path, &Epochs::default()).unwrap();
+        StateFormat::new("clock", 2, 0).write(&path, &Periods::default()).unwrap();
         ARCHIVE_FORMAT.write(&dir.path().join(ARCHIVE_FILE), &"later").unwrap();
         quarantine_files_of_other_releases(&path);
         assert_eq!(quarantine::list(dir.path()).len(), 2);

@@ -23,7 +23,7 @@
 //! [`delivered`] decides how long confirmed events stay. When the disk budget is exhausted, [`eviction`] removes the
 //! events that [`eviction_policy`] chooses, and [`loss_log`] records them. [`usage`] tracks disk usage per sender and
 //! device. [`lane_clock`] corrects the times that a wrong clock gave.
-//! `[pure]`: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_epochs`],
+//! `[pure]`: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_periods`],
 //! [`restamp`].
 //!
 //! Architecture invariants:
@@ -50,7 +50,7 @@ mod block;
 mod block_index;
 pub mod busy_retry;
 mod checkpoint;
-mod clock_epochs;
+mod clock_periods;
 mod codec;
 mod commit;
 mod commit_queue;
@@ -128,7 +128,7 @@ use tidegate_config::edge::{self, Durability, OnFull};
 use tidegate_config::{EPISODES_LANE, EdgeConfig, RAW_LANE};
 
 pub use annotator::{Annotations, Annotator, NewEvents};
-pub use clock_epochs::Acceptance;
+pub use clock_periods::Acceptance;
 pub use codec::{Codec, UnsealError};
 pub use commit_queue::PipelinePosition;
 pub use dead_letter_retry::SCAN_INTERVAL;

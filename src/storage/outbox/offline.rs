@@ -8,7 +8,7 @@ use super::block_index::BlockIndex;
 use super::codec::Codec;
 use super::cursor::{Cursor, SeqRange};
 use super::inspect::{exists, lane_names};
-use super::lane_clock::read_epochs;
+use super::lane_clock::read_periods;
 use super::lane_scan::{LaneScan, ScannedSegment, scan_lane};
 use super::metadata::{Identity, SegmentSummary, is_damage};
 use super::restamp::restamp;
@@ -145,7 +145,7 @@ impl OfflineOutbox {
         let failed = |e: io::Error| ReadError { lane: lane.to_owned(), reason: e.to_string() };
         let found = self.scan(lane).map_err(failed)?;
         let cursor = found.cursor();
-        let epochs = read_epochs(&self.dir.join(lane));
+        let periods = read_periods(&self.dir.join(lane));
         let mut damaged = DamageMap::of(&found);
         let from = if which == EventSelection::All { from } else { from.max(cursor.confirmed() + 1) };
         for segment in &found.segments {
@@ -158,7 +158,7 @@ impl OfflineOutbox {
                     if which == EventSelection::Waiting && cursor.is_gone(stored.seq) {
                         ControlFlow::Continue(())
                     } else {
-                        seen(restamp(stored, &epochs).as_ref().unwrap_or(stored))
+                        seen(restamp(stored, &periods).as_ref().unwrap_or(stored))
                     }
                 })
             });

@@ -156,7 +156,7 @@ impl Batch {
         self.fingerprints.push(None);
     }
 
-    /// Exempts the events from corrections of their time. They were accepted earlier, under another clock epoch.
+    /// Exempts the events from corrections of their time. They were accepted earlier, under another clock period.
     pub(super) fn settle_times(&mut self) {
         let mut start = 0;
         for end in self.ends.iter().copied() {

@@ -30,7 +30,7 @@ async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_hist
     let (tasks, topic) = (Tasks::new(), names::rollouts_topic("startup"));
     let reports: Vec<_> =
         (0..5).map(|n| json!({ "gateway": format!("press-{n}"), "number": 4, "verdict": "success" })).collect();
-    let author = json!({ "controller": { "epoch": 1, "name": "x" } });
+    let author = json!({ "controller": { "term": 1, "name": "x" } });
     let event = json!({ "at_ms": 1, "by": author, "what": { "reported": { "reports": reports } } }).to_string();
     let begun = Instant::now();
     let mut writing = Vec::new();

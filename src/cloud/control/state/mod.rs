@@ -430,7 +430,7 @@ mod tests {
             assert_eq!((applied.index, applied.result), (i as u64 + 1, Ok(())));
         }
         assert_eq!(state.unknown_event, None);
-        let event = r#"{"at_ms":1,"by":{"controller":{"epoch":1,"name":"a"}},"what":"claimed"}"#;
+        let event = r#"{"at_ms":1,"by":{"controller":{"term":1,"name":"a"}},"what":"claimed"}"#;
         assert_eq!(state.apply_event(Some(event.as_bytes())).index, 4);
         assert_eq!(state.rollouts.leader(), (1, "a"));
         state.apply_event(Some(br#"{"at_ms":1,"by":{"operator":{"name":"a"}},"what":{"dissolved":{}}}"#));

@@ -65,7 +65,7 @@ pub struct LeaderTerm {
     /// Shows whether the broker still grants the leadership.
     pub lease: LeaderLease,
     /// The term's number in the rollout log. It increases with each new leader.
-    pub epoch: u64,
+    pub number: u64,
     pub name: String,
 }
 
@@ -204,7 +204,7 @@ impl SharedState {
     /// assignment with an outdated one.
     pub fn may_send(&self) -> bool {
         let Some(term) = &self.term else { return false };
-        self.is_leader && term.lease.is_certain() && self.state.rollouts.leader() == (term.epoch, term.name.as_str())
+        self.is_leader && term.lease.is_certain() && self.state.rollouts.leader() == (term.number, term.name.as_str())
     }
 
     /// Makes this process the leader, which sends all outstanding assignments and processes all reports again.

@@ -221,7 +221,7 @@ mod tests {
         let metrics = Metrics::default();
         let meters = FleetMetrics::new(&metrics);
         let mut state = ControlState::new(TrustStore::default());
-        let lead = Author::Controller { epoch: 1, name: "cloud-a".into() };
+        let lead = Author::Controller { term: 1, name: "cloud-a".into() };
         let operator = Author::Operator { name: "ada".into() };
         let mut log = |at_ms, by: &Author, what| {
             let event = Event { at_ms, by: by.clone(), what };

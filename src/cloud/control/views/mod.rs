@@ -197,12 +197,12 @@ impl Views {
         let mut known = self.problems.lock();
         *known = Problem::with_times(problems, &known, self.replica.clock.unix_ms());
 
-        let (epoch, leader) = state.rollouts.leader();
+        let (leader_term, leader) = state.rollouts.leader();
         ControlStatus {
             has_controller_key: self.trust.controller_key().is_some(),
             is_leader: shared.is_leader,
             leader: (!leader.is_empty()).then(|| leader.to_owned()),
-            epoch,
+            leader_term,
             gateways: state.fleet.len(),
             unreported: state.unreported().count(),
             present: state.fleet.count_online(now_ms, self.replica.present_ms),

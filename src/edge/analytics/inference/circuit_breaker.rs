@@ -15,7 +15,7 @@ const COOLDOWN_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct CircuitBreaker {
     /// Incremented whenever the circuit opens or a probe starts, so that results of earlier requests are ignored.
-    epoch: u64,
+    generation: u64,
     consecutive_late: u32,
     cooldown: Duration,
     open_until: Option<Instant>,
@@ -27,7 +27,7 @@ pub struct BreakerTicket(u64);
 
 impl Default for CircuitBreaker {
     fn default() -> Self {
-        Self { epoch: 0, consecutive_late: 0, cooldown: COOLDOWN_MIN, open_until: None }
+        Self { generation: 0, consecutive_late: 0, cooldown: COOLDOWN_MIN, open_until: None }
     }
 }
 
@@ -40,14 +40,14 @@ impl CircuitBreaker {
             }
             // This request is the probe. Keep the circuit open for others, but only for one more cooldown.
             self.open_until = Some(now + self.cooldown);
-            self.epoch += 1;
+            self.generation += 1;
         }
-        Some(BreakerTicket(self.epoch))
+        Some(BreakerTicket(self.generation))
     }
 
     /// Records whether a request finished in time. Returns `true` if this result opens the circuit.
     pub fn record(&mut self, ticket: BreakerTicket, in_time: bool, now: Instant) -> bool {
-        if ticket.0 != self.epoch {
+        if ticket.0 != self.generation {
             return false;
         }
         if in_time {
@@ -64,7 +64,7 @@ impl CircuitBreaker {
         self.open_until.get_or_insert(now + self.cooldown);
         self.consecutive_late = 0;
         self.cooldown = (self.cooldown * 2).min(COOLDOWN_MAX);
-        self.epoch += 1;
+        self.generation += 1;
         true
     }
 }

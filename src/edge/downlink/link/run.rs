@@ -38,8 +38,8 @@ type Connecting = BoxFuture<'static, (u64, Result<Connection, LinkError>)>;
 
 /// A device command that the gateway has processed.
 struct CommandSettled {
-    /// The [`Task::epoch`] in which the command arrived.
-    epoch: u64,
+    /// The [`Task::core_id`] at the arrival of the command.
+    core_id: u64,
     key: Key,
     /// Whether to acknowledge the message. Otherwise it is redelivered.
     acknowledge: bool,
@@ -57,7 +57,7 @@ struct Task {
     /// While a data limit pauses the link: the settings with which it will resume, and the reason.
     paused: Option<(Settings, String)>,
     /// Incremented whenever the state machine in `core` is replaced. Acknowledgments meant for the old one are ignored.
-    epoch: u64,
+    core_id: u64,
     /// The outage of the previous `core`. A failover, a migration or a pause does not end it.
     outage: Option<Outage>,
     generation: u64,
@@ -114,8 +114,8 @@ pub(super) async fn run(
                 }
                 continue;
             }
-            Some(CommandSettled { epoch, key, acknowledge }) = settled.recv() => {
-                if epoch == task.epoch {
+            Some(CommandSettled { core_id, key, acknowledge }) = settled.recv() => {
+                if core_id == task.core_id {
                     task.handle(Input::Settled(key, acknowledge));
                 }
                 continue;
@@ -169,7 +169,7 @@ impl Task {
             configured: None,
             reserve: Reserve::new(ByteCounter::default()),
             paused: None,
-            epoch: 0,
+            core_id: 0,
             outage: None,
             generation: 0,
             address_changes: 0,
@@ -254,10 +254,10 @@ impl Task {
             Effect::Command(bytes, key) => {
                 self.metrics.message("command");
                 let settle = self.settle.clone();
-                let epoch = self.epoch;
+                let core_id = self.core_id;
                 let ack = CommandAck::new(move |acknowledge| {
                     // If the task has ended, the command is redelivered after the next start.
-                    let _ = settle.send(CommandSettled { epoch, key, acknowledge });
+                    let _ = settle.send(CommandSettled { core_id, key, acknowledge });
                 });
                 self.pending.push_command(bytes, ack);
             }
@@ -418,7 +418,7 @@ impl Task {
 
     /// Closes all channels and connections gracefully, taking at most [`FINISH_MAX`].
     async fn close(&mut self) {
-        self.epoch += 1;
+        self.core_id += 1;
         self.pending = Pending::default();
         self.reported = None;
         self.paused = None;

@@ -95,7 +95,7 @@ struct PollContext {
     router: Router,
     clock: Clock,
     /// The moment from which all poll intervals count.
-    epoch: Instant,
+    started: Instant,
     /// The number of polls that were stored.
     events: Arc<AtomicU64>,
 }
@@ -120,7 +120,7 @@ impl Device {
 impl ModbusDevices {
     pub fn new(gateway: &str, router: Router, commands: Commands, clock: Clock, metrics: &Metrics) -> Self {
         let context =
-            PollContext { gateway: gateway.to_owned(), router, clock, epoch: Instant::now(), events: Arc::default() };
+            PollContext { gateway: gateway.to_owned(), router, clock, started: Instant::now(), events: Arc::default() };
         Self {
             context,
             commands,

@@ -91,9 +91,9 @@ impl Poller {
         if self.device.status().reads == 0 {
             interval = interval.min(FIRST_READ_RETRY);
         }
-        let earliest = self.context.epoch.elapsed() + pause;
+        let earliest = self.context.started.elapsed() + pause;
         let into_interval = Duration::from_nanos((earliest.as_nanos() % interval.as_nanos()) as u64);
-        self.context.epoch + earliest - into_interval + interval
+        self.context.started + earliest - into_interval + interval
     }
 
     /// Returns for how long the line is left to the other devices, after a poll has `wasted` some of its time.

@@ -7,7 +7,7 @@
 //! too late, the pack is read from the beginning.
 //!
 //! ```text
-//! poll ──► Read { pack, from, epoch } ──► Permit { epoch, messages } ──► messages ──► handle ──► poll …
+//! poll ──► Read { pack, from, reader_id } ──► Permit { reader_id, messages } ──► messages ──► handle ──► poll …
 //!             ▲ a gap, another pack, a lost link                            │
 //!             └─────────────────────────────────────────────────────────────┘   Wait: for the budget or a message
 //! ```
@@ -81,12 +81,12 @@ pub enum FetchAction {
     /// after a flow permit.
     Read {
         /// Identifies the new reader in later actions and events.
-        epoch: u64,
+        reader_id: u64,
         pack: u64,
         from: ReadStart,
     },
     /// Grant the reader a flow permit for one more message.
-    Permit { epoch: u64 },
+    Permit { reader_id: u64 },
     /// Wait for the next event, but no longer than `until_ms` (in milliseconds) if it is set.
     Wait { until_ms: Option<u64> },
     /// All missing pieces have been fetched.
@@ -100,13 +100,13 @@ pub enum FetchAction {
 pub enum FetchEvent {
     Message {
         /// Identifies the reader that received the message, so that messages from a replaced reader can be recognized.
-        epoch: u64,
+        reader_id: u64,
         /// Size of the message as received, in bytes.
         bytes: u64,
         content: Content,
     },
     /// The reader reached the end of the topic, so its remaining flow permits will not be used.
-    End { epoch: u64 },
+    End { reader_id: u64 },
     /// The connection was lost, which also closes the Pulsar reader.
     Lost,
 }
@@ -127,7 +127,7 @@ pub enum Content {
 
 #[derive(Clone, Copy, Debug)]
 struct ReaderState {
-    epoch: u64,
+    id: u64,
     pack: u64,
     from: ReadStart,
     /// Index of the message in the topic at which the reader was asked to start.
@@ -166,7 +166,7 @@ pub struct Fetch<'b> {
     /// Current limit on requested messages in flight.
     ahead_max: u32,
     reader: Option<ReaderState>,
-    epochs: u64,
+    last_reader_id: u64,
     /// Number of corrupt or missing messages in each model version's topic.
     bad: BTreeMap<u64, u32>,
     /// Model version whose Pulsar topic must be read from the beginning, because an earlier seek skipped past a needed
@@ -178,7 +178,7 @@ impl<'b> Fetch<'b> {
     pub fn new(plan: FetchPlan, budget: &'b mut TokenBucket) -> Self {
         let packs = plan.packs;
         let bad = BTreeMap::new();
-        Self { packs, budget, ahead_max: 1, reader: None, epochs: 0, bad, from_earliest: None }
+        Self { packs, budget, ahead_max: 1, reader: None, last_reader_id: 0, bad, from_earliest: None }
     }
 
     /// Sets the limit on messages in flight, which is initially 1 and capped at [`AHEAD_MAX`]. Zero stops new requests,
@@ -213,21 +213,22 @@ impl<'b> Fetch<'b> {
             Err(until_ms) => FetchAction::Wait { until_ms },
             Ok(()) => {
                 self.reader = Some(ReaderState { ahead: reader.ahead + 1, ..reader });
-                FetchAction::Permit { epoch: reader.epoch }
+                FetchAction::Permit { reader_id: reader.id }
             }
         }
     }
 
     fn read(&mut self, pack: u64, first: u32) -> FetchAction {
-        self.epochs += 1;
-        let epoch = self.epochs;
+        self.last_reader_id += 1;
+        let reader_id = self.last_reader_id;
         let (from, next) = match self.from_earliest {
             Some(earliest) if earliest == pack => (ReadStart::Earliest, 0),
             _ => (ReadStart::Position(first), first),
         };
         self.drop_reader();
-        self.reader = Some(ReaderState { epoch, pack, from, target: first, next, ahead: 0, skipped: 0, seen: false });
-        FetchAction::Read { epoch, pack, from }
+        self.reader =
+            Some(ReaderState { id: reader_id, pack, from, target: first, next, ahead: 0, skipped: 0, seen: false });
+        FetchAction::Read { reader_id, pack, from }
     }
 
     /// Drops the Pulsar reader. Messages that were requested but not received still count against the bandwidth limit,
@@ -241,21 +242,21 @@ impl<'b> Fetch<'b> {
     pub fn handle(&mut self, event: FetchEvent) {
         match event {
             FetchEvent::Lost => self.drop_reader(),
-            FetchEvent::End { epoch } => {
-                if let Some(reader) = self.reader.filter(|reader| reader.epoch == epoch && reader.ahead > 0) {
+            FetchEvent::End { reader_id } => {
+                if let Some(reader) = self.reader.filter(|reader| reader.id == reader_id && reader.ahead > 0) {
                     // The broker sent nothing for the remaining permits, so refund them.
                     self.budget.finish_reservation(u64::from(reader.ahead) * RESERVE_BYTES, 0);
                     let reader = ReaderState { ahead: 0, ..reader };
                     self.handle_miss(reader, if reader.seen { SkippedPart::Absent } else { SkippedPart::Overshot });
                 }
             }
-            FetchEvent::Message { epoch, bytes, content } => {
-                let current = self.reader.filter(|reader| reader.epoch == epoch && reader.ahead > 0);
+            FetchEvent::Message { reader_id, bytes, content } => {
+                let current = self.reader.filter(|reader| reader.id == reader_id && reader.ahead > 0);
                 // Cap the charge, so that an oversized message cannot force an arbitrarily long wait.
                 let bytes = bytes.min(MESSAGE_BYTES_MAX as u64);
                 match current {
                     Some(_) => self.budget.finish_reservation(RESERVE_BYTES, bytes),
-                    None if self.reader.is_some_and(|reader| reader.epoch == epoch) => {
+                    None if self.reader.is_some_and(|reader| reader.id == reader_id) => {
                         self.budget.finish_reservation(0, bytes)
                     }
                     // Requests of earlier readers were already charged.

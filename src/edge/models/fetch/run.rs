@@ -216,7 +216,7 @@ struct FetchRun<'j> {
 /// An open Pulsar reader on a model's topic, with the timing of its requests.
 struct OpenPack {
     pack: u64,
-    epoch: u64,
+    reader_id: u64,
     reader: PackReader,
     /// Whether the topic's last message has been received.
     ended: bool,
@@ -429,9 +429,9 @@ impl FetchRun<'_> {
                     self.wait_while_paused().await;
                 }
                 (FetchAction::Abandon { pack }, _) => return Err(damaged(&self.topic(pack))),
-                (FetchAction::Read { epoch, pack, from }, before) => {
+                (FetchAction::Read { reader_id, pack, from }, before) => {
                     let locator = locators.entry(pack).or_insert_with(|| EntryLocator::new(0));
-                    match self.read(before.take(), (pack, epoch), from, locator).await {
+                    match self.read(before.take(), (pack, reader_id), from, locator).await {
                         Ok(opened) => {
                             let opened = before.insert(opened.ok_or_else(|| missing(&self.topic(pack)))?);
                             prefetch.record_round_trip(opened.reader.round_trip());
@@ -439,7 +439,9 @@ impl FetchRun<'_> {
                         Err(error) => self.lost(&mut fetch, error).await?,
                     }
                 }
-                (FetchAction::Permit { epoch }, Some(open)) if open.ended => fetch.handle(FetchEvent::End { epoch }),
+                (FetchAction::Permit { reader_id }, Some(open)) if open.ended => {
+                    fetch.handle(FetchEvent::End { reader_id })
+                }
                 (FetchAction::Permit { .. }, Some(reading)) => reading.permit(),
                 (FetchAction::Wait { until_ms }, Some(open_pack)) => {
                     match next(&mut open_pack.reader, self.until(until_ms)).await {
@@ -449,7 +451,7 @@ impl FetchRun<'_> {
                             self.lost(&mut fetch, error).await?;
                         }
                         Some(Ok(message)) => {
-                            let OpenPack { pack, epoch, .. } = *open_pack;
+                            let OpenPack { pack, reader_id, .. } = *open_pack;
                             let id = message.id;
                             let bytes = message.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
                             open_pack.record_arrival(&mut prefetch, bytes);
@@ -462,9 +464,9 @@ impl FetchRun<'_> {
                             }
                             let locator = locators.entry(pack).or_insert_with(|| EntryLocator::new(0));
                             open_pack.finish_message(content, id, locator);
-                            fetch.handle(FetchEvent::Message { epoch, bytes, content });
+                            fetch.handle(FetchEvent::Message { reader_id, bytes, content });
                             if open_pack.ended {
-                                fetch.handle(FetchEvent::End { epoch });
+                                fetch.handle(FetchEvent::End { reader_id });
                             }
                             self.retry.outage.end();
                             self.report_progress(of_bytes.saturating_sub(missing_bytes), of_bytes);
@@ -486,7 +488,7 @@ impl FetchRun<'_> {
     async fn read(
         &self,
         before: Option<OpenPack>,
-        (pack, epoch): (u64, u64),
+        (pack, reader_id): (u64, u64),
         from: ReadStart,
         locator: &mut EntryLocator,
     ) -> Result<Option<OpenPack>, LinkError> {
@@ -506,7 +508,7 @@ impl FetchRun<'_> {
             if !std::mem::take(&mut at_first) || guess(locator) == at {
                 let requests = VecDeque::new();
                 let done = Instant::now();
-                return Ok(Some(OpenPack { pack, epoch, reader, ended: false, requests, done }));
+                return Ok(Some(OpenPack { pack, reader_id, reader, ended: false, requests, done }));
             }
         }
     }

@@ -79,7 +79,7 @@ struct Link<'t> {
 impl Link<'_> {
     fn act(&mut self, action: FetchAction, off: i64) {
         match action {
-            FetchAction::Read { epoch, pack, from } => {
+            FetchAction::Read { reader_id, pack, from } => {
                 self.reads += 1;
                 let all = &self.topics.packs[&pack];
                 let at = match from {
@@ -89,13 +89,13 @@ impl Link<'_> {
                         (exact + off).clamp(0, all.len() as i64) as usize
                     }
                 };
-                self.reader = Some((epoch, pack, at));
+                self.reader = Some((reader_id, pack, at));
             }
-            FetchAction::Permit { epoch } => {
+            FetchAction::Permit { reader_id } => {
                 let (reading, pack, at) = self.reader.as_mut().expect("a permit without a reader");
-                assert_eq!(*reading, epoch);
+                assert_eq!(*reading, reader_id);
                 let event = match self.topics.packs[pack].get(*at) {
-                    None => FetchEvent::End { epoch },
+                    None => FetchEvent::End { reader_id },
                     Some(message) => {
                         let content = if message.readable {
                             Content::Part { position: message.place, filled: message.good }
@@ -104,7 +104,7 @@ impl Link<'_> {
                         };
                         self.sent.push((self.now_ms, message.bytes));
                         *self.fetched.entry((*pack, message.place)).or_default() += 1;
-                        FetchEvent::Message { epoch, bytes: message.bytes, content }
+                        FetchEvent::Message { reader_id, bytes: message.bytes, content }
                     }
                 };
                 *at += 1;

@@ -17,7 +17,7 @@ use tidegate_storage::outbox::{Runs, Seq};
 const TAG_BITS: u32 = 20;
 
 /// A lane takes a new producer name after 2^42 events, because Pulsar's sequence IDs have 63 bits.
-const EPOCH_BITS: u32 = 42;
+const CYCLE_BITS: u32 = 42;
 
 /// Maximum number of saved routes. A lane needs one per cluster.
 const ROUTES_MAX: usize = 12;
@@ -108,13 +108,14 @@ pub struct CopyTrace(Seq);
 #[derive(Clone, Debug)]
 pub struct SequenceIds {
     runs: Arc<Runs>,
-    epoch: u64,
+    /// The number of times that the sequence IDs have wrapped around.
+    cycle: u64,
 }
 
 impl SequenceIds {
     /// Creates the IDs of a lane whose newest event is `last`.
     pub fn new(runs: Arc<Runs>, last: Seq) -> Self {
-        Self { runs, epoch: last >> EPOCH_BITS }
+        Self { runs, cycle: last >> CYCLE_BITS }
     }
 
     /// Returns the producer name for `cluster`, without the suffix of its [`Route`].
@@ -122,8 +123,8 @@ impl SequenceIds {
     /// It names the cluster because deduplication state is replicated with the messages. Otherwise a producer that
     /// failed over and came back would have its events dropped as duplicates.
     pub fn name(&self, incarnation: &str, lane: &str, cluster: &str) -> String {
-        let epoch = if self.epoch > 0 { format!("+{}", self.epoch) } else { String::new() };
-        format!("{}.{incarnation}.{lane}@{cluster}{epoch}", self.runs.current().gateway)
+        let cycle = if self.cycle > 0 { format!("+{}", self.cycle) } else { String::new() };
+        format!("{}.{incarnation}.{lane}@{cluster}{cycle}", self.runs.current().gateway)
     }
 
     pub fn runs(&self) -> &Runs {
@@ -146,9 +147,9 @@ impl SequenceIds {
         if self.runs.at(seq).is_none() || self.id(seq) == id { Ok(seq) } else { Err(CopyTrace(seq)) }
     }
 
-    /// Returns the sequence number of ID 0. It lies half an epoch before this epoch, so the backlog still gets IDs.
+    /// Returns the sequence number of ID 0. It lies half a cycle before this cycle, so the backlog still gets IDs.
     fn base(&self) -> Seq {
-        (self.epoch << EPOCH_BITS).saturating_sub(1 << (EPOCH_BITS - 1))
+        (self.cycle << CYCLE_BITS).saturating_sub(1 << (CYCLE_BITS - 1))
     }
 }
 

@@ -141,11 +141,11 @@ impl Controller {
         self.require_known_events()?;
         // Each term has its own name.
         let name = format!("{}.{}", self.name, &random::hex16()[..4]);
-        let epoch = self.replica.with(|state| state.rollouts.leader().0) + 1;
-        let leader = CurrentLeader { epoch, name, started: Instant::now(), started_ms: self.replica.now_ms() };
+        let term = self.replica.with(|state| state.rollouts.leader().0) + 1;
+        let leader = CurrentLeader { term, name, started: Instant::now(), started_ms: self.replica.now_ms() };
         self.log.append(leader.event(EventKind::Claimed)).await?.map_err(TermError::Fenced)?;
-        self.replica.lock().step_up(LeaderTerm { lease: lease.clone(), epoch, name: leader.name.clone() });
-        tracing::info!(epoch, "this process is now the rollout leader");
+        self.replica.lock().step_up(LeaderTerm { lease: lease.clone(), number: term, name: leader.name.clone() });
+        tracing::info!(term, "this process is now the rollout leader");
         Ok(leader)
     }
 
@@ -248,7 +248,7 @@ impl ControllerMemory {
 }
 
 struct CurrentLeader {
-    epoch: u64,
+    term: u64,
     name: String,
     started: Instant,
     started_ms: UnixMs,
@@ -263,7 +263,7 @@ impl CurrentLeader {
     }
 
     fn event(&self, what: EventKind) -> Event {
-        Event { at_ms: self.now_ms(), by: Author::Controller { epoch: self.epoch, name: self.name.clone() }, what }
+        Event { at_ms: self.now_ms(), by: Author::Controller { term: self.term, name: self.name.clone() }, what }
     }
 }
 

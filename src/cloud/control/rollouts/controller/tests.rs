@@ -31,7 +31,7 @@ impl TestLeader {
     }
 
     fn decide(&mut self, what: EventKind) {
-        self.event(0, Author::Controller { epoch: 1, name: "cloud-a".into() }, what);
+        self.event(0, Author::Controller { term: 1, name: "cloud-a".into() }, what);
     }
 
     fn request(&mut self, at_ms: UnixMs, what: EventKind) {

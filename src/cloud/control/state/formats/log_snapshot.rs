@@ -36,7 +36,7 @@ pub struct Rollouts {
     #[serde(default)]
     pub moved_in: u64,
     pub at_ms: UnixMs,
-    pub epoch: u64,
+    pub term: u64,
     pub leader: String,
     pub leader_ms: UnixMs,
     pub rollouts: BTreeMap<RolloutId, Rollout>,

@@ -234,7 +234,7 @@ impl Change {
 impl LogEntry {
     fn of(event: &Event, result: &Result<Vec<GatewayName>, EventRejection>, index: u64) -> Self {
         let by = match &event.by {
-            Author::Controller { epoch, name } => format!("controller {name} ({epoch})"),
+            Author::Controller { term, name } => format!("controller {name} ({term})"),
             Author::Operator { name } => name.clone(),
         };
         let rejection = result.as_ref().err().map(ToString::to_string);

@@ -107,7 +107,7 @@ pub enum Author {
     /// A cloud process that is or was the leader.
     Controller {
         /// The leadership term of that process. Each new leader has a higher one.
-        epoch: u64,
+        term: u64,
         /// Process name, unique for every start. Breaks the tie if two processes claim the same leadership term.
         name: String,
     },

@@ -6,14 +6,14 @@ use super::event::{InvalidEventError, RolloutId};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventRejection {
     #[error(
-        "controller {name} (election term {epoch}) is not the leader; the leader is {leader_name} (term {leader_epoch})"
+        "controller {name} (election term {term}) is not the leader; the leader is {leader_name} (term {leader_term})"
     )]
     Fenced {
         /// The leadership term of the process that wrote the rejected event.
-        epoch: u64,
+        term: u64,
         name: String,
         /// The current leader's term.
-        leader_epoch: u64,
+        leader_term: u64,
         leader_name: String,
     },
     /// An operator wrote an event that only the leader is allowed to write, or the reverse.

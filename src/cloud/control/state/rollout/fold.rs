@@ -34,7 +34,7 @@ pub struct Rollouts {
     /// Time of the latest event, on its author's clock.
     at_ms: UnixMs,
     /// The term of the current leader, or 0 before the first.
-    pub(super) epoch: u64,
+    pub(super) term: u64,
     pub(super) leader: String,
     /// Time of the leader's latest event, on the leader's clock.
     leader_ms: UnixMs,
@@ -118,12 +118,12 @@ impl Rollouts {
         match (&event.by, &event.what) {
             // These events are valid from any author, leader or not.
             (_, Begun { .. } | Moved { .. } | Reported { .. } | Enrolled { .. } | Labeled { .. } | Departed { .. }) => Ok(()),
-            (Author::Controller { epoch, .. }, Claimed) if *epoch > self.epoch => Ok(()),
-            (Author::Controller { epoch, name }, _) if *epoch != self.epoch || *name != self.leader => {
+            (Author::Controller { term, .. }, Claimed) if *term > self.term => Ok(()),
+            (Author::Controller { term, name }, _) if *term != self.term || *name != self.leader => {
                 Err(EventRejection::Fenced {
-                    epoch: *epoch,
+                    term: *term,
                     name: name.clone(),
-                    leader_epoch: self.epoch,
+                    leader_term: self.term,
                     leader_name: self.leader.clone(),
                 })
             }
@@ -178,12 +178,12 @@ impl Rollouts {
     }
 
     fn is_from_leader(&self, event: &Event) -> bool {
-        let Author::Controller { epoch, name } = &event.by else { return false };
-        matches!(event.what, EventKind::Claimed) || (*epoch > 0 && *epoch == self.epoch && *name == self.leader)
+        let Author::Controller { term, name } = &event.by else { return false };
+        matches!(event.what, EventKind::Claimed) || (*term > 0 && *term == self.term && *name == self.leader)
     }
 
     fn claim(&mut self, event: &Event) -> Vec<GatewayName> {
-        if let Author::Controller { epoch, name } = &event.by {
+        if let Author::Controller { term, name } = &event.by {
             let before_ms = std::mem::replace(&mut self.leader_ms, event.at_ms);
             for rollout in self.rollouts.values_mut() {
                 rollout.on_leader_change(before_ms);
@@ -192,7 +192,7 @@ impl Rollouts {
                     rollout.created_ms = event.at_ms;
                 }
             }
-            self.epoch = *epoch;
+            self.term = *term;
             self.leader = name.clone();
         }
         Vec::new()
@@ -534,7 +534,7 @@ impl From<Rollouts> for format::Rollouts {
             log: state.log,
             moved_in: state.moved_in,
             at_ms: state.at_ms,
-            epoch: state.epoch,
+            term: state.term,
             leader: state.leader,
             leader_ms: state.leader_ms,
             rollouts: convert_values(state.rollouts),
@@ -551,7 +551,7 @@ impl From<format::Rollouts> for Rollouts {
             log: saved.log,
             moved_in: saved.moved_in,
             at_ms: saved.at_ms,
-            epoch: saved.epoch,
+            term: saved.term,
             leader: saved.leader,
             leader_ms: saved.leader_ms,
             rollouts: convert_values(saved.rollouts),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! operator                                 controller (one at a time)                       gateways
-//!    │ Created, Enrolled…, Started             │ Claimed (epoch), Soaking                     │
+//!    │ Created, Enrolled…, Started             │ Claimed (term), Soaking                      │
 //!    │ Approved, Paused, Resumed, Aborted      │ Advanced, Completed, Aborted, Absent         │ reports
 //!    ▼                                         ▼ Reported ◄───────────────────────────────────┘
 //! ═══╧═════════════════════════════════════════╧═══ one log, `rollouts/config`: its order decides ═════►
@@ -36,7 +36,7 @@
 //! **A moved log.** A standby's copy may lack the last events. When it takes over, [`EventKind::Moved`] raises the index
 //! above all numbers of earlier terms. So no number is used twice, and a gateway rejects what the former cluster sends.
 //!
-//! **Fencing.** [`EventKind::Claimed`] takes leadership with a higher term (`epoch`). From then on, decisions of other
+//! **Fencing.** [`EventKind::Claimed`] takes leadership with a higher term. From then on, decisions of other
 //! controllers are rejected. Reports and operator requests need no leader.
 //!
 //! **Waves.** Gateways are ordered by the BLAKE3 hash of the rollout ID and the gateway name. The order is the same in

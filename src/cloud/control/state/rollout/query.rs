@@ -251,7 +251,7 @@ impl Rollouts {
 
     /// Returns the current leader's term and name. A process needs a higher term to take over.
     pub fn leader(&self) -> (u64, &str) {
-        (self.epoch, &self.leader)
+        (self.term, &self.leader)
     }
 
     pub fn progress(&self, id: &RolloutId) -> Option<Progress> {

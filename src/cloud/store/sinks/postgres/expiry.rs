@@ -22,7 +22,7 @@ use tidegate_config::cloud::PostgresSink;
 const ROWS_MAX: i64 = 20_000;
 
 /// No event is this much older than 1970.
-const BEFORE_EPOCH_MAX: Duration = Duration::from_secs(300 * 365 * 86_400);
+const BEFORE_1970_MAX: Duration = Duration::from_secs(300 * 365 * 86_400);
 
 /// A range of this length lies in few partitions. If it still needs too many locks, splitting does not help.
 const SHORT_RANGE: Duration = Duration::from_secs(3600);
@@ -76,7 +76,7 @@ fn expire_tables(
     let mut session = DbSession::open(config, runtime, stopping)?;
     let cutoff = session.wait(async |client| cutoff(client, keep_for, ages).await)?;
     for table in [config.table.clone(), format!("{}_rejected", config.table)] {
-        let mut left = vec![UNIX_EPOCH - BEFORE_EPOCH_MAX..=cutoff.time];
+        let mut left = vec![UNIX_EPOCH - BEFORE_1970_MAX..=cutoff.time];
         while let Some(range) = left.pop().filter(|_| !stopping.is_cancelled()) {
             left.extend(session.wait(async |client| delete_or_split(client, &table, &range, &cutoff).await)?);
         }

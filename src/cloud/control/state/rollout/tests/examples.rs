@@ -18,7 +18,7 @@ fn operator(state: &mut Rollouts, what: EventKind) -> Result<usize, EventRejecti
 }
 
 fn lead(state: &mut Rollouts, now: u64, what: EventKind) -> Result<usize, EventRejection> {
-    at(now, state, Author::Controller { epoch: 1, name: "cloud-a".into() }, what)
+    at(now, state, Author::Controller { term: 1, name: "cloud-a".into() }, what)
 }
 
 /// Creates a draft rollout with `plan` and `gateways` gateways.
@@ -297,11 +297,11 @@ fn gateway_belongs_to_one_rollout_at_a_time() {
 }
 
 #[test]
-fn only_one_of_two_controllers_with_same_epoch_becomes_leader() {
+fn only_one_of_two_controllers_with_same_term_becomes_leader() {
     let mut state = draft(10, RolloutPlan::default());
     start(&mut state);
     let claim =
-        |state: &mut Rollouts, name: &str, what| at(0, state, Author::Controller { epoch: 2, name: name.into() }, what);
+        |state: &mut Rollouts, name: &str, what| at(0, state, Author::Controller { term: 2, name: name.into() }, what);
     assert_eq!(claim(&mut state, "cloud-b", EventKind::Claimed), Ok(0));
     assert!(matches!(claim(&mut state, "cloud-c", EventKind::Claimed), Err(EventRejection::Fenced { .. })));
     let abort = || EventKind::Aborted { rollout: rollout(0), reason: String::new() };

@@ -16,7 +16,7 @@ fn operator(state: &mut Rollouts, what: EventKind) -> Result<Vec<GatewayName>, E
 }
 
 fn lead(state: &mut Rollouts, what: EventKind) -> Result<Vec<GatewayName>, EventRejection> {
-    state.apply(&Event { at_ms: 0, by: Author::Controller { epoch: 1, name: "cloud-a".into() }, what })
+    state.apply(&Event { at_ms: 0, by: Author::Controller { term: 1, name: "cloud-a".into() }, what })
 }
 
 fn begun() -> Rollouts {

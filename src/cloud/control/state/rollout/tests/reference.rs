@@ -49,16 +49,16 @@ impl Model {
                 | EventKind::Aborted { .. }
                 | EventKind::Paused { .. }
         );
-        if let Author::Controller { epoch, name } = &event.by {
-            let is_lead = self.lead == (*epoch, name.clone());
+        if let Author::Controller { term, name } = &event.by {
+            let is_lead = self.lead == (*term, name.clone());
             assert!(
                 is_lead || !needs_lead || matches!(result, Err(EventRejection::Fenced { .. })),
                 "{event:?} {result:?}"
             );
             if matches!(event.what, EventKind::Claimed) {
-                assert_eq!(result.is_ok(), *epoch > self.lead.0);
+                assert_eq!(result.is_ok(), *term > self.lead.0);
                 if result.is_ok() {
-                    self.lead = (*epoch, name.clone());
+                    self.lead = (*term, name.clone());
                 }
             }
         }

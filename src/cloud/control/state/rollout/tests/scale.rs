@@ -11,7 +11,7 @@ use crate::state::rollout::{
 fn apply(state: &mut Rollouts, now: u64, what: EventKind) -> (Vec<GatewayName>, Duration) {
     let by = match what {
         EventKind::Advanced { .. } | EventKind::Completed { .. } | EventKind::Claimed | EventKind::Reported { .. } => {
-            Author::Controller { epoch: 1, name: "cloud-a".into() }
+            Author::Controller { term: 1, name: "cloud-a".into() }
         }
         _ => Author::Operator { name: "ada".into() },
     };

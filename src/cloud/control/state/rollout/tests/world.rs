@@ -53,7 +53,7 @@ pub struct World {
 }
 
 /// Offset added to every clock so that no skew makes it negative.
-const EPOCH_MS: u64 = 1 << 41;
+const START_MS: u64 = 1 << 41;
 
 pub fn gateway(n: u8) -> GatewayName {
     GatewayName::from(format!("gateway-{n}"))
@@ -115,7 +115,7 @@ impl World {
     }
 
     fn clock(&self, which: usize) -> u64 {
-        (EPOCH_MS + self.now).saturating_add_signed(self.skews[which])
+        (START_MS + self.now).saturating_add_signed(self.skews[which])
     }
 
     /// Returns the wave that the event ends, and its soak time.
@@ -230,15 +230,15 @@ impl World {
 
     pub fn believes_to_lead(&self, c: usize) -> bool {
         let Controller { state, claimed, .. } = &self.controllers[c];
-        claimed.as_ref().is_some_and(|(epoch, name)| state.leader() == (*epoch, name))
+        claimed.as_ref().is_some_and(|(term, name)| state.leader() == (*term, name))
     }
 
     pub fn claim(&mut self, c: usize) {
         let controller = &mut self.controllers[c];
         let name = format!("cloud-{c}-{}", controller.lives);
-        let epoch = controller.state.leader().0 + 1;
-        controller.claimed = Some((epoch, name.clone()));
-        self.append(Author::Controller { epoch, name }, EventKind::Claimed);
+        let term = controller.state.leader().0 + 1;
+        controller.claimed = Some((term, name.clone()));
+        self.append(Author::Controller { term, name }, EventKind::Claimed);
     }
 
     /// Runs one decision step. A `rogue` controller does not check that it is the leader.
@@ -247,20 +247,20 @@ impl World {
             return;
         }
         let Controller { state, claimed, .. } = &self.controllers[c];
-        let Some((epoch, name)) = claimed.clone() else { return };
+        let Some((term, name)) = claimed.clone() else { return };
         for what in state.decide(self.clock(1 + c)) {
-            self.append(Author::Controller { epoch, name: name.clone() }, what);
+            self.append(Author::Controller { term, name: name.clone() }, what);
         }
     }
 
     pub fn absent(&mut self, c: usize) {
         let Controller { state, claimed, .. } = &self.controllers[c];
-        let Some((epoch, name)) = claimed.clone() else { return };
+        let Some((term, name)) = claimed.clone() else { return };
         let gone = |n: &&GatewayName| self.gateways.get(*n).is_none_or(|g| !g.online);
         let silent: Vec<_> =
             state.ids().map(|id| (id.clone(), state.pending_gateways(id).filter(gone).cloned().collect())).collect();
         for (rollout, gateways) in silent {
-            self.append(Author::Controller { epoch, name: name.clone() }, EventKind::Absent { rollout, gateways });
+            self.append(Author::Controller { term, name: name.clone() }, EventKind::Absent { rollout, gateways });
         }
     }
 
@@ -277,8 +277,8 @@ impl World {
         }
         let which = which % self.reports.len();
         let report = if acknowledged { self.reports.swap_remove(which) } else { self.reports[which].clone() };
-        let (epoch, name) = self.controllers[c].claimed.clone().unwrap_or_default();
-        self.append(Author::Controller { epoch, name }, EventKind::Reported { reports: vec![report] });
+        let (term, name) = self.controllers[c].claimed.clone().unwrap_or_default();
+        self.append(Author::Controller { term, name }, EventKind::Reported { reports: vec![report] });
     }
 
     pub fn lose_report(&mut self, which: usize) {
@@ -320,13 +320,13 @@ impl World {
     /// Makes a controller report that the gateway's running model violates a gate.
     pub fn gate(&mut self, c: usize, name: &GatewayName) {
         let Controller { state, claimed, .. } = &self.controllers[c];
-        let Some((epoch, author)) = claimed.clone() else { return };
+        let Some((term, author)) = claimed.clone() else { return };
         let (Some(model), Some(assigned)) = (state.model_of(name), state.assignment(name)) else { return };
         let model = Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None });
         let number = assigned.number;
         let reason = "alarms".to_owned();
         let report = GatewayVerdict { gateway: name.clone(), number, model, verdict: Verdict::Failure, reason };
-        self.append(Author::Controller { epoch, name: author }, EventKind::Reported { reports: vec![report] });
+        self.append(Author::Controller { term, name: author }, EventKind::Reported { reports: vec![report] });
     }
 
     /// Brings all gateways online and runs until nothing changes and all soaks have elapsed.

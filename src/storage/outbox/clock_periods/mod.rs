@@ -10,16 +10,16 @@ use serde::{Deserialize, Serialize};
 use super::Seq;
 use tidegate_common::sys::clock::{DRIFT_MS_MAX, EARLIEST_MS, SKEW_MS_MAX};
 
-/// Maximum number of epochs. Beyond it, the events of an old one share the estimate of its predecessor.
-pub const EPOCHS_MAX: usize = 36;
+/// Maximum number of periods. Beyond it, the events of an old one share the estimate of its predecessor.
+pub const PERIODS_MAX: usize = 36;
 
-/// Maximum number of earlier epochs whose events were sent, and are still on disk. That is one boot a day for years.
+/// Maximum number of earlier periods whose events were sent, and are still on disk. That is one boot a day for years.
 pub const ARCHIVED_MAX: usize = 4096;
 
 /// Maximum number of settings that are remembered from the previous boot.
 pub const FORMER_SETTINGS_MAX: usize = 8;
 
-/// A smaller change of the clock begins no epoch. With [`ERROR_MS_MAX`], this keeps events within 2 s of the true time.
+/// A smaller change of the clock begins no period. With [`ERROR_MS_MAX`], this keeps events within 2 s of the true time.
 const STEP_MS_MAX: u64 = 500;
 /// A smaller error of the clock is not corrected.
 const ERROR_MS_MAX: u64 = 1500;
@@ -35,9 +35,9 @@ pub struct TimeSample {
     pub ahead_of_server_ms: Option<i64>,
 }
 
-/// Consecutive events whose times are equally wrong. An epoch ends where the next one starts.
+/// Consecutive events whose times are equally wrong. A period ends where the next one starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Epoch {
+pub struct Period {
     pub first: Seq,
     /// The wall clock minus the running time, or `None` if the machine has booted since.
     pub boot_ms: Option<i64>,
@@ -84,13 +84,13 @@ struct FormerBoot {
     last: Seq,
 }
 
-/// The epochs of one lane, oldest first. The last one is that of new events.
+/// The periods of one lane, oldest first. The last one is that of new events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "SavedEpochs", into = "SavedEpochs")]
-pub struct Epochs {
-    epochs: Vec<Epoch>,
-    /// The epochs before those. They no longer change, and are saved on their own.
-    archived: Vec<Epoch>,
+#[serde(from = "SavedPeriods", into = "SavedPeriods")]
+pub struct Periods {
+    periods: Vec<Period>,
+    /// The periods before those. They no longer change, and are saved on their own.
+    archived: Vec<Period>,
     boot: Boot,
     former: FormerBoot,
     /// No later event has been sent. It is [`Seq::MAX`] while the lane sends, so that sending needs no writes.
@@ -110,10 +110,10 @@ pub struct Epochs {
     version: u64,
 }
 
-/// The part of [`Epochs`] that is saved. Its format is frozen, like those of the types in it.
+/// The part of [`Periods`] that is saved. Its format is frozen, like those of the types in it.
 #[derive(Serialize, Deserialize)]
-struct SavedEpochs {
-    epochs: Vec<Epoch>,
+struct SavedPeriods {
+    periods: Vec<Period>,
     boot: Boot,
     #[serde(default)]
     former: FormerBoot,
@@ -123,15 +123,15 @@ struct SavedEpochs {
     version: u64,
 }
 
-impl From<Epochs> for SavedEpochs {
-    fn from(Epochs { epochs, boot, former, sent_max, saved_ms, has_been_wrong, version, .. }: Epochs) -> Self {
-        Self { epochs, boot, former, sent_max, saved_ms, has_been_wrong, version }
+impl From<Periods> for SavedPeriods {
+    fn from(Periods { periods, boot, former, sent_max, saved_ms, has_been_wrong, version, .. }: Periods) -> Self {
+        Self { periods, boot, former, sent_max, saved_ms, has_been_wrong, version }
     }
 }
 
-impl From<SavedEpochs> for Epochs {
-    fn from(SavedEpochs { epochs, boot, former, sent_max, saved_ms, has_been_wrong, version }: SavedEpochs) -> Self {
-        Self { epochs, boot, former, sent_max, saved_ms, has_been_wrong, version, ..Self::default() }
+impl From<SavedPeriods> for Periods {
+    fn from(SavedPeriods { periods, boot, former, sent_max, saved_ms, has_been_wrong, version }: SavedPeriods) -> Self {
+        Self { periods, boot, former, sent_max, saved_ms, has_been_wrong, version, ..Self::default() }
     }
 }
 
@@ -173,17 +173,17 @@ impl Certainty {
     }
 }
 
-impl Epochs {
-    /// Continues saved epochs in a new process.
+impl Periods {
+    /// Continues saved periods in a new process.
     pub fn resume(&mut self, start: Start, sample: TimeSample) {
         self.is_joined = start.is_joined;
-        self.sent_max = if self.epochs.is_empty() { start.last } else { self.sent_max.min(start.last) };
+        self.sent_max = if self.periods.is_empty() { start.last } else { self.sent_max.min(start.last) };
         self.sent = self.sent_max;
         self.set_next(start.last + 1);
         if start.boot_id.is_empty() || start.boot_id != self.boot.id {
             self.begin_boot(start, sample);
-        } else if let Some(current) = self.epochs.last().copied().filter(|epoch| epoch.is_joined != self.is_joined) {
-            self.push(Epoch { first: self.next, is_joined: self.is_joined, ..current });
+        } else if let Some(current) = self.periods.last().copied().filter(|period| period.is_joined != self.is_joined) {
+            self.push(Period { first: self.next, is_joined: self.is_joined, ..current });
         }
         self.observe(sample);
         self.version += 1;
@@ -203,17 +203,17 @@ impl Epochs {
         if self.has_stepped(sample) {
             self.begin_setting(sample);
         } else if self.boot.set_back_from_ms.take_if(|from_ms| sample.wall_ms >= *from_ms).is_some()
-            && let Some(current) = self.epochs.last().copied().filter(|epoch| epoch.certainty == Certainty::Doubtful)
+            && let Some(current) = self.periods.last().copied().filter(|period| period.certainty == Certainty::Doubtful)
         {
             self.boot.earliest_ms = self.boot.believed_ms;
-            self.push(Epoch { first: self.next, certainty: Certainty::Unconfirmed, ..current });
+            self.push(Period { first: self.next, certainty: Certainty::Unconfirmed, ..current });
         }
         if let Some(ahead_ms) = sample.ahead_of_server_ms {
             self.compare_with_server(ahead_ms);
         }
     }
 
-    /// Returns whether the clock was set since the current epoch began.
+    /// Returns whether the clock was set since the current period began.
     pub fn has_stepped(&self, sample: TimeSample) -> bool {
         self.current_boot_ms().is_none_or(|boot_ms| boot_ms.abs_diff(sample.boot_ms()) > STEP_MS_MAX)
     }
@@ -221,8 +221,8 @@ impl Epochs {
     /// Sets the number of the next event. It moves back if a commit has failed.
     pub fn set_next(&mut self, next: Seq) {
         self.next = next;
-        if let Some(current) = self.epochs.last().copied().filter(|epoch| epoch.first > next) {
-            self.push(Epoch { first: next, ..current });
+        if let Some(current) = self.periods.last().copied().filter(|period| period.first > next) {
+            self.push(Period { first: next, ..current });
         }
     }
 
@@ -251,45 +251,45 @@ impl Epochs {
     /// Returns whether something suggests that an event which is not yet sent has a wrong time.
     pub fn is_in_doubt(&self) -> bool {
         // A dispute does not count, because the server has already answered.
-        let is_doubted = |epoch: &Epoch| matches!(epoch.certainty, Certainty::Doubtful | Certainty::Estimated);
-        self.has_been_wrong || self.epochs_from(self.sent + 1).iter().any(is_doubted)
+        let is_doubted = |period: &Period| matches!(period.certainty, Certainty::Doubtful | Certainty::Estimated);
+        self.has_been_wrong || self.periods_from(self.sent + 1).iter().any(is_doubted)
     }
 
-    /// Returns the epoch of the event `from`, if it has one, and all later epochs.
-    pub fn epochs_from(&self, from: Seq) -> &[Epoch] {
-        starting_with(&self.epochs, from)
+    /// Returns the period of the event `from`, if it has one, and all later periods.
+    pub fn periods_from(&self, from: Seq) -> &[Period] {
+        starting_with(&self.periods, from)
     }
 
-    /// Like [`Self::epochs_from`], with the archived epochs.
-    pub fn all_from(&self, from: Seq) -> Vec<Epoch> {
-        if self.epochs.first().is_some_and(|oldest| oldest.first <= from) {
-            return self.epochs_from(from).to_vec();
+    /// Like [`Self::periods_from`], with the archived periods.
+    pub fn all_from(&self, from: Seq) -> Vec<Period> {
+        if self.periods.first().is_some_and(|oldest| oldest.first <= from) {
+            return self.periods_from(from).to_vec();
         }
-        [starting_with(&self.archived, from), &self.epochs].concat()
+        [starting_with(&self.archived, from), &self.periods].concat()
     }
 
-    pub fn archived(&self) -> &[Epoch] {
+    pub fn archived(&self) -> &[Period] {
         &self.archived
     }
 
-    /// Takes the saved archive. After a crash, it may have epochs that these still have too.
-    pub fn set_archived(&mut self, mut archived: Vec<Epoch>) {
-        archived.retain(|epoch| self.epochs.first().is_some_and(|oldest| epoch.first < oldest.first));
+    /// Takes the saved archive. After a crash, it may have periods that these still have too.
+    pub fn set_archived(&mut self, mut archived: Vec<Period>) {
+        archived.retain(|period| self.periods.first().is_some_and(|oldest| period.first < oldest.first));
         self.archived = archived;
     }
 
     /// Returns what the clock that accepted the event `seq` would show now, had nobody set it.
     pub fn now_ms_for(&self, seq: Seq, sample: TimeSample) -> i64 {
-        let boot_ms = epoch_of(&self.epochs, seq).and_then(|epoch| epoch.boot_ms);
+        let boot_ms = period_of(&self.periods, seq).and_then(|period| period.boot_ms);
         boot_ms.map_or(sample.wall_ms, |boot_ms| boot_ms.saturating_add(sample.running_ms))
     }
 
     /// `accepted_ms` is the time that the wall clock showed when the event `seq` was accepted.
     pub fn acceptance(&self, seq: Seq, accepted_ms: i64) -> Acceptance {
-        let epoch = epoch_of(&self.epochs, seq);
-        let boot_ms = epoch.and_then(|epoch| epoch.boot_ms);
+        let period = period_of(&self.periods, seq);
+        let boot_ms = period.and_then(|period| period.boot_ms);
         let former = self.former.settings.iter().rfind(|(first, _)| (*first..=self.former.last).contains(&seq));
-        let shift_ms = epoch.filter(|epoch| epoch.certainty == Certainty::Known).map_or(0, |epoch| epoch.shift_ms);
+        let shift_ms = period.filter(|period| period.certainty == Certainty::Known).map_or(0, |period| period.shift_ms);
         Acceptance {
             running_ms: boot_ms.or(former.map(|(_, boot_ms)| *boot_ms)).map(|ms| accepted_ms.saturating_sub(ms)),
             is_this_boot: boot_ms.is_some(),
@@ -297,11 +297,11 @@ impl Epochs {
         }
     }
 
-    /// Forgets the epochs that end before the event `oldest`.
+    /// Forgets the periods that end before the event `oldest`.
     pub fn prune(&mut self, oldest: Seq) {
-        let unused = self.epochs.len() - self.epochs_from(oldest).len();
-        self.epochs.drain(..unused);
-        let is_archive_used = self.epochs.first().is_some_and(|epoch| oldest < epoch.first);
+        let unused = self.periods.len() - self.periods_from(oldest).len();
+        self.periods.drain(..unused);
+        let is_archive_used = self.periods.first().is_some_and(|period| oldest < period.first);
         let used = if is_archive_used { starting_with(&self.archived, oldest).len() } else { 0 };
         self.archived.drain(..self.archived.len() - used);
     }
@@ -322,25 +322,26 @@ impl Epochs {
     }
 
     fn current_boot_ms(&self) -> Option<i64> {
-        self.epochs.last()?.boot_ms
+        self.periods.last()?.boot_ms
     }
 
     fn begin_boot(&mut self, start: Start, sample: TimeSample) {
-        // An event of an older epoch may have been sent with a time that has since proven wrong.
-        let last_epoch = self.epochs.last().filter(|epoch| epoch.first <= start.last);
-        let last_event_ms = last_epoch.zip(start.last_accepted_ms).map(|(epoch, ms)| ms.saturating_add(epoch.shift_ms));
+        // An event of an older period may have been sent with a time that has since proven wrong.
+        let last_period = self.periods.last().filter(|period| period.first <= start.last);
+        let last_event_ms =
+            last_period.zip(start.last_accepted_ms).map(|(period, ms)| ms.saturating_add(period.shift_ms));
         let known_ms = self.saved_ms.max(start.known_ms).max(last_event_ms.unwrap_or(0)).max(EARLIEST_MS);
         let is_plausible = sample.wall_ms >= EARLIEST_MS.max(known_ms - SKEW_MS_MAX);
         let believed_ms = if is_plausible { sample.boot_ms() } else { known_ms - sample.running_ms };
         self.boot = Boot { id: start.boot_id, believed_ms, earliest_ms: believed_ms, ..Boot::default() };
         let mut settings = Vec::new();
-        for epoch in &mut self.epochs {
-            settings.extend(epoch.boot_ms.take().map(|boot_ms| (epoch.first, boot_ms)));
+        for period in &mut self.periods {
+            settings.extend(period.boot_ms.take().map(|boot_ms| (period.first, boot_ms)));
         }
         settings.dedup_by_key(|(_, boot_ms)| *boot_ms);
         settings.drain(..settings.len().saturating_sub(FORMER_SETTINGS_MAX));
         self.former = FormerBoot { settings, last: start.last };
-        self.push(Epoch {
+        self.push(Period {
             first: self.next,
             boot_ms: Some(sample.boot_ms()),
             step_ms: 0,
@@ -358,20 +359,20 @@ impl Epochs {
     fn learn(&mut self, true_ms: i64) {
         self.boot.true_ms = Some(true_ms);
         self.version += 1;
-        let error_ms = |epoch: &Epoch| epoch.boot_ms.map_or(0, |boot_ms| boot_ms.abs_diff(true_ms));
-        if self.epochs.iter().any(|epoch| error_ms(epoch) > SKEW_MS_MAX.unsigned_abs()) {
+        let error_ms = |period: &Period| period.boot_ms.map_or(0, |boot_ms| boot_ms.abs_diff(true_ms));
+        if self.periods.iter().any(|period| error_ms(period) > SKEW_MS_MAX.unsigned_abs()) {
             self.distrust_earlier_boots();
         }
         // A known time stays: the running time drifts, and stands still in a paused virtual machine.
-        self.revise_unsent(|epoch| match epoch.boot_ms {
-            Some(boot_ms) if epoch.certainty != Certainty::Known => corrected(epoch, boot_ms, true_ms),
-            _ => epoch,
+        self.revise_unsent(|period| match period.boot_ms {
+            Some(boot_ms) if period.certainty != Certainty::Known => corrected(period, boot_ms, true_ms),
+            _ => period,
         });
-        if let Some(current) = self.epochs.last().copied()
+        if let Some(current) = self.periods.last().copied()
             && let Some(boot_ms) = current.boot_ms
             && boot_ms.saturating_add(current.shift_ms).abs_diff(true_ms) > ERROR_MS_MAX
         {
-            self.push(corrected(Epoch { first: self.next, ..current }, boot_ms, true_ms));
+            self.push(corrected(Period { first: self.next, ..current }, boot_ms, true_ms));
         }
     }
 
@@ -382,10 +383,10 @@ impl Epochs {
         } else {
             (Certainty::Disputed, Certainty::Unconfirmed)
         };
-        let Some(current) = self.epochs.last().copied().filter(|epoch| epoch.certainty == old) else { return };
-        self.revise_unsent(|epoch| {
-            let is_affected = epoch.boot_ms == current.boot_ms && epoch.certainty == old;
-            if is_affected { Epoch { certainty: new, ..epoch } } else { epoch }
+        let Some(current) = self.periods.last().copied().filter(|period| period.certainty == old) else { return };
+        self.revise_unsent(|period| {
+            let is_affected = period.boot_ms == current.boot_ms && period.certainty == old;
+            if is_affected { Period { certainty: new, ..period } } else { period }
         });
     }
 
@@ -393,21 +394,21 @@ impl Epochs {
     fn unlearn(&mut self, believed_ms: i64) {
         let id = std::mem::take(&mut self.boot.id);
         self.boot = Boot { id, believed_ms, earliest_ms: believed_ms, ..Boot::default() };
-        self.revise_unsent(|epoch| match epoch.boot_ms {
+        self.revise_unsent(|period| match period.boot_ms {
             Some(boot_ms) if boot_ms.abs_diff(believed_ms) <= STEP_MS_MAX => {
-                Epoch { shift_ms: 0, certainty: Certainty::Unconfirmed, ..epoch }
+                Period { shift_ms: 0, certainty: Certainty::Unconfirmed, ..period }
             }
             Some(boot_ms) => {
-                Epoch { shift_ms: believed_ms.saturating_sub(boot_ms), certainty: Certainty::Estimated, ..epoch }
+                Period { shift_ms: believed_ms.saturating_sub(boot_ms), certainty: Certainty::Estimated, ..period }
             }
-            None => epoch,
+            None => period,
         });
     }
 
-    /// Begins the epoch of a clock that has just been set.
+    /// Begins the period of a clock that has just been set.
     fn begin_setting(&mut self, sample: TimeSample) {
         let boot_ms = sample.boot_ms();
-        let epoch = Epoch {
+        let period = Period {
             first: self.next,
             boot_ms: Some(boot_ms),
             step_ms: self.current_boot_ms().map_or(0, |old_ms| boot_ms.saturating_sub(old_ms)),
@@ -416,13 +417,13 @@ impl Epochs {
             is_joined: self.is_joined,
         };
         if let Some(true_ms) = self.boot.true_ms {
-            self.push(corrected(epoch, boot_ms, true_ms));
+            self.push(corrected(period, boot_ms, true_ms));
         } else if sample.wall_ms < EARLIEST_MS {
             let shift_ms = self.boot.believed_ms.saturating_sub(boot_ms);
-            self.push(Epoch { shift_ms, certainty: Certainty::Estimated, ..epoch });
+            self.push(Period { shift_ms, certainty: Certainty::Estimated, ..period });
         } else {
             let certainty = self.believe(sample);
-            self.push(Epoch { certainty, ..epoch });
+            self.push(Period { certainty, ..period });
         }
     }
 
@@ -435,80 +436,80 @@ impl Epochs {
         let is_set_back = sample.wall_ms < known_ms - SKEW_MS_MAX;
         self.boot.believed_ms = believed_ms;
         self.boot.set_back_from_ms = is_set_back.then_some(known_ms);
-        self.revise_unsent(|epoch| match (epoch.boot_ms, epoch.certainty) {
+        self.revise_unsent(|period| match (period.boot_ms, period.certainty) {
             (Some(boot_ms), Certainty::Estimated) if !is_set_back => {
-                Epoch { shift_ms: believed_ms.saturating_sub(boot_ms), ..epoch }
+                Period { shift_ms: believed_ms.saturating_sub(boot_ms), ..period }
             }
             (Some(boot_ms), Certainty::Unconfirmed) if boot_ms.abs_diff(believed_ms) > SKEW_MS_MAX.unsigned_abs() => {
-                Epoch { certainty: Certainty::Doubtful, ..epoch }
+                Period { certainty: Certainty::Doubtful, ..period }
             }
-            _ => epoch,
+            _ => period,
         });
         if is_set_back { Certainty::Doubtful } else { Certainty::Unconfirmed }
     }
 
     fn distrust_earlier_boots(&mut self) {
         self.has_been_wrong = true;
-        self.revise_unsent(|epoch| match (epoch.boot_ms, epoch.certainty) {
-            (None, Certainty::Unconfirmed) => Epoch { certainty: Certainty::Doubtful, ..epoch },
-            _ => epoch,
+        self.revise_unsent(|period| match (period.boot_ms, period.certainty) {
+            (None, Certainty::Unconfirmed) => Period { certainty: Certainty::Doubtful, ..period },
+            _ => period,
         });
     }
 
-    /// Replaces each epoch with `revise` of it, but only for the events that cannot have been sent.
-    fn revise_unsent(&mut self, revise: impl Fn(Epoch) -> Epoch) {
+    /// Replaces each period with `revise` of it, but only for the events that cannot have been sent.
+    fn revise_unsent(&mut self, revise: impl Fn(Period) -> Period) {
         let unsent = self.sent + 1;
-        let mut old = std::mem::take(&mut self.epochs).into_iter().peekable();
-        while let Some(epoch) = old.next() {
-            if epoch.first < unsent {
-                self.push(epoch);
+        let mut old = std::mem::take(&mut self.periods).into_iter().peekable();
+        while let Some(period) = old.next() {
+            if period.first < unsent {
+                self.push(period);
             }
             if old.peek().is_none_or(|later| later.first > unsent) {
-                self.push(revise(Epoch { first: epoch.first.max(unsent), ..epoch }));
+                self.push(revise(Period { first: period.first.max(unsent), ..period }));
             }
         }
     }
 
-    /// Makes `epoch` the current one. It replaces those that start at its first event or later.
-    fn push(&mut self, epoch: Epoch) {
+    /// Makes `period` the current one. It replaces those that start at its first event or later.
+    fn push(&mut self, period: Period) {
         self.version += 1;
-        self.epochs.retain(|earlier| earlier.first < epoch.first);
-        if self.epochs.last().is_some_and(|last| Epoch { first: epoch.first, ..*last } == epoch) {
+        self.periods.retain(|earlier| earlier.first < period.first);
+        if self.periods.last().is_some_and(|last| Period { first: period.first, ..*last } == period) {
             return;
         }
-        self.epochs.push(epoch);
-        if self.epochs.len() > EPOCHS_MAX {
+        self.periods.push(period);
+        if self.periods.len() > PERIODS_MAX {
             self.drop_one();
         }
     }
 
-    /// Archives the oldest epoch if all its events were sent. Otherwise, merges the two oldest without sent events.
+    /// Archives the oldest period if all its events were sent. Otherwise, merges the two oldest without sent events.
     fn drop_one(&mut self) {
-        if self.epochs[1].first <= self.sent + 1 {
-            self.archived.push(self.epochs.remove(0));
+        if self.periods[1].first <= self.sent + 1 {
+            self.archived.push(self.periods.remove(0));
             self.archived.drain(..self.archived.len().saturating_sub(ARCHIVED_MAX));
         } else {
-            let unsent = self.epochs.partition_point(|epoch| epoch.first <= self.sent);
-            self.epochs.remove(unsent + 1);
-            let merged = &mut self.epochs[unsent];
+            let unsent = self.periods.partition_point(|period| period.first <= self.sent);
+            self.periods.remove(unsent + 1);
+            let merged = &mut self.periods[unsent];
             merged.boot_ms = None;
             merged.certainty = Certainty::Doubtful;
         }
     }
 }
 
-/// Returns the epoch of the event `seq`. Events of an older release have none.
-pub fn epoch_of(epochs: &[Epoch], seq: Seq) -> Option<&Epoch> {
-    epochs.get(epochs.partition_point(|epoch| epoch.first <= seq).checked_sub(1)?)
+/// Returns the period of the event `seq`. Events of an older release have none.
+pub fn period_of(periods: &[Period], seq: Seq) -> Option<&Period> {
+    periods.get(periods.partition_point(|period| period.first <= seq).checked_sub(1)?)
 }
 
-fn starting_with(epochs: &[Epoch], seq: Seq) -> &[Epoch] {
-    &epochs[epochs.partition_point(|epoch| epoch.first <= seq).saturating_sub(1)..]
+fn starting_with(periods: &[Period], seq: Seq) -> &[Period] {
+    &periods[periods.partition_point(|period| period.first <= seq).saturating_sub(1)..]
 }
 
-fn corrected(epoch: Epoch, boot_ms: i64, true_ms: i64) -> Epoch {
+fn corrected(period: Period, boot_ms: i64, true_ms: i64) -> Period {
     let shift_ms = if boot_ms.abs_diff(true_ms) > ERROR_MS_MAX { true_ms.saturating_sub(boot_ms) } else { 0 };
-    Epoch { shift_ms, certainty: Certainty::Known, ..epoch }
+    Period { shift_ms, certainty: Certainty::Known, ..period }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tests the epochs on a simulated machine, whose true time is known.
+//! Tests the periods on a simulated machine, whose true time is known.
 
 use proptest::prelude::*;
 
@@ -11,7 +11,7 @@ const START_MS: i64 = EARLIEST_MS + 400 * DAY_MS;
 
 #[derive(Default)]
 struct Machine {
-    epochs: Epochs,
+    periods: Periods,
     saved: String,
     boots: u32,
     true_ms: i64,
@@ -40,11 +40,11 @@ impl Machine {
     }
 
     /// Saves only after a change, as the lane does.
-    fn change(&mut self, change: impl FnOnce(&mut Epochs)) {
-        let version = self.epochs.version();
-        change(&mut self.epochs);
-        if self.epochs.version() != version {
-            self.saved = serde_json::to_string(&self.epochs.to_save(self.running_ms)).unwrap();
+    fn change(&mut self, change: impl FnOnce(&mut Periods)) {
+        let version = self.periods.version();
+        change(&mut self.periods);
+        if self.periods.version() != version {
+            self.saved = serde_json::to_string(&self.periods.to_save(self.running_ms)).unwrap();
         }
     }
 
@@ -57,7 +57,7 @@ impl Machine {
 
     fn kill(&mut self) {
         self.is_told = false;
-        self.epochs = serde_json::from_str(&self.saved).unwrap_or_default();
+        self.periods = serde_json::from_str(&self.saved).unwrap_or_default();
         let start = Start {
             boot_id: self.boots.to_string(),
             last: self.events.len() as Seq,
@@ -66,7 +66,7 @@ impl Machine {
             is_joined: true,
         };
         let sample = self.sample();
-        self.change(|epochs| epochs.resume(start, sample));
+        self.change(|periods| periods.resume(start, sample));
     }
 
     fn set_error(&mut self, error_ms: i64) {
@@ -76,7 +76,7 @@ impl Machine {
     fn tell(&mut self) {
         self.is_told = true;
         let sample = self.sample();
-        self.change(|epochs| epochs.observe(sample));
+        self.change(|periods| periods.observe(sample));
     }
 
     /// Accepts an event an hour later.
@@ -84,21 +84,21 @@ impl Machine {
         self.true_ms += HOUR_MS;
         self.running_ms += HOUR_MS;
         let sample = self.sample();
-        self.change(|epochs| epochs.observe(sample));
+        self.change(|periods| periods.observe(sample));
         self.events.push((self.true_ms, sample.wall_ms));
-        self.epochs.set_next(self.events.len() as Seq + 1);
+        self.periods.set_next(self.events.len() as Seq + 1);
     }
 
     fn send(&mut self, last: usize) {
-        self.change(|epochs| epochs.mark_sent(last as Seq));
+        self.change(|periods| periods.mark_sent(last as Seq));
     }
 
     /// Returns the certainty of each event, and how far its shifted time is from the true one.
     fn outcomes(&self) -> Vec<(Certainty, i64)> {
-        let epochs = self.epochs.all_from(0);
+        let periods = self.periods.all_from(0);
         let outcome = |(seq, (true_ms, wall_ms)): (Seq, &(i64, i64))| {
-            let epoch = epoch_of(&epochs, seq).unwrap();
-            (epoch.certainty, wall_ms + epoch.shift_ms - true_ms)
+            let period = period_of(&periods, seq).unwrap();
+            (period.certainty, wall_ms + period.shift_ms - true_ms)
         };
         (1..).zip(&self.events).map(outcome).collect()
     }
@@ -109,7 +109,7 @@ fn unsent_events_are_uncertain_while_the_server_shows_another_time() {
     let mut machine = Machine::boot_at(START_MS);
     let hear_server = |machine: &mut Machine, ahead_ms| {
         let sample = TimeSample { ahead_of_server_ms: Some(ahead_ms), ..machine.sample() };
-        machine.change(|epochs| epochs.observe(sample));
+        machine.change(|periods| periods.observe(sample));
     };
     machine.accept();
     machine.send(1);
@@ -186,7 +186,7 @@ fn clock_that_is_set_by_hand_is_followed() {
 fn time_that_the_server_takes_back_no_longer_shifts_events() {
     let mut machine = Machine::boot_at(START_MS);
     let misled = TimeSample { true_boot_ms: Some(START_MS + DAY_MS), ..machine.sample() };
-    machine.epochs.observe(misled);
+    machine.periods.observe(misled);
     machine.accept();
     assert_eq!(machine.outcomes(), [(Unconfirmed, 0)]);
 }
@@ -197,7 +197,7 @@ fn events_after_a_pause_stay_correctable_across_a_kill() {
     machine.accept();
     machine.send(1);
     machine.accept();
-    machine.change(Epochs::mark_paused);
+    machine.change(Periods::mark_paused);
     machine.kill();
     machine.tell();
     assert_eq!(machine.outcomes(), [(Unconfirmed, -DAY_MS), (Known, 0)]);
@@ -208,31 +208,31 @@ fn plausible_clock_needs_no_write_after_the_first_event() {
     let mut machine = Machine::boot_at(START_MS);
     machine.accept();
     machine.send(1);
-    let version = machine.epochs.version();
+    let version = machine.periods.version();
     for last in 2..100 {
         machine.accept();
         machine.send(last);
     }
-    assert_eq!((machine.epochs.version(), machine.epochs.is_in_doubt()), (version, false));
+    assert_eq!((machine.periods.version(), machine.periods.is_in_doubt()), (version, false));
 }
 
 #[test]
-fn merged_epochs_are_uncertain_and_the_newest_stay_correctable() {
+fn merged_periods_are_uncertain_and_the_newest_stay_correctable() {
     let mut machine = Machine::boot_at(0);
     for day in 0..100 {
         machine.set_error(day * DAY_MS);
         machine.accept();
     }
     machine.tell();
-    assert_eq!(machine.epochs.epochs.len(), EPOCHS_MAX);
+    assert_eq!(machine.periods.periods.len(), PERIODS_MAX);
     let outcomes = machine.outcomes();
-    let (merged, newest) = outcomes.split_at(100 - (EPOCHS_MAX - 1));
+    let (merged, newest) = outcomes.split_at(100 - (PERIODS_MAX - 1));
     assert!(merged.iter().all(|(certainty, _)| certainty.is_uncertain()));
     assert!(newest.iter().all(|outcome| *outcome == (Known, 0)));
 }
 
 #[test]
-fn epochs_of_sent_events_yield_before_any_are_merged() {
+fn periods_of_sent_events_yield_before_any_are_merged() {
     let mut machine = Machine::boot_at(START_MS);
     machine.tell();
     for day in 0..70 {
@@ -248,7 +248,7 @@ fn epochs_of_sent_events_yield_before_any_are_merged() {
 #[test]
 fn largest_state_fits_its_slot() {
     let min = i64::MIN;
-    let epoch = Epoch {
+    let period = Period {
         first: Seq::MAX,
         boot_ms: Some(min),
         step_ms: min,
@@ -257,7 +257,7 @@ fn largest_state_fits_its_slot() {
         is_joined: false,
     };
     let former = FormerBoot { settings: vec![(Seq::MAX, i64::MIN); FORMER_SETTINGS_MAX], last: Seq::MAX };
-    let state = Epochs { epochs: vec![epoch; EPOCHS_MAX], former, ..Epochs::default() };
+    let state = Periods { periods: vec![period; PERIODS_MAX], former, ..Periods::default() };
     // The rest is for the header, and for the values that are empty here.
     assert!(serde_json::to_vec(&state).unwrap().len() + 512 < crate::outbox::lane_clock::SLOT_BYTES);
 }
@@ -277,7 +277,7 @@ proptest! {
                 1 => machine.reboot(machine.true_ms + days * DAY_MS),
                 2 => machine.kill(),
                 3 => machine.tell(),
-                4 => machine.change(Epochs::mark_paused),
+                4 => machine.change(Periods::mark_paused),
                 5 => {
                     let last = index.index(machine.events.len() + 1).max(sent.len());
                     machine.send(last);
