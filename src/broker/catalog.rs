@@ -25,7 +25,7 @@ use tidegate_storage::journal::{Journal, JournalMetricsFamily, OpenError};
 use tidegate_storage::persisted::{self, JournaledState, PersistentState};
 
 /// The version of the catalog and of the segment files.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// Size in bytes at which nothing new may be created. It is enough for about 100,000 topics with a subscription each.
 const BYTES_MAX: u64 = 32 << 20;
@@ -201,10 +201,10 @@ pub enum CatalogError {
     )]
     UnknownRecord { dir: PathBuf, reason: serde_json::Error },
     #[error(
-        "the broker's files in {} have format version {found}, but this Tidegate reads only up to {VERSION}; run the \
+        "the broker's files in {} have format version {found}, but this Tidegate reads only {VERSION}; run the \
          Tidegate that wrote them", dir.display()
     )]
-    TooNew { dir: PathBuf, found: u32 },
+    OtherVersion { dir: PathBuf, found: u32 },
 }
 
 pub struct Catalog {
@@ -227,8 +227,8 @@ impl Catalog {
         };
         let journal = Journal::open(dir, settings, metrics, replay)?;
         let version = table.rows.get(&Kind::Version.of("")).and_then(|version| version.get().parse().ok());
-        if let Some(found) = version.filter(|found| *found > VERSION) {
-            return Err(CatalogError::TooNew { dir: dir.to_owned(), found });
+        if let Some(found) = version.filter(|found| *found != VERSION) {
+            return Err(CatalogError::OtherVersion { dir: dir.to_owned(), found });
         }
         let unknown = unknown.or_else(|| table.rows.iter().find_map(|(key, value)| key.kind().check(value).err()));
         // The next compaction would drop a record that was skipped.

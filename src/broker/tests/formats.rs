@@ -70,10 +70,11 @@ async fn new_catalog_has_its_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn broker_does_not_start_with_a_catalog_of_a_later_version() {
+async fn broker_does_not_start_with_a_catalog_of_another_version() {
     for (record, reason) in [
         (r#"[[["LaterKind","",""],1]]"#, "LaterKind"),
-        (r#"[[["Version","",""],2]]"#, "format version 2"),
+        (r#"[[["Version","",""],1]]"#, "format version 1"),
+        (r#"[[["Version","",""],3]]"#, "format version 3"),
         (r#"[[["Grant","public/default","role"],["later"]]]"#, "later"),
         (r#"[[["Cursor","7","s"],{"later":1}]]"#, "floor"),
     ] {

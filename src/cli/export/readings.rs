@@ -73,8 +73,7 @@ fn value(row: &Row) -> Value {
 
 /// Names the device, because a row of the sheet can also have the readings of others.
 fn summary_remark(row: &Row) -> Option<String> {
-    // The files of an older cloud lack the column.
-    let seconds = (row.len() > SUMMARY_S).then(|| row.get_int(SUMMARY_S).ok())??;
+    let seconds = row.get_int(SUMMARY_S).ok()?;
     let length = format_duration(Duration::from_secs(seconds.unsigned_abs().into()));
     Some(format!("{}: summary of {length}", text(row, DEVICE)))
 }

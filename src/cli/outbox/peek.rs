@@ -22,12 +22,6 @@ use tidegate_storage::outbox::{Codec, Damage, EventSelection, OfflineOutbox, Seq
 /// Maximum number of characters of event data shown in the table.
 const DATA_CHARS_MAX: usize = 60;
 
-/// Replacement name for a CloudEvents extension attribute called `data`, which would clash with the payload in JSON
-/// output.
-///
-/// Ingest rejects such an attribute, but an event that waits in an older outbox may have one.
-const DATA_ATTRIBUTE: &str = "tgdata";
-
 pub(super) const AFTER_PEEK: &str = "\
   tidegate outbox peek                 the 20 oldest undelivered events of each lane
   tidegate outbox peek _raw            the raw events behind summaries
@@ -249,11 +243,7 @@ pub(super) fn attributes<'e>(event: &'e EventRef<'e>, time: &'e str) -> impl Ite
         ("datacontenttype", event.datacontenttype),
         ("dataschema", event.dataschema),
     ];
-    let extensions = event.extensions().filter_map(move |(name, value)| match name {
-        "data" => event.extensions().all(|(other, _)| other != DATA_ATTRIBUTE).then_some((DATA_ATTRIBUTE, value)),
-        _ => Some((name, value)),
-    });
-    standard.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(extensions)
+    standard.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(event.extensions())
 }
 
 /// Encodes an event as one line, with its data as a sink would store it.

@@ -92,7 +92,7 @@ impl<'a> Content<'a> {
 
     /// Returns the content of a stored event for duplicate detection, once with `time` and once without.
     ///
-    /// Both are needed because the record of an older release does not show whether the sender or the gateway set the time.
+    /// Both are needed because a time that the gateway has set is in an event's export, but not in the sender's retry.
     pub fn of_stored(event: &EventRef<'a>) -> [Self; 2] {
         let content_type = event.datacontenttype.unwrap_or_default();
         let schema = event.dataschema.unwrap_or_default();

@@ -33,7 +33,7 @@ const PRIVATE_MODE: u32 = 0o600;
 #[derive(Clone, Copy, Debug)]
 pub struct StateFormat {
     kind: &'static str,
-    /// The version that this release writes, and the newest that it reads.
+    /// The version that this release writes, and the only one that it reads.
     version: u32,
     body_bytes_max: u64,
 }
@@ -43,8 +43,8 @@ pub struct StateFormat {
 pub enum FormatError {
     #[error("the file is damaged, or older than Tidegate 0.3.0")]
     Damaged,
-    #[error("the file has format version {found}, but this Tidegate reads only up to {supported}")]
-    TooNew { found: u32, supported: u32 },
+    #[error("the file has format version {found}, but this Tidegate reads only version {supported}")]
+    OtherVersion { found: u32, supported: u32 },
     /// The checksum is right, but the owner of the file cannot parse the body.
     #[error("the file was written by another version of Tidegate")]
     UnknownContent,
@@ -108,12 +108,12 @@ impl StateFormat {
         let (line, rest) = split_header(file).ok_or(FormatError::Damaged)?;
         let header: Header = serde_json::from_slice(line).map_err(|_| FormatError::Damaged)?;
         let (body, rest) = rest.split_at_checked(header.bytes).ok_or(FormatError::Damaged)?;
-        // This comes first, because a flipped bit must not look like a newer version.
+        // This comes first, because a flipped bit must not look like another version.
         if line != self.header(header.version, body).as_bytes() {
             return Err(FormatError::Damaged);
         }
-        if header.version > self.version {
-            return Err(FormatError::TooNew { found: header.version, supported: self.version });
+        if header.version != self.version {
+            return Err(FormatError::OtherVersion { found: header.version, supported: self.version });
         }
         Ok((body, rest))
     }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_tells_missing_damaged_too_new_and_io_errors_apart() {
+    fn reading_tells_missing_damaged_other_version_and_io_errors_apart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         assert!(matches!(FORMAT.read::<u8>(&path), Ok(None)));
@@ -223,13 +223,14 @@ mod tests {
             (b"7".to_vec(), FormatError::Damaged),
             (StateFormat::new("other", 2, 100).encode_json(&7), FormatError::Damaged),
             (FORMAT.encode(&[b' '; 300]), FormatError::Damaged),
-            (StateFormat::new("test", 3, 100).encode_json(&7), FormatError::TooNew { found: 3, supported: 2 }),
+            (StateFormat::new("test", 3, 100).encode_json(&7), FormatError::OtherVersion { found: 3, supported: 2 }),
+            (StateFormat::new("test", 1, 100).encode_json(&7), FormatError::OtherVersion { found: 1, supported: 2 }),
             (FORMAT.encode_json(&"seven"), FormatError::UnknownContent),
         ] {
             fs::write(&path, file).unwrap();
             assert!(matches!(FORMAT.read::<u8>(&path), Err(ReadError::Format(error)) if error == expected));
         }
-        StateFormat::new("test", 1, 100).write(&path, &7).unwrap();
+        FORMAT.write(&path, &7).unwrap();
         assert_eq!(FORMAT.read::<u8>(&path).unwrap(), Some(7));
     }
 

@@ -50,11 +50,8 @@ impl CloudConfig {
 
     /// Returns the directory of history and alerts, if they are on.
     pub fn history_dir(&self) -> Option<PathBuf> {
-        let files = self.local_files().filter(|_| self.history.enabled)?;
-        // Earlier builds kept it among the events. It may be the only copy of old values, so it stays in use.
-        let former = files.dir.join("_history");
-        if self.history.dir.is_none() && former.is_dir() {
-            return Some(former);
+        if !self.history.enabled || self.local_files().is_none() {
+            return None;
         }
         Some(self.configured_history_dir())
     }

@@ -92,7 +92,7 @@ impl CloudConfig {
         let default = Self::default();
         for name in ["alert", "notify"] {
             let text =
-                "is now part of the fleet's state; move these tables to a file, and run \"tidegate alerts apply FILE\"";
+                "is part of the fleet's state; move these tables to a file, and run \"tidegate alerts apply FILE\"";
             reader.reject_section(name, text);
         }
         Self {

@@ -23,8 +23,7 @@ section! {
         /// Pulsar's `maxMessageSize` is lower, events that exceed it become dead letters.
         max_event: u64 = 4 * MIB, key(Size(KIB, 4 * MIB));
         /// Compress events on disk with zstd. Similar readings shrink to a fifth or less, which also reduces flash
-        /// wear. Once this key or `key_file` has been used, Tidegate versions without that feature can no longer open
-        /// the outbox.
+        /// wear.
         compress: bool = false, key(Flag);
         /// File with the keys for encrypting events on disk (ChaCha20-Poly1305). `tidegate keys outbox FILE` creates
         /// the file or adds a key. Keep a backup: the events cannot be read without it. See docs/how-to/operations.md

@@ -1,7 +1,5 @@
 //! Loads the cloud's data directory, and the directories that follow it.
 
-use std::fs;
-
 use super::cloud;
 
 #[test]
@@ -15,23 +13,6 @@ fn data_dir_holds_broker_events_and_history_unless_they_are_set() {
     assert_eq!(dirs("[[sink]]\nkind = \"files\""), ["/d/broker", "/d/events", "/d/history"]);
     let set = "[broker]\ndir = \"/b\"\n[[sink]]\nkind = \"files\"\ndir = \"/e\"\n[history]\ndir = \"/h\"";
     assert_eq!(dirs(set), ["/b", "/e", "/h"]);
-}
-
-#[test]
-fn history_among_the_events_is_still_found() {
-    let dir = tempfile::tempdir().unwrap();
-    let former = dir.path().join("events/_history");
-    fs::create_dir_all(&former).unwrap();
-    let (config, _) = cloud(&format!("[cloud]\ndata_dir = {:?}", dir.path())).unwrap();
-    assert_eq!(config.history_dir(), Some(former));
-}
-
-#[test]
-fn models_dir_is_rejected_with_its_replacement() {
-    assert_eq!(
-        cloud("[models]\ndir = \"m\"").unwrap_err().messages(),
-        ["cloud.toml:2:1: models.dir: is now cloud.data_dir; move it below [cloud] as data_dir"]
-    );
 }
 
 #[test]

@@ -34,7 +34,6 @@ const GATEWAY_ATTRIBUTES: [&str; 23] = [
     WINDOW,
     DECODE_ERROR,
     "tglane",
-    "tgdata",
     "commandid",
     "commandname",
     "commandstatus",

@@ -72,7 +72,6 @@ pub struct DesiredVersion {
     pub number: AssignmentNumber,
     pub step: Step,
     /// Number of process restarts during the current deployment step, used to detect crash loops.
-    #[serde(default)]
     pub starts: u8,
 }
 

@@ -141,11 +141,8 @@ struct SavedUsage {
     day_bytes: u64,
     month: i32,
     month_bytes: u64,
-    #[serde(default)]
     from_reserve: [u64; 2],
-    #[serde(default)]
     undated: [Duration; 2],
-    #[serde(default)]
     unconfirmed_bytes: u64,
 }
 

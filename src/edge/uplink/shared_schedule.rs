@@ -109,7 +109,6 @@ impl Counted {
 struct Usage {
     link: DataUsage,
     lanes: BTreeMap<String, DataUsage>,
-    #[serde(default)]
     calendar_ms: Option<i64>,
 }
 

@@ -41,7 +41,6 @@ pub struct TrustBundle {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub spare_version: u64,
     /// The addresses in the first bundle or the last one of the spare root. Gateways keep asking them for bundles.
-    #[serde(default)]
     pub spare_addresses: Vec<String>,
     /// Whatever is numbered in this epoch is newer than all of earlier epochs. A new epoch therefore undoes the numbers
     /// that a thief has used up, or that a restore has lost.

@@ -83,7 +83,6 @@ pub enum JoinReply {
         secret: SharedSecret,
         /// Whether the old key is retired. The new key then follows from it and `secret`, so that a restored backup
         /// finds the same one. Otherwise other machines keep the old key, and the new one must be random.
-        #[serde(default)]
         retires_key: bool,
     },
     /// Nothing was changed.
@@ -124,7 +123,6 @@ pub struct Credentials {
     #[cfg_attr(feature = "testing", schemars(with = "String"))]
     pub tag_secret: SharedSecret,
     /// Changes whenever the cloud replaces all tag secrets. The gateway must not use `token` with an earlier secret.
-    #[serde(default)]
     pub tag_generation: String,
     /// The registration, sealed by the cloud. A cloud that was restored from an older backup accepts it in place of a
     /// join token.
@@ -135,10 +133,8 @@ pub struct Credentials {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_clone: bool,
     /// The shard that has the gateway's inbox, commands and reports.
-    #[serde(default)]
     pub shard: u16,
     /// The time over which the fleet spreads its reconnects, in milliseconds, or 0 if it is too small for that.
-    #[serde(default)]
     pub retry_min_ms: u64,
 }
 

@@ -41,7 +41,6 @@ struct SavedAllowance {
 struct SavedSeries {
     last: Option<SavedSample>,
     heard: SavedMoment,
-    #[serde(default)]
     is_numeric: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     belated: Option<SavedMoment>,

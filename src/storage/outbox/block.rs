@@ -5,9 +5,6 @@
 //! part u16 · opened length u16 · count u32 · tag u64 · first u64 · group u64 · group length u32 · accepted i64 (ms) ·
 //! run u64 · payload
 //! ```
-//! Version 3 is written. Versions 1 and 2 lack `run`, and are still read so that waiting events can be delivered.
-//! Version 1 has zeros for `form` and `opened length`.
-//!
 //! All numbers are little-endian. `tag` identifies the stream. It is a random number that never leaves the disk, so a
 //! device cannot forge a block. A commit (`group`) consists of one or more blocks, each of which records the sequence
 //! range of the whole commit. This lets a reader tell a torn commit, which was never acknowledged, from damage to a
@@ -29,10 +26,7 @@ use tidegate_common::event::record;
 /// A page holds up to nine values and must stay below 128 KB. Larger pages go into blob files, which sled never syncs.
 pub const VALUE_BYTES_MAX: usize = 14 * 1024;
 
-const HEADER_LEN: usize = 68;
-
-/// Length of the header in versions 1 and 2.
-const OLD_HEADER_LEN: usize = 60;
+pub const HEADER_LEN: usize = 68;
 
 /// Maximum payload of one block, in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - HEADER_LEN;
@@ -42,7 +36,7 @@ pub const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - HEADER_LEN;
 pub const RECORD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX * u16::MAX as usize;
 
 /// The magic bytes that start every block. The last byte is the format version.
-const MAGIC: [[u8; 4]; 3] = [*b"TGB\x01", *b"TGB\x02", *b"TGB\x03"];
+const MAGIC: [u8; 4] = *b"TGB\x03";
 
 const KIND_EVENTS: u8 = 0;
 const KIND_PART: u8 = 1;
@@ -81,8 +75,8 @@ pub struct BlockHeader {
     pub group: (Seq, Seq),
     /// Time of the commit, in Unix milliseconds.
     pub accepted_ms: i64,
-    /// The run that accepted the events, or `None` in versions 1 and 2.
-    pub run: Option<RunId>,
+    /// The run that accepted the events.
+    pub run: RunId,
     /// Length of the stored payload, in bytes.
     pub payload: usize,
     /// Length of the payload after decryption and decompression, in bytes.
@@ -96,13 +90,9 @@ impl BlockHeader {
         self.part.1 > 1
     }
 
-    pub fn header_len(&self) -> usize {
-        if self.run.is_some() { HEADER_LEN } else { OLD_HEADER_LEN }
-    }
-
     /// Returns the size of the block in bytes, including its header.
     pub fn total(&self) -> usize {
-        self.header_len() + self.payload
+        HEADER_LEN + self.payload
     }
 }
 
@@ -283,7 +273,7 @@ impl<'a> Packer<'a> {
             part,
             group: if self.scattered { self.span } else { self.group.span() },
             accepted_ms: self.accepted_ms,
-            run: Some(self.group.run),
+            run: self.group.run,
             payload: len,
             decoded_len: len,
             form: 0,
@@ -331,7 +321,7 @@ impl<'a> Packer<'a> {
         // Both lengths are below 64 KiB, and a group has less than 2^32 events.
         let short = |n: usize| u16::try_from(n).unwrap_or(u16::MAX).to_le_bytes();
         let long = |n: u64| u32::try_from(n).unwrap_or(u32::MAX).to_le_bytes();
-        bytes[..4].copy_from_slice(&MAGIC[MAGIC.len() - 1]);
+        bytes[..4].copy_from_slice(&MAGIC);
         bytes[8..12].copy_from_slice(&long(head.payload as u64));
         bytes[12..14].copy_from_slice(&[kind, head.form]);
         bytes[14..16].copy_from_slice(&head.part.1.to_le_bytes());
@@ -350,24 +340,23 @@ impl<'a> Packer<'a> {
 /// Parses and validates the block at the start of `bytes`.
 pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     let start = &bytes[..bytes.len().min(4)];
-    let Some(version) = MAGIC.iter().position(|magic| magic.starts_with(start)) else { return Err(BlockError::Magic) };
-    let has_run = version == MAGIC.len() - 1;
-    let header_len = if has_run { HEADER_LEN } else { OLD_HEADER_LEN };
-    let mut rest = FieldReader(bytes.get(4..header_len).ok_or(BlockError::Short)?);
+    if !MAGIC.starts_with(start) {
+        return Err(BlockError::Magic);
+    }
+    let mut rest = FieldReader(bytes.get(4..HEADER_LEN).ok_or(BlockError::Short)?);
     let crc = u32::from_le_bytes(rest.take());
     let payload = u32::from_le_bytes(rest.take()) as usize;
-    if payload > VALUE_BYTES_MAX - header_len {
+    if payload > PAYLOAD_BYTES_MAX {
         return Err(BlockError::Malformed);
     }
-    let body = bytes.get(8..header_len + payload).ok_or(BlockError::Short)?;
+    let body = bytes.get(8..HEADER_LEN + payload).ok_or(BlockError::Short)?;
     if crc32fast::hash(body) != crc {
         return Err(BlockError::Checksum);
     }
     let [kind, form] = rest.take();
     let parts = u16::from_le_bytes(rest.take());
     let part = u16::from_le_bytes(rest.take());
-    let opened = usize::from(u16::from_le_bytes(rest.take()));
-    let (form, decoded_len) = if version == 0 { (0, payload) } else { (form, opened) };
+    let decoded_len = usize::from(u16::from_le_bytes(rest.take()));
     let count = u32::from_le_bytes(rest.take());
     if u64::from_le_bytes(rest.take()) != tag {
         return Err(BlockError::Foreign);
@@ -376,11 +365,11 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     let group = u64::from_le_bytes(rest.take());
     let group_len = u64::from(u32::from_le_bytes(rest.take()));
     let accepted_ms = i64::from_le_bytes(rest.take());
-    let run = has_run.then(|| RunId(u64::from_le_bytes(rest.take())));
+    let run = RunId(u64::from_le_bytes(rest.take()));
     let last = first.checked_add(u64::from(count)).and_then(|end| end.checked_sub(1));
     let group_last = group.checked_add(group_len).and_then(|end| end.checked_sub(1));
     let (Some(last), Some(group_last)) = (last, group_last) else { return Err(BlockError::Malformed) };
-    let scattered = kind == KIND_SCATTERED && version > 0 && first == group;
+    let scattered = kind == KIND_SCATTERED && first == group;
     let whole = (kind == KIND_EVENTS || scattered) && parts == 1 && part == 0;
     let piece = kind == KIND_PART && parts > 1 && part < parts && count == 1;
     let ordered = 0 < group && group <= first && first <= last && last <= group_last;
@@ -396,11 +385,11 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
 
 /// Decrypts and decompresses the payload of a block that [`parse`] has accepted.
 pub fn open(block: &Bytes, head: &BlockHeader, codec: &Codec) -> Result<Bytes, UnsealError> {
-    let stored = block.slice(head.header_len()..head.total());
+    let stored = block.slice(HEADER_LEN..head.total());
     if head.form == 0 {
         return Ok(stored);
     }
-    codec.open(head.form, head.decoded_len, &block[IDENTITY_OFFSET..head.header_len()], &stored).map(Bytes::from)
+    codec.open(head.form, head.decoded_len, &block[IDENTITY_OFFSET..HEADER_LEN], &stored).map(Bytes::from)
 }
 
 /// Splits a decoded payload into events without copying. Returns `None` if the payload does not match the header.
@@ -447,7 +436,7 @@ pub enum BlockSearch {
 /// Finds the next valid block in `bytes` at or after `from`, skipping any other data.
 pub fn find(bytes: &[u8], from: usize, tag: u64) -> BlockSearch {
     let mut at = from.min(bytes.len());
-    while let Some(skip) = bytes[at..].iter().position(|&b| b == MAGIC[0][0]) {
+    while let Some(skip) = bytes[at..].iter().position(|&b| b == MAGIC[0]) {
         at += skip;
         match parse(&bytes[at..], tag) {
             Ok(head) => return BlockSearch::Block(at, head),
@@ -541,19 +530,6 @@ mod tests {
             }
             assert_eq!(parse(good, TAG + 1), Err(BlockError::Foreign));
         }
-    }
-
-    #[test]
-    fn outbox_block_without_run_id_is_readable() {
-        let record = record(20, 1);
-        let mut old = plain(&group(7, 1), std::iter::once(&record[..])).remove(0).bytes.to_vec();
-        old.drain(OLD_HEADER_LEN..HEADER_LEN);
-        (old[3], old[18]) = (1, 0);
-        let crc = crc32fast::hash(&old[8..]);
-        old[4..8].copy_from_slice(&crc.to_le_bytes());
-        let head = parse(&old, TAG).unwrap();
-        assert_eq!((head.run, head.first, head.total()), (None, 7, old.len()));
-        assert_eq!(open(&old.into(), &head, &Codec::default()).unwrap(), record);
     }
 
     /// An encrypted block moved to another position is rejected even with a valid checksum.
@@ -654,9 +630,7 @@ mod tests {
         #[test]
         fn random_bytes_never_parse_as_an_outbox_block(noise in proptest::collection::vec(any::<u8>(), 0..400)) {
             prop_assert!(parse(&noise, TAG).is_err());
-            for magic in MAGIC {
-                prop_assert!(parse(&[&magic[..], &noise].concat(), TAG).is_err());
-            }
+            prop_assert!(parse(&[&MAGIC[..], &noise].concat(), TAG).is_err());
         }
     }
 }

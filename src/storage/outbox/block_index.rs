@@ -143,7 +143,7 @@ impl BlockIndex {
     pub fn key(&self) -> io::Result<Option<KeyId>> {
         let Some(location) = self.locations.first() else { return Ok(None) };
         let file = File::open(&self.path)?;
-        let stored = read_at(&file, location.offset + location.head.header_len() as u64, location.head.payload as u64)?;
+        let stored = read_at(&file, location.offset + block::HEADER_LEN as u64, location.head.payload as u64)?;
         Ok(codec::key_of(location.head.form, &stored))
     }
 

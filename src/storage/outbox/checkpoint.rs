@@ -84,7 +84,6 @@ impl CheckpointFile {
         bytes.extend_from_slice(&self.generation.to_le_bytes());
         bytes.extend_from_slice(&checkpoint.last.to_le_bytes());
         bytes.extend_from_slice(&checkpoint.confirmed.to_le_bytes());
-        // Earlier releases know only 1 (clean) and treat any other value as not clean.
         bytes.push(if checkpoint.clean { 1 } else { 2 * u8::from(checkpoint.lax) });
         bytes.extend_from_slice(&self.boot);
         let crc = crc32fast::hash(&bytes[4..]);

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::{self, Codec};
 use super::disk_budget::PAGE_BYTES;
 use super::keys::KeyId;
-use super::{DIR, Seq, StoredEvent, older_files};
+use super::{DIR, Seq, StoredEvent};
 use tidegate_common::event::{EventRef, record};
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
@@ -228,10 +228,8 @@ impl DeadLetterDir {
 
 /// Splits a dead letter's file into its header and its stored event. Returns `None` if the header is damaged.
 fn split_head(file: &[u8]) -> Option<(DeadLetterInfo, &[u8])> {
-    match HEAD_FORMAT.decode_start(file) {
-        Ok((json, stored)) => Some((serde_json::from_slice(json).ok()?, stored)),
-        Err(_) => older_files::decode_start(file),
-    }
+    let (json, stored) = HEAD_FORMAT.decode_start(file).ok()?;
+    Some((serde_json::from_slice(json).ok()?, stored))
 }
 
 fn damaged(letter: &DeadLetter) -> io::Error {

@@ -33,7 +33,7 @@ use super::redelivery::RedeliveryWindow;
 use super::runs::Runs;
 use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
 use super::usage::{self, LaneUsage, SegmentUsage};
-use super::{LaneStatus, RunId, Seq};
+use super::{LaneStatus, Seq};
 use crate::bad_sectors;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
@@ -65,9 +65,6 @@ pub struct Settings {
     /// For a gateway that joins, the names whose batches it can tag. The cloud would dead-letter the waiting events of
     /// any other name, so they take this gateway's name.
     pub tagged_names: Option<Vec<String>>,
-    /// The run assigned to events in blocks of formats 1 and 2. It equals the outbox's incarnation, which identified
-    /// them.
-    pub unnamed_run: RunId,
     pub codec: Arc<Codec>,
     /// Whether commits sync to disk before they are acknowledged.
     pub durable: bool,

@@ -102,7 +102,7 @@ pub fn scan_lane(dir: &Path, tag: u64) -> io::Result<LaneScan> {
         // Without a checkpoint, assume that everything before the oldest segment was delivered.
         None => firsts.first().map_or(0, |first| first.saturating_sub(1)),
     };
-    out.loss_log = read_loss_log(dir, out.last);
+    out.loss_log = read_loss_log(dir);
     // Never reuse sequence numbers in the loss log, even if the process stopped before updating the checkpoint.
     out.last = out.loss_log.0.losses().iter().map(|loss| loss.last).fold(out.last, Seq::max);
     out.lost = find_lost(&out, checkpoint.last, dir, tag);

@@ -41,8 +41,7 @@ impl LossReason {
 }
 
 impl From<String> for LossReason {
-    /// Parses a stored loss reason. Unknown text maps to `Damaged`, because older releases recorded only corruption, as
-    /// free text.
+    /// Parses a stored loss reason. One that a later release has added counts as `Damaged`.
     fn from(code: String) -> Self {
         Self::ALL.into_iter().find(|reason| reason.code() == code).unwrap_or(Self::Damaged)
     }
@@ -62,9 +61,7 @@ pub struct Loss {
     pub last: Seq,
     /// Number of lost events in the range.
     ///
-    /// Events that were delivered or lost earlier are not counted. Earlier releases wrote 0, which means the whole
-    /// range.
-    #[serde(default)]
+    /// Events that were delivered or lost earlier are not counted.
     pub events: u64,
     pub reason: LossReason,
     /// When the events were found missing or were deliberately dropped, in Unix milliseconds. Merged entries keep the
@@ -101,11 +98,10 @@ pub struct LossLog {
 
 impl LossLog {
     /// Adds a loss, merging it with adjacent or overlapping entries that have the same reason.
-    pub fn add(&mut self, loss: Loss) {
+    pub fn add(&mut self, mut loss: Loss) {
         if loss.first > loss.last {
             return;
         }
-        let mut loss = Loss { events: if loss.events == 0 { span(loss.gap()) } else { loss.events }, ..loss };
         self.losses.retain(|known| {
             let touches = known.reason == loss.reason
                 && known.first <= loss.last.saturating_add(1)
@@ -175,18 +171,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    #[test]
-    fn loss_log_reads_old_free_text_reason_as_disk_damage() {
-        let line = r#"{"first":3,"last":7,"reason":"the store that held them is missing","at_ms":5}"#;
-        let mut ledger = LossLog::default();
-        ledger.add(serde_json::from_str(line).unwrap());
-        assert_eq!(ledger.losses(), [Loss::all((3, 7), LossReason::Damaged, 5)]);
-        for reason in LossReason::ALL {
-            let text = serde_json::to_string(&reason).unwrap();
-            assert_eq!(serde_json::from_str::<LossReason>(&text).unwrap(), reason);
-        }
-    }
 
     proptest! {
         #![proptest_config(tidegate_common::cases!(256))]

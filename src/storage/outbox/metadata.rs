@@ -13,18 +13,17 @@ use super::keys::KeyId;
 use super::loss_log::{Loss, LossLog};
 use super::runs::Run;
 use super::usage::UsageSummary;
-use super::{OpenError, Seq, older_files};
+use super::{OpenError, Seq};
 use crate::bad_sectors;
 use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::{files, quarantine, random};
 
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
 
-/// The newest outbox format that this release can read. It is the version of the identity files.
+/// The only outbox format that this release reads. It is the version of the identity files.
 ///
-/// Format 2 added compressed and encrypted blocks, format 3 runs, and format 4 the header of all state files. An older
-/// outbox is upgraded when it is opened. Older releases then refuse to start, instead of dropping blocks as damaged.
-const FORMAT: u32 = 4;
+/// An outbox of another format is refused as a whole, because its blocks would be dropped as damaged.
+const FORMAT: u32 = 5;
 
 /// Read limit for a metadata file, far above any that the outbox writes.
 const FILE_BYTES_MAX: u64 = u32::MAX as u64;
@@ -54,7 +53,7 @@ pub const LANE_BYTES: u64 = 19 * PAGE_BYTES;
 
 /// Prefix of the checksum field that ends each JSON line in the log of lost events.
 ///
-/// The checksum covers the text before it. Earlier releases ignore the field and do not write it.
+/// The checksum covers the text before it.
 const CRC: &str = ",\"crc\":";
 
 /// The random ID of an outbox.
@@ -77,14 +76,14 @@ impl Identity {
     /// Reads the identity of the outbox in `dir`. Returns `None` if there is no outbox yet.
     pub fn read(dir: &Path) -> Result<Option<Self>, OpenError> {
         let mut exists = false;
-        let mut later = None;
+        let mut other_format = None;
         for name in IDENTITY {
             match fs::read(dir.join(name)) {
                 Ok(bytes) => {
                     exists = true;
-                    match Self::parse(&bytes) {
+                    match IDENTITY_FORMAT.decode_json(&bytes) {
                         Ok(identity) => return Ok(Some(identity)),
-                        Err(FormatError::TooNew { found, .. }) => later = Some(found),
+                        Err(FormatError::OtherVersion { found, .. }) => other_format = Some(found),
                         Err(FormatError::Damaged | FormatError::UnknownContent) => {}
                     }
                 }
@@ -94,21 +93,18 @@ impl Identity {
                 Err(e) => return Err(OpenError(format!("cannot read {}: {e}", dir.join(name).display()))),
             }
         }
-        if let Some(format) = later {
-            return Err(too_new(dir, format));
+        if let Some(format) = other_format {
+            return Err(other_format_error(dir, format));
         }
         if !exists && !has_segments(dir) {
             return Ok(None);
         }
         Err(OpenError(format!(
-            "the outbox in {} cannot be read because its identity files {IDENTITY:?} are damaged or missing; restore \
-             one of them from a backup, or move the directory away to start with an empty outbox",
+            "the outbox in {} cannot be read because its identity files {IDENTITY:?} are damaged or missing, or older \
+             than Tidegate 0.3.0; restore one of them from a backup, or move the directory away to start with an \
+             empty outbox",
             dir.display()
         )))
-    }
-
-    fn parse(file: &[u8]) -> Result<Self, FormatError> {
-        IDENTITY_FORMAT.decode_json(file).or_else(|error| older_files::decode_identity(file).ok_or(error))
     }
 
     /// Reads or creates the identity, and ensures that both copies exist.
@@ -140,9 +136,9 @@ impl Identity {
     }
 }
 
-fn too_new(dir: &Path, format: u32) -> OpenError {
+fn other_format_error(dir: &Path, format: u32) -> OpenError {
     OpenError(format!(
-        "{} was written by a later version of Tidegate (format {format}, but this version reads up to {FORMAT}); \
+        "{} was written by another version of Tidegate (format {format}, but this version reads only {FORMAT}); \
          reinstall that version, or move the events with its `tidegate outbox export`",
         dir.display()
     ))
@@ -163,13 +159,13 @@ pub fn quarantine_unreadable_files(lane_dir: &Path) {
         quarantine::keep_if_inaccessible(&lane_dir.join(name));
     }
     for (name, format) in [(RUNS, RUNS_FORMAT), (ROUTES, RoutesFile::FORMAT)] {
-        quarantine::load(&lane_dir.join(name), FILE_BYTES_MAX, |file| decode::<IgnoredAny>(format, file));
+        quarantine::load(&lane_dir.join(name), FILE_BYTES_MAX, |file| format.decode_json::<IgnoredAny>(file));
     }
 }
 
 /// Reads the highest sequence number that may be in use. Numbers are reserved durably before they are assigned.
 pub fn read_reserve(lane_dir: &Path) -> Option<Seq> {
-    decode(RESERVE_FORMAT, &bad_sectors::read_file(&lane_dir.join(RESERVE)).ok()?).ok()
+    RESERVE_FORMAT.decode_json(&bad_sectors::read_file(&lane_dir.join(RESERVE)).ok()?).ok()
 }
 
 /// Durably reserves all sequence numbers up to `through`.
@@ -233,9 +229,7 @@ pub struct SegmentSummary {
     /// Whether the segment has events with sender-assigned IDs, which deduplication needs.
     pub named: bool,
     /// Number of events that were removed from the segment to free disk space.
-    #[serde(default)]
     pub absent: u64,
-    #[serde(default)]
     pub halvings: u8,
     /// Disk usage per sender and device. After loading, it is moved to `SegmentInfo::usage`, which leaves this field
     /// empty.
@@ -291,17 +285,14 @@ impl SegmentSummary {
 }
 
 /// Reads a lane's loss log, and returns it together with its damaged lines.
-///
-/// A line without a checksum counts as damaged if it extends beyond `last`, the lane's last sequence number, because it
-/// would hide future events.
-pub fn read_loss_log(lane_dir: &Path, last: Seq) -> (LossLog, Vec<String>) {
+pub fn read_loss_log(lane_dir: &Path) -> (LossLog, Vec<String>) {
     let text = bad_sectors::read_file(&lane_dir.join(LOSS_LOG)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let mut loss_log = LossLog::default();
     let mut damaged = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty()) {
-        match read_line(line).filter(|(loss, is_proven)| *is_proven || loss.last <= last) {
-            Some((loss, _)) => loss_log.add(loss),
+        match read_line(line) {
+            Some(loss) => loss_log.add(loss),
             None => damaged.push(line.to_owned()),
         }
     }
@@ -312,18 +303,16 @@ pub fn read_loss_log(lane_dir: &Path, last: Seq) -> (LossLog, Vec<String>) {
 pub fn last_loss(lane_dir: &Path) -> Option<Loss> {
     let text = bad_sectors::read_file(&lane_dir.join(LOSS_LOG)).ok()?;
     let last = text.split(|byte| *byte == b'\n').rfind(|line| !line.is_empty())?;
-    Some(read_line(std::str::from_utf8(last).ok()?)?.0)
+    read_line(std::str::from_utf8(last).ok()?)
 }
 
-/// Parses a loss log line, and also returns whether it has a checksum. Returns `None` if the line is damaged.
-fn read_line(line: &str) -> Option<(Loss, bool)> {
-    let proof = line.rsplit_once(CRC);
-    if let Some((content, crc)) = proof
-        && crc.strip_suffix('}')?.parse::<u32>().ok()? != crc32fast::hash(content.as_bytes())
-    {
+/// Parses a loss log line. Returns `None` if the line is damaged.
+fn read_line(line: &str) -> Option<Loss> {
+    let (content, crc) = line.rsplit_once(CRC)?;
+    if crc.strip_suffix('}')?.parse::<u32>().ok()? != crc32fast::hash(content.as_bytes()) {
         return None;
     }
-    Some((serde_json::from_str(line).ok()?, proof.is_some()))
+    serde_json::from_str(line).ok()
 }
 
 /// Appends a loss to the loss log file and syncs it.
@@ -361,12 +350,7 @@ fn line(loss: &Loss) -> Vec<u8> {
 
 /// Reads a file that the outbox can do without. Returns `None` if it is missing or cannot be used.
 pub fn read<T: DeserializeOwned>(format: StateFormat, path: &Path) -> Option<T> {
-    decode(format, &fs::read(path).ok()?).ok()
-}
-
-/// Decodes a file in `format`, or in that of an older outbox.
-fn decode<T: DeserializeOwned>(format: StateFormat, file: &[u8]) -> Result<T, FormatError> {
-    format.decode_json(file).or_else(|error| older_files::decode(file).ok_or(error))
+    format.decode_json(&fs::read(path).ok()?).ok()
 }
 
 /// Returns whether `error` means that the file itself is missing or corrupt. Other errors (permissions, too many open
@@ -415,35 +399,26 @@ mod tests {
     }
 
     #[test]
-    fn outbox_format_version_blocks_older_programs() {
+    fn outbox_of_another_format_is_refused_and_stays_untouched() {
         let dir = tempfile::tempdir().unwrap();
-        let made = Identity::open(dir.path()).unwrap();
-        let write_both = |file: &[u8]| IDENTITY.iter().for_each(|name| fs::write(dir.path().join(name), file).unwrap());
-        for first_line in ["", "tidegate outbox, format 3\n"] {
-            write_both(&[first_line.as_bytes(), &older_files::encode(&made)].concat());
-            assert_eq!(Identity::open(dir.path()).unwrap(), made, "an older format is upgraded");
-            let file = fs::read(dir.path().join("identity")).unwrap();
-            assert_eq!(older_files::decode_identity::<Identity>(&file), None, "damaged, for an older program");
-        }
-        let with_key = Identity { keys: vec![KeyId(7)], ..made };
-        with_key.save(dir.path()).unwrap();
-        assert_eq!(Identity::open(dir.path()).unwrap(), with_key);
-        write_both(&StateFormat::new("outbox", FORMAT + 1, FILE_BYTES_MAX).encode_json(&with_key));
-        let refused = Identity::open(dir.path()).unwrap_err();
-        assert!(refused.0.contains("format 5, but this version reads up to 4"), "{refused}");
-    }
+        let identity = Identity { keys: vec![KeyId(7)], ..Identity::open(dir.path()).unwrap() };
+        identity.save(dir.path()).unwrap();
+        assert_eq!(Identity::open(dir.path()).unwrap(), identity);
 
-    #[test]
-    fn metadata_of_an_older_outbox_stays_readable() {
-        let dir = tempfile::tempdir().unwrap();
-        let summary = SegmentSummary { last: 9, absent: 2, ..SegmentSummary::default() };
-        fs::write(dir.path().join(RESERVE), older_files::encode(&7)).unwrap();
-        fs::write(dir.path().join(ROUTES), older_files::encode(&[1, 2])).unwrap();
-        fs::write(dir.path().join(SUMMARY[0]), older_files::encode(&summary)).unwrap();
-        quarantine_unreadable_files(dir.path());
-        assert_eq!(read_reserve(dir.path()), Some(7));
-        assert_eq!(RoutesFile::in_lane(dir.path()).read::<Vec<u8>>(), [1, 2]);
-        assert_eq!(SegmentSummary::read(dir.path()), Some(summary));
+        let in_format = |version| StateFormat::new("outbox", version, FILE_BYTES_MAX).encode_json(&identity);
+        let paths = IDENTITY.map(|name| dir.path().join(name));
+        for (file, reason) in [
+            (in_format(FORMAT + 1), "format 6, but this version reads only 5"),
+            (in_format(FORMAT - 1), "format 4, but this version reads only 5"),
+            (b"tidegate outbox, format 3\n".to_vec(), "older than Tidegate 0.3.0"),
+        ] {
+            for path in &paths {
+                fs::write(path, &file).unwrap();
+            }
+            let refused = Identity::open(dir.path()).unwrap_err();
+            assert!(refused.0.contains(reason), "{refused}");
+            assert!(paths.iter().all(|path| fs::read(path).unwrap() == file), "{reason}");
+        }
     }
 
     #[test]
@@ -458,10 +433,10 @@ mod tests {
         add_loss(dir.path(), &loss(1)).unwrap();
         OpenOptions::new().append(true).open(dir.path().join(LOSS_LOG)).unwrap().write_all(b"\xff{torn\n").unwrap();
         add_loss(dir.path(), &loss(5)).unwrap();
-        let (ledger, damaged) = read_loss_log(dir.path(), 0);
+        let (ledger, damaged) = read_loss_log(dir.path());
         assert_eq!((ledger.losses(), damaged.len()), (&[loss(1), loss(5)][..], 1));
         write_loss_log(dir.path(), &ledger).unwrap();
-        assert_eq!(read_loss_log(dir.path(), 0), (ledger, Vec::new()));
+        assert_eq!(read_loss_log(dir.path()), (ledger, Vec::new()));
     }
 
     #[test]
@@ -480,10 +455,10 @@ mod tests {
         let sample = Sample::named("ledger.txt");
         sample.check_bytes(losses.iter().flat_map(line).collect::<Vec<u8>>());
         let read: Vec<_> = sample.text().lines().filter_map(read_line).collect();
-        assert_eq!(read, losses.map(|loss| (loss, true)));
+        assert_eq!(read, losses);
 
         let later = r#"{"first":3,"last":9,"events":4,"reason":"later","at_ms":1800000000000,"later":1"#;
         let later = format!("{later}{CRC}{}}}", crc32fast::hash(later.as_bytes()));
-        assert_eq!(read_line(&later), Some((losses[0], true)));
+        assert_eq!(read_line(&later), Some(losses[0]));
     }
 }

@@ -36,7 +36,7 @@
 //!   acknowledged number. With `durability = "os"`, a power cut therefore uses up all reserved numbers.
 //! - Data that must survive a power cut is synced before anything relies on it. `tests::power_cuts` covers a new kind
 //!   of file by itself, if the outbox in that test uses the file.
-//! - The outbox reads all earlier formats and writes the newest. The encryption keys that stored data needs are checked
+//! - An outbox of another format is refused and stays untouched. The encryption keys that stored data needs are checked
 //!   at startup, so none is found missing later.
 //! - Lanes are never closed while the process runs. A lane that was removed from the configuration has only readers.
 //! - No sender can take the disk space that others need: each must leave an eighth free.
@@ -77,7 +77,6 @@ mod maintenance;
 mod metadata;
 mod metrics;
 mod offline;
-mod older_files;
 mod range_scan;
 mod raw;
 mod reader;
@@ -537,7 +536,6 @@ impl OutboxContext {
             tag: self.identity.tag(name),
             gateway: self.gateway.clone(),
             tagged_names: self.tagged_names.clone(),
-            unnamed_run: RunId(u64::from_str_radix(&self.identity.incarnation, 16).unwrap_or_default()),
             codec: Arc::new(self.codec.clone()),
             durable: self.durable,
             record_bytes_max: self.record_bytes_max,

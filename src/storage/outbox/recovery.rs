@@ -64,7 +64,7 @@ pub fn open_lane(
     remove_evicted(&dir, &mut found);
     let (checkpoint, _) = CheckpointFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;
     budget.add(quarantine_destroyed(&dir, &found).map_err(|e| failed("move a damaged segment aside in", e))?);
-    // Checkpoints of earlier releases do not record the durability mode, so assume the current setting.
+    // A lost checkpoint does not tell the durability mode, so the current setting counts too.
     if found.after_power_cut && (found.lax || !settings.durable) {
         found.skip_reserved();
     }
@@ -113,7 +113,7 @@ fn start_run(settings: &Settings, state: &LaneState) -> io::Result<Runs> {
             Err(e) if is_damage(&e) => None,
             head => head?,
         };
-        segments.extend(head.map(|head| (segment.first, head.run.unwrap_or(settings.unnamed_run))));
+        segments.extend(head.map(|head| (segment.first, head.run)));
     }
     let mut runs =
         Runs::start(read_runs(&settings.dir), &segments, state.last, RunId(random::bits()), &settings.gateway);
@@ -219,7 +219,7 @@ fn build_state(found: &LaneScan) -> LaneState {
     state
 }
 
-/// Restores the disk usage per sender and device from the segment summaries. Summaries of earlier releases have no such
+/// Restores the disk usage per sender and device from the segment summaries. Those of encrypted segments have no such
 /// data.
 fn restore_usage(lane: &OutboxLane) {
     let mut unsealed = Vec::new();

@@ -32,7 +32,6 @@ impl fmt::Display for RunId {
 pub struct Run {
     pub id: RunId,
     /// The gateway's name during the run. The events keep it, so that copies with other names deliver the same events.
-    #[serde(alias = "node")] // in outboxes from before 0.3.0
     pub gateway: String,
     /// Sequence number of the run's first event.
     pub first: Seq,
@@ -237,12 +236,6 @@ mod tests {
         assert_eq!(outline(&runs)[..3], [(10, 10, Some(9)), (20, 20, Some(19)), (70, 70, Some(69))]);
         let delivered = Runs::start(runs.to_save(false), &[], 100, RunId(102), "a");
         assert_eq!((delivered.0.len(), delivered.old_bytes()), (RECENT_MAX, 0));
-    }
-
-    #[test]
-    fn run_from_before_the_first_release_keeps_its_gateway() {
-        let saved = r#"{"id":7,"node":"press-7","first":1,"after":null,"closed":true}"#;
-        assert_eq!(serde_json::from_str::<Run>(saved).unwrap().gateway, "press-7");
     }
 
     #[test]

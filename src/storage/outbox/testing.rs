@@ -49,7 +49,6 @@ impl HungLane {
             annotator: Arc::default(),
             gateway: String::new(),
             tagged_names: None,
-            unnamed_run: super::RunId::default(),
             dir: dir.path().join(name),
             tag: 1,
             codec: Arc::default(),

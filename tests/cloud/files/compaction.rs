@@ -28,13 +28,12 @@ async fn quiet_site_keeps_one_file_for_a_day() {
 }
 
 #[test]
-fn completed_files_of_earlier_versions_are_converted_byte_for_byte() {
-    let store = Store::new("files-earlier");
+fn unusual_lines_are_converted_byte_for_byte() {
+    let store = Store::new("files-unusual");
     let mut lines = Lines::default();
     let mut usual = || lines.next("pump", noon_ms(5), r#"{"bar":2.50}"#);
     let commits = [
         usual() + &usual(),
-        usual().replace(r#""gateway":"#, r#""node":"#),
         usual().replace(r#""late":false"#, r#""late":false,"unknown":[1, 2]"#),
         usual().replace(r#","late":false"#, ""),
         usual().replace("12:00:00Z", "14:00:00.10+02:00"),

@@ -60,7 +60,7 @@ impl Store {
         Cloud::start_at(&pulsar, &self.tenant, &["telemetry"], self.dir.path(), &sections)
     }
 
-    /// Writes a completed file as earlier versions did. Each of `commits` has whole lines, and becomes one frame.
+    /// Writes a completed log. Each of `commits` has whole lines, and becomes one frame.
     fn write_log(&self, number: u64, commits: impl IntoIterator<Item = String>) {
         let begun = Timestamp::from_unix_ms(now_ms() / 1000 * 1000).to_string().replace(':', "-");
         let mut file = File::create(self.lane().join(format!("{begun}-{number:06}.ndjson.zst"))).unwrap();

@@ -1,11 +1,6 @@
 //! Tests what a gateway without Pulsar accepts, and how `outbox peek`, `export` and `import` show it.
 
 use serde_json::{Value, json};
-use tidegate_common::event::{Event, Timestamp};
-use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::sys::clock::Clock;
-use tidegate_config::EdgeConfig;
-use tidegate_storage::outbox::Outbox;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options};
@@ -138,34 +133,4 @@ fn gateway_replaces_out_of_range_event_times_with_arrival_time() {
 fn event_attribute_named_data_is_rejected() {
     let (status, problem) = start().post_events("application/json", &[("ce-type", "t"), ("ce-data", "x")], "{}");
     assert!(status == 400 && problem["detail"].as_str().unwrap().contains("\"data\""), "{problem}");
-}
-
-#[tokio::test]
-async fn outbox_import_renames_event_attribute_named_data_instead_of_rejecting_it() {
-    let mut old = start();
-    old.kill9();
-    let mut config = EdgeConfig::default();
-    (config.gateway.id, config.gateway.data_dir) = ("press-7".into(), old.data_dir());
-    let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).unwrap();
-    let odd = Event {
-        id: "1".into(),
-        id_is_ours: false,
-        source: "s".into(),
-        ty: "t".into(),
-        subject: None,
-        time: Timestamp::from_unix_ms(1),
-        time_is_ours: false,
-        datacontenttype: Some("application/json".into()),
-        dataschema: None,
-        extensions: vec![("data".into(), "x".into())],
-        data: "1".into(),
-    };
-    let next = Event { id: "2".into(), extensions: Vec::new(), ..odd.clone() };
-    outbox.writer("telemetry").unwrap().append(vec![odd, next]).await.unwrap();
-    outbox.close().await;
-    drop(outbox);
-    let mut new = start();
-    assert!(new.import(&old.outbox(&["export"])).starts_with("2 events imported"));
-    assert_eq!(new.peek("tgdata"), json!(["x", null]));
-    assert_eq!(new.peek("data"), json!([1, 1]));
 }

@@ -41,7 +41,6 @@ pub struct Receipt {
     /// Unix milliseconds.
     pub joined_ms: u64,
     /// The join token with which the gateway came.
-    #[serde(default)]
     pub token: Option<Sha256Digest>,
 }
 

@@ -45,7 +45,7 @@ impl GatewayCopy for RuleSender {
     }
 
     fn shortfall(state: &ControlState, gateway: &GatewayName) -> Option<Shortfall> {
-        if state.descriptions.has_newer_change {
+        if state.descriptions.has_unknown_format {
             return None;
         }
         let lacks_bundle = state.fleet.get(gateway)?.lacks_bundle(state.documents.trust());

@@ -113,7 +113,7 @@ impl GatewayCopy for ConfigSender {
         let known = state.fleet.get(gateway)?;
         let reported = known.health.as_ref()?.device_configs.as_ref().map(|status| status.version).unwrap_or_default();
         let wanted_digest = state.device_configs.version(gateway.as_str()).digest;
-        if reported.digest == wanted_digest || state.descriptions.has_newer_change {
+        if reported.digest == wanted_digest || state.descriptions.has_unknown_format {
             return None;
         }
         let is_complete = |part: &&AnswerPart| part.is_last && part.error.is_none();

@@ -38,8 +38,8 @@ pub struct Descriptions {
     /// The rules that operators have set, without the default ones.
     pub rules: Arc<Vec<Rule>>,
     pub receivers: Arc<Vec<Receiver>>,
-    /// Whether the topic has a change that only a newer Tidegate can read.
-    pub has_newer_change: bool,
+    /// Whether the topic has a change that only another version of Tidegate can read.
+    pub has_unknown_format: bool,
     /// The version at which the tables were last changed.
     pub tables_version: u64,
     /// The version at which an operator last set the rules.
@@ -69,10 +69,10 @@ pub struct ChangeOrigin {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a newer Tidegate has changed the tables, labels, rules, receivers, erasures, operators or device configurations; \
-     upgrade this process"
+    "another version of Tidegate has changed the tables, labels, rules, receivers, erasures, operators or device \
+     configurations; run that version"
 )]
-pub struct NewerChangeError;
+pub struct UnknownFormatError;
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum DescriptionsError {

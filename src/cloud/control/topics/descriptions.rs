@@ -13,7 +13,7 @@ use super::error::{AppendError, RequestError};
 use super::progress::Topic;
 use super::replica::{Replica, SharedState};
 use crate::state::alert_rules::RuleTargets;
-use crate::state::descriptions::{ChangeOrigin, Descriptions, DescriptionsError, NewerChangeError};
+use crate::state::descriptions::{ChangeOrigin, Descriptions, DescriptionsError, UnknownFormatError};
 use crate::state::membership::Standing;
 use crate::state::reports::ReportedState;
 use tidegate_api::descriptions::DescriptionsChange;
@@ -26,8 +26,6 @@ pub(super) const BY: &str = "tg_by";
 /// and for a new field of a table, a rule or a receiver.
 const FORMAT: &str = "tg_format";
 const FORMAT_VERSION: &str = "2";
-/// The first format has neither rules nor receivers.
-const READABLE_FORMATS: [&str; 2] = ["1", FORMAT_VERSION];
 /// Message properties with the other fields of [`ChangeOrigin`], as JSON.
 const AT_MS: &str = "tg_at_ms";
 const REPLACED: &str = "tg_replaced";
@@ -45,9 +43,9 @@ impl MessageKind {
     const ALL: [Self; 4] = [Self::Change, Self::Erasure, Self::DeviceConfigs, Self::Operator];
 
     /// Returns `None` for a kind that a later release has added.
-    pub(super) fn of(entry: &Entry) -> Result<Option<Self>, NewerChangeError> {
-        if entry.property(FORMAT).is_some_and(|format| !READABLE_FORMATS.contains(&format)) {
-            return Err(NewerChangeError);
+    pub(super) fn of(entry: &Entry) -> Result<Option<Self>, UnknownFormatError> {
+        if entry.property(FORMAT).is_some_and(|format| format != FORMAT_VERSION) {
+            return Err(UnknownFormatError);
         }
         Ok(Self::ALL.into_iter().find(|kind| entry.key.as_deref() == Some(kind.key())))
     }
@@ -135,8 +133,8 @@ impl DescriptionsTopic {
     }
 
     pub(super) fn record_newer_change(&self) {
-        tracing::error!("{NewerChangeError}");
-        self.replica.lock().state.descriptions.has_newer_change = true;
+        tracing::error!("{UnknownFormatError}");
+        self.replica.lock().state.descriptions.has_unknown_format = true;
     }
 
     pub(super) fn apply(&self, entry: &Entry) {
@@ -160,8 +158,8 @@ impl DescriptionsTopic {
 /// Fails unless this process has read the topic once, and understood all of it.
 pub(super) fn require_understood(shared: &SharedState) -> Result<(), RequestError> {
     shared.progress.require_read(Topic::Descriptions)?;
-    if shared.state.descriptions.has_newer_change {
-        return Err(RequestError::unavailable(NewerChangeError));
+    if shared.state.descriptions.has_unknown_format {
+        return Err(RequestError::unavailable(UnknownFormatError));
     }
     Ok(())
 }
@@ -227,7 +225,8 @@ mod tests {
         let kind_of = |key, version: &str| MessageKind::of(&entry(key, &[(FORMAT, version.to_owned())]));
         assert_eq!(kind_of("later", FORMAT_VERSION), Ok(None));
         for key in MessageKind::ALL.map(MessageKind::key).into_iter().chain(["later"]) {
-            assert_eq!(kind_of(key, "3"), Err(NewerChangeError));
+            assert_eq!(kind_of(key, "1"), Err(UnknownFormatError));
+            assert_eq!(kind_of(key, "3"), Err(UnknownFormatError));
         }
     }
 }

@@ -59,8 +59,8 @@ impl RolloutLog {
         if shared.state.unknown_event != previous_unknown {
             tracing::error!(
                 index = applied.index,
-                "the rollout log has an event from a newer Tidegate version, so this process cannot manage rollouts; \
-                 upgrade it"
+                "the rollout log has an event from another Tidegate version, so this process cannot manage rollouts; \
+                 run that version"
             );
         }
         shared.discard_sends_unless_leader();

@@ -173,7 +173,7 @@ impl Replica {
         let rollouts = &shared.state.rollouts;
         let lacks_first_event = reader == ReaderId::Log && rollouts.index() > 0 && rollouts.log().is_none();
         if lacks_first_event && shared.unsaved_events.has_unreadable_snapshot {
-            tracing::error!("the rollout log's snapshot is from a newer Tidegate version; upgrade this process");
+            tracing::error!("the rollout log's snapshot is from another Tidegate version; run that version");
             // The state lacks the events that only the snapshot has, so this process must not lead.
             shared.state.unknown_event = Some(0);
         } else if lacks_first_event && !was_read {

@@ -24,7 +24,7 @@ use self::problems::GatewayCondition;
 use super::joining::permissions::Permissions;
 use super::rollouts::election::Election;
 use super::state::ControlState;
-use super::state::descriptions::NewerChangeError;
+use super::state::descriptions::UnknownFormatError;
 use super::state::reports::ReportedState;
 use super::state::rollout::{GatewayName, RolloutId};
 use super::topics::{ControlTopics, Replica, Trust};
@@ -185,8 +185,8 @@ impl Views {
         problems.extend(self.election.problem());
         problems.extend(self.permissions.problem());
         problems.extend(state.newer_record.clone());
-        if state.descriptions.has_newer_change {
-            problems.push(NewerChangeError.to_string());
+        if state.descriptions.has_unknown_format {
+            problems.push(UnknownFormatError.to_string());
         }
         problems.extend(key_problem.map(|problem| problem.to_string()));
         problems.extend(state.trust_check().untrusted_documents());

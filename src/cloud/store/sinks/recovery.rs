@@ -41,14 +41,18 @@ struct EventFile {
 /// The fields of a line that identify its event.
 #[derive(Deserialize)]
 struct Identity {
-    #[serde(alias = "node")] // in files from before 0.3.0
     gateway: Option<String>,
     run: Option<String>,
-    /// Marks a line in an unsupported format. A duplicate of its event would not be detected.
-    incarnation: Option<serde::de::IgnoredAny>,
     lane: String,
     seq: Option<u64>,
     position: Option<String>,
+}
+
+impl Identity {
+    /// Returns whether the line has a sequence number, but lacks its stream. A duplicate would not be detected.
+    fn has_unknown_format(&self) -> bool {
+        self.seq.is_some() && (self.gateway.is_none() || self.run.is_none())
+    }
 }
 
 struct Recovery {
@@ -242,7 +246,7 @@ impl Recovery {
             else {
                 break;
             };
-            if frame.iter().any(|event| event.incarnation.is_some()) {
+            if frame.iter().any(Identity::has_unknown_format) {
                 return Err(FilesError::Format { path: file.path.clone() });
             }
             events += frame.len();

@@ -74,7 +74,7 @@ pub enum StateError {
 pub fn decode(bytes: &[u8]) -> Result<(FileSinkState, Checkpoint), StateError> {
     let body = FORMAT.decode(bytes).map_err(|error| match error {
         FormatError::Damaged => StateError::Damaged,
-        FormatError::TooNew { .. } | FormatError::UnknownContent => StateError::OtherVersion,
+        FormatError::OtherVersion { .. } | FormatError::UnknownContent => StateError::OtherVersion,
     })?;
     let (header, snapshot) = split_line(body).ok_or(StateError::OtherVersion)?;
     serde_json::from_slice(header).ok().zip(Checkpoint::restore(snapshot).ok()).ok_or(StateError::OtherVersion)

@@ -36,7 +36,6 @@ enum Encoding<'e> {
 #[derive(Debug, Deserialize)]
 #[serde(bound(deserialize = "'de: 'e"))]
 struct Attributes<'e> {
-    #[serde(alias = "node")] // in files from before 0.3.0
     gateway: Option<Text<'e>>,
     run: Option<Text<'e>>,
     lane: Option<Text<'e>>,
@@ -156,16 +155,5 @@ impl<'e> StoredEvent<'e> {
 
     pub fn ty(&self) -> &str {
         text(&self.attributes.ty)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn line_from_before_the_first_release_keeps_its_gateway() {
-        let line = br#"{"node":"press-7","lane":"telemetry","time":"2026-01-31T12:00:00Z"}"#;
-        assert_eq!(StoredEvent::parse(line).unwrap().0.gateway(), "press-7");
     }
 }

@@ -113,7 +113,6 @@ pub(super) enum OwnedCell {
 #[serde(default, bound(deserialize = "'de: 'l"))]
 pub struct Line<'l> {
     position: Option<Text<'l>>,
-    #[serde(alias = "node")] // in files from before 0.3.0
     gateway: Option<Text<'l>>,
     run: Option<Text<'l>>,
     lane: Option<Text<'l>>,
@@ -417,7 +416,7 @@ mod tests {
 
     #[test]
     fn line_of_another_shape_is_kept_whole() {
-        for line in ["{\"node\":\"a\",\"time\":\"2026-01-31T12:00:00.0Z\",\"new\":1}\n", "[]\n", "cut off"] {
+        for line in ["{\"gateway\":\"a\",\"time\":\"2026-01-31T12:00:00.0Z\",\"new\":1}\n", "[]\n", "cut off"] {
             assert_eq!(round_trip(line), (line.to_owned(), true));
         }
     }

@@ -52,10 +52,8 @@ pub struct Program {
     /// The hash that names the file, or `None` for the installed program.
     pub blake3: Option<Hash>,
     /// The release key that signed it.
-    #[serde(default)]
     pub signer: Option<KeyId>,
     /// The digest of the release's manifest.
-    #[serde(default)]
     pub digest: Option<Sha256Digest>,
 }
 

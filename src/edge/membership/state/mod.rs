@@ -106,17 +106,14 @@ enum Asker {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Grant {
     tag_secret: SharedSecret,
-    #[serde(default)]
     tag_generation: String,
     /// The registration, sealed by the cloud. A cloud that was restored from a backup accepts it in place of a token.
     receipt: String,
     /// Whether the credentials came with a token for the broker.
     has_token: bool,
     is_clone: bool,
-    #[serde(default)]
     shard: u16,
     /// The time over which the fleet spreads its reconnects, or 0 if the uplink's default is long enough.
-    #[serde(default)]
     retry_min_ms: u64,
 }
 
@@ -137,7 +134,6 @@ struct Application {
     name: NameChoice,
     host: String,
     /// Whether a request was sent and not refused, so that the cloud may have registered the key.
-    #[serde(default)]
     has_asked: bool,
     /// The name under which the gateway has delivered without ever joining.
     delivered_as: Option<String>,

@@ -17,7 +17,6 @@ pub(super) struct SavedState {
     standing: Standing,
     application: Option<Application>,
     successor: Option<(Identity, SharedSecret)>,
-    #[serde(default)]
     predecessors: Vec<Predecessor>,
     former: BTreeMap<String, SharedSecret>,
     tokens: Vec<Sha256Digest>,

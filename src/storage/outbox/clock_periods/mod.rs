@@ -115,7 +115,6 @@ pub struct Periods {
 struct SavedPeriods {
     periods: Vec<Period>,
     boot: Boot,
-    #[serde(default)]
     former: FormerBoot,
     sent_max: Seq,
     saved_ms: i64,
@@ -498,7 +497,7 @@ impl Periods {
     }
 }
 
-/// Returns the period of the event `seq`. Events of an older release have none.
+/// Returns the period of the event `seq`. An event has none if the clock's file was lost.
 pub fn period_of(periods: &[Period], seq: Seq) -> Option<&Period> {
     periods.get(periods.partition_point(|period| period.first <= seq).checked_sub(1)?)
 }

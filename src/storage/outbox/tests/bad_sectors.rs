@@ -142,7 +142,7 @@ async fn bad_sector_in_the_loss_log_does_not_block_new_entries() {
     disk.spoil(&lane_dir(&config).join("ledger"), 0);
     reader.discard(7, LossReason::Full).unwrap();
     disk.repair();
-    let (loss_log, _) = metadata::read_loss_log(&lane_dir(&config), EVENTS);
+    let (loss_log, _) = metadata::read_loss_log(&lane_dir(&config));
     assert_eq!(loss_log.gaps().collect::<Vec<_>>(), [(3, 3), (7, 7)]);
 }
 

@@ -56,7 +56,7 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
     for (seq, found) in &read {
         assert_eq!(*found, data(*seq), "{what}");
     }
-    let ledger = || metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a"), first).0;
+    let ledger = || metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a")).0;
     let lost = || ledger().losses().iter().map(|loss| loss.events).sum::<u64>();
     let lost_first = lost();
     assert_eq!(read.len() as u64 + lost_first, first - 1, "{what}: {:?}", ledger());
@@ -163,15 +163,12 @@ async fn corrupted_range_in_loss_log_does_not_mark_intact_events_as_lost() {
     assert_eq!(check(&config, "an entry that says too much").await, 3);
 }
 
-/// Earlier versions wrote no checksums.
 #[tokio::test]
-async fn loss_log_accepts_entry_without_checksum_only_for_existing_sequence_numbers() {
-    for (first, last, lost) in [(5, 6, 2), (EVENTS + 1, EVENTS + 100, 0)] {
-        let (_dir, config) = stopped(true).await;
-        let entry = format!("\n{{\"first\":{first},\"last\":{last},\"events\":0,\"reason\":\"full\",\"at_ms\":5}}\n");
-        fs::write(config.gateway.data_dir.join("outbox/a/ledger"), entry).unwrap();
-        assert_eq!(check(&config, "an entry without a checksum").await, lost);
-    }
+async fn loss_log_entry_without_checksum_hides_no_event() {
+    let (_dir, config) = stopped(true).await;
+    let entry = r#"{"first":5,"last":6,"events":2,"reason":"full","at_ms":5}"#;
+    fs::write(config.gateway.data_dir.join("outbox/a/ledger"), format!("\n{entry}\n")).unwrap();
+    assert_eq!(check(&config, "an entry without a checksum").await, 0);
 }
 
 #[tokio::test]
@@ -226,7 +223,7 @@ async fn segment_damaged_during_reading_is_skipped_and_logged_as_lost() {
     assert!(reader.read(200, 300_000).await.is_err(), "its index says there is something");
     outbox.writer("a").unwrap().append(vec![ours("after")]).await.unwrap();
     assert_eq!(reader.read(200, 100).await.unwrap()[0].seq, EVENTS + 1, "the index is made again");
-    let (ledger, _) = metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a"), EVENTS);
+    let (ledger, _) = metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a"));
     assert_eq!(ledger.losses()[0].gap(), (200, EVENTS));
     // Earlier events stay unconfirmed, and the cursor skips the gap when it gets there.
     reader.confirm(199);

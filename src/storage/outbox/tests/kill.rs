@@ -138,7 +138,7 @@ impl AckHistory {
         let (from, to) = (reader.first_unconfirmed(), reader.last_durable());
         let stored = read_all(&mut reader, from).await;
         let other = |(seq, data): &&(Seq, Bytes)| self.acknowledged.get(seq).is_some_and(|sent| sent != data);
-        let losses = metadata::read_loss_log(&dir.join("outbox/a"), to).0;
+        let losses = metadata::read_loss_log(&dir.join("outbox/a")).0;
         let wrong = if from > confirmed + 1 {
             format!("the cursor is at {from}, the child confirmed {confirmed}")
         } else if to < last {

@@ -52,7 +52,7 @@ enum TermError {
     Append(#[from] AppendError),
     #[error("{0}")]
     Fenced(EventRejection),
-    #[error("event {0} of the rollout log was written by a newer version of Tidegate")]
+    #[error("event {0} of the rollout log was written by another version of Tidegate")]
     UnknownEvent(u64),
 }
 

@@ -33,7 +33,6 @@ pub struct Snapshot {
 pub struct Rollouts {
     pub index: u64,
     pub log: Option<String>,
-    #[serde(default)]
     pub moved_in: u64,
     pub at_ms: UnixMs,
     pub term: u64,
@@ -58,7 +57,6 @@ pub struct Rollout {
     pub stage: Stage,
     pub paused: Option<String>,
     pub wave: usize,
-    #[serde(default)]
     pub is_wave_empty: bool,
     pub approved: Vec<usize>,
     pub passed: Option<usize>,

@@ -198,10 +198,9 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str, clock: &Clo
         server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
     }
     // Inserts skip unknown fields, so they would not notice.
-    let old_names = "cannot read the columns gateway and run (if the table is from an earlier version, rename the \
-                     column node to gateway, and the column incarnation to run)";
+    let action = "cannot read the columns gateway and run (if this Tidegate did not create the table, set another)";
     let select = format!("select gateway, run from {} limit 0", config.table);
-    server.query(&select, b"").map_err(server.failed(old_names))?;
+    server.query(&select, b"").map_err(server.failed(action))?;
     let select = format!(
         "select partition_key from system.tables where database = currentDatabase() and name = '{}'",
         config.table

@@ -47,7 +47,7 @@ pub enum FilesError {
     )]
     State { path: PathBuf, reason: StateError },
     #[error(
-        "{} has events in an unsupported format, with the field incarnation instead of run; move such files out of \
+        "{} has events in an unsupported format, without the field gateway or run; move such files out of \
          the sink's directory", path.display()
     )]
     Format { path: PathBuf },

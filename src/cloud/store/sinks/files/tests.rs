@@ -124,15 +124,18 @@ fn recovered_log_keeps_the_time_of_its_last_event() {
 }
 
 #[test]
-fn file_of_an_unsupported_format_stops_the_sink() {
-    let mut lane = LaneFixture::new();
-    lane.complete(1);
-    let name = lane.names().remove(0);
-    let line = br#"{"gateway":"a","incarnation":"b","lane":"lane","seq":1}"#;
-    lane.backup().keys().for_each(|name| fs::remove_file(lane.path(name)).unwrap());
-    fs::write(lane.path(&name), zstd::encode_all(&line[..], 1).unwrap()).unwrap();
-    let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
-    assert!(error.contains(&name) && error.ends_with("out of the sink's directory"), "{error}");
+fn file_of_an_unsupported_format_stops_the_sink_and_stays_untouched() {
+    for line in [r#"{"gateway":"a","lane":"lane","seq":1}"#, r#"{"run":"b","lane":"lane","seq":1}"#] {
+        let mut lane = LaneFixture::new();
+        lane.complete(1);
+        let name = lane.names().remove(0);
+        lane.backup().keys().for_each(|name| fs::remove_file(lane.path(name)).unwrap());
+        let file = zstd::encode_all(line.as_bytes(), 1).unwrap();
+        fs::write(lane.path(&name), &file).unwrap();
+        let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
+        assert!(error.contains(&name) && error.ends_with("out of the sink's directory"), "{error}");
+        assert_eq!(fs::read(lane.path(&name)).unwrap(), file);
+    }
 }
 
 #[test]

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use self::commit::{CheckpointRows, Commit, Committer};
 use self::lease::Lease;
 use self::rows::Rows;
-use self::schema::{NewerSchemaError, Statements};
+use self::schema::Statements;
 use self::session::{DbSession, RunningQuery, SessionError};
 use super::shared::SharedCheckpoint;
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, unlikely_time};
@@ -65,8 +65,12 @@ pub enum PostgresError {
          database … encoding 'UTF8' template template0` and set url to it"
     )]
     Encoding { url: String, encoding: String },
-    #[error("table {table} in {url} was created by a newer Tidegate (schema version {version}); upgrade Tidegate")]
-    NewerSchema { url: String, table: String, version: i32 },
+    #[error(
+        "table {table} in {url} has schema version {version}, but this Tidegate uses only version {}; run the Tidegate \
+         that created it, or set `table` to another name",
+        schema::VERSION
+    )]
+    OtherSchema { url: String, table: String, version: i32 },
     #[error(
         "PostgreSQL at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote it, \
          or delete this lane's rows from that table to reset the checkpoint"
@@ -90,9 +94,10 @@ fn remedy(error: &SessionError) -> &'static str {
         Some("42P07") => "this table was not created by Tidegate, so set `table` to another name",
         Some("08P01" | "26000" | "42P05") => "if url names a pooler, check its log and use transaction or session mode",
         Some("53200") => "if the error stays, give the server more memory or raise its max_locks_per_transaction",
-        Some("42703") => "undo the schema change, or rename the column incarnation of an earlier version to run",
         Some("42P10") => "give the table a primary key that includes gateway, run, lane and seq",
-        Some("42P01" | "23502") => "the table differs from the one that Tidegate created, so undo the schema change",
+        Some("42P01" | "42703" | "23502") => {
+            "the table differs from the one that Tidegate created, so undo the schema change"
+        }
         _ => GENERAL,
     }
 }
@@ -178,13 +183,16 @@ pub fn open(
     let failed = |action| failed(config, action);
     let mut session = DbSession::open(config, runtime, stopping).map_err(failed("cannot connect"))?;
     let probe = session.wait(async |client| schema::inspect(client, &table).await);
-    let (encoding, version) = probe.map_err(failed("cannot query the encoding"))?;
+    let (encoding, mut version) = probe.map_err(failed("cannot query the encoding"))?;
     if encoding != "UTF8" {
         return Err(PostgresError::Encoding { url, encoding }.into());
     }
-    let prepared = session.wait(async |client| schema::migrate(client, &table, version).await);
-    if let Err(NewerSchemaError(version)) = prepared.map_err(failed("cannot create the tables"))? {
-        return Err(PostgresError::NewerSchema { url, table, version }.into());
+    if version == 0 {
+        let created = session.wait(async |client| schema::create(client, &table).await);
+        version = created.map_err(failed("cannot create the tables"))?;
+    }
+    if version != schema::VERSION {
+        return Err(PostgresError::OtherSchema { url, table, version }.into());
     }
     if let Err(error) = session
         .wait(async |client| Ok(schema::create_view(client, &table).await))

@@ -1,4 +1,4 @@
-//! Creates and migrates the PostgreSQL tables, and writes the statements used by commits.
+//! Creates the PostgreSQL tables, and writes the statements used by commits.
 
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
@@ -10,53 +10,38 @@ use crate::sinks::shared::{Row, WRITERS};
 /// Name of the table that records the schema version of each sink's tables.
 const VERSIONS: &str = "tidegate_schema";
 
-/// Advisory lock key that serializes schema migrations. The value is arbitrary but must not be used by other
+/// Advisory lock key that serializes changes of the schema. The value is arbitrary but must not be used by other
 /// applications.
-const MIGRATION_LOCK: i64 = 0x7469_6465_6761_7465;
+const SCHEMA_LOCK: i64 = 0x7469_6465_6761_7465;
 
-/// Schema migrations, one per version, with `{}` for the name of the events table. A released migration must never
-/// change.
-const MIGRATIONS: [&str; 5] = [
-    r#"
+/// The only schema version that this release uses.
+pub const VERSION: i32 = 5;
+
+/// The tables, with `{}` for the name of the events table.
+const TABLES: &str = r#"
 create table "{}" (
-  node text not null, run text not null, lane text not null, seq bigint not null,
+  gateway text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
   id text, source text, data jsonb, bytes bytea, attributes jsonb,
-  primary key (node, run, lane, seq));
+  primary key (gateway, run, lane, seq));
 create index "{}_device_time" on "{}" (device, time);
 create index "{}_time" on "{}" using brin (time);
 create table "{}_rejected" (
-  node text not null, run text not null, lane text not null, seq bigint not null,
+  gateway text not null, run text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
   id text, source text, data bytea, bytes bytea, attributes text, reason text not null,
-  primary key (node, run, lane, seq));
+  primary key (gateway, run, lane, seq));
 create table "{}_streams" (
   subscription text not null, lane text not null, stream text not null,
   delivered bigint not null, missing bigint not null, first_seq bigint not null, last_seq bigint not null,
   duplicates_removed bigint not null, order_violations bigint not null, last_at timestamptz, state bytea not null,
+  version bigint not null default 0,
   primary key (subscription, lane, stream)) with (fillfactor = 50);
-"#,
-    r#"
-alter table "{}_streams" add column version bigint not null default 0;
-delete from "{}_streams" where stream = '';
-"#,
-    r#"
 create table "{}_leases" (
   subscription text not null, lane text not null, service text not null, expires_at timestamptz not null,
   primary key (subscription, lane));
-"#,
-    r#"
-alter table "{}" rename column node to gateway;
-alter table "{}_rejected" rename column node to gateway;
-"#,
-    r#"
 create table "{}_erasures" (id text primary key, erased_at timestamptz not null default now());
-"#,
-];
-
-/// Error for tables whose schema version is newer than this build supports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NewerSchemaError(pub i32);
+"#;
 
 /// Returns the encoding of the database, and the schema version of `table`.
 pub async fn inspect(client: &Client, table: &str) -> Result<(String, i32), Error> {
@@ -67,34 +52,27 @@ pub async fn inspect(client: &Client, table: &str) -> Result<(String, i32), Erro
     Ok((encoding, version))
 }
 
-/// Creates `table` and its companion tables, or migrates them from the version `found` to the latest one.
-pub async fn migrate(client: &Client, table: &str, found: i32) -> Result<Result<(), NewerSchemaError>, Error> {
-    let latest = MIGRATIONS.len() as i32;
-    if found == latest {
-        return Ok(Ok(()));
-    }
-    client.batch_execute(&format!("{BEGIN}; select pg_advisory_xact_lock({MIGRATION_LOCK})")).await?;
-    // Another lane may have migrated the tables while this one waited for the lock.
-    let current = version(client, table).await?;
-    if current > latest {
+/// Creates `table` and its companion tables, unless they have a version. Returns their version.
+pub async fn create(client: &Client, table: &str) -> Result<i32, Error> {
+    client.batch_execute(&format!("{BEGIN}; select pg_advisory_xact_lock({SCHEMA_LOCK})")).await?;
+    // Another lane may have created the tables while this one waited for the lock.
+    let found = version(client, table).await?;
+    if found != 0 {
         client.batch_execute("rollback").await?;
-        return Ok(Err(NewerSchemaError(current)));
+        return Ok(found);
     }
-    let mut steps = format!("create table if not exists {VERSIONS} (name text primary key, version int not null);");
-    for step in MIGRATIONS.iter().skip(usize::try_from(current).unwrap_or_default()) {
-        steps += &step.replace("{}", table);
-    }
-    steps += &format!(
-        "insert into {VERSIONS} values ('{table}', {latest}) \
-         on conflict (name) do update set version = excluded.version"
+    let tables = TABLES.replace("{}", table);
+    let statements = format!(
+        "create table if not exists {VERSIONS} (name text primary key, version int not null); {tables} \
+         insert into {VERSIONS} values ('{table}', {VERSION})"
     );
-    client.batch_execute(&steps).await?;
+    client.batch_execute(&statements).await?;
     client.batch_execute("commit").await?;
-    Ok(Ok(()))
+    Ok(VERSION)
 }
 
-/// Creates the view `{table}_readings`, unless something has that name. It is no migration, because whoever replaces the
-/// table must drop the view.
+/// Creates the view `{table}_readings`, unless something has that name. Each start does so, because whoever replaces
+/// the table must drop the view.
 pub async fn create_view(client: &Client, table: &str) -> Result<(), Error> {
     let view = format!("{table}_readings");
     let found = query(client, "select 1 where to_regclass($1) is not null", &[(&view, Type::TEXT)]).await?;
@@ -103,7 +81,7 @@ pub async fn create_view(client: &Client, table: &str) -> Result<(), Error> {
     }
     let create = include_str!("readings.sql").replace("{table}", table);
     let created =
-        client.batch_execute(&format!("{BEGIN}; select pg_advisory_xact_lock({MIGRATION_LOCK}); {create}")).await;
+        client.batch_execute(&format!("{BEGIN}; select pg_advisory_xact_lock({SCHEMA_LOCK}); {create}")).await;
     // After an error, this rolls back.
     client.batch_execute("commit").await?;
     created
@@ -208,7 +186,7 @@ mod tests {
     use tidegate_common::formats::Sample;
 
     #[test]
-    fn migrations_match_their_sample() {
-        Sample::named("postgres.sql").check_bytes(MIGRATIONS.concat().replace("{}", "events") + "\n");
+    fn tables_match_their_sample() {
+        Sample::named("postgres.sql").check_bytes(TABLES.replace("{}", "events") + "\n");
     }
 }

@@ -266,7 +266,7 @@ impl TrialRecord {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let body = FORMAT.decode(bytes).map_err(|error| match error {
-            FormatError::TooNew { found, .. } => RecordError::Version(found),
+            FormatError::OtherVersion { found, .. } => RecordError::Version(found),
             FormatError::Damaged | FormatError::UnknownContent => RecordError::Damaged,
         })?;
         RecordReader { fields: FieldReader(body) }.record().ok_or(RecordError::Damaged)
