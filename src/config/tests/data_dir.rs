@@ -1,5 +1,7 @@
 //! Loads the cloud's data directory, and the directories that follow it.
 
+use std::fs;
+
 use super::cloud;
 
 #[test]
@@ -13,6 +15,15 @@ fn data_dir_holds_broker_events_and_history_unless_they_are_set() {
     assert_eq!(dirs("[[sink]]\nkind = \"files\""), ["/d/broker", "/d/events", "/d/history"]);
     let set = "[broker]\ndir = \"/b\"\n[[sink]]\nkind = \"files\"\ndir = \"/e\"\n[history]\ndir = \"/h\"";
     assert_eq!(dirs(set), ["/b", "/e", "/h"]);
+}
+
+#[test]
+fn history_among_the_events_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let former = dir.path().join("events/_history");
+    fs::create_dir_all(&former).unwrap();
+    let messages = cloud(&format!("[cloud]\ndata_dir = {:?}", dir.path())).unwrap_err().messages();
+    assert!(messages[0].contains("_history has data of an earlier build"), "{messages:?}");
 }
 
 #[test]

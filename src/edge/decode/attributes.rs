@@ -14,7 +14,7 @@ pub const TOPIC_EXTENSION: &str = "mqtttopic";
 pub const USED_FIELDS: &str = "tgusedfields";
 
 /// Attributes that only the gateway sets.
-const GATEWAY_ATTRIBUTES: [&str; 23] = [
+const GATEWAY_ATTRIBUTES: [&str; 22] = [
     TOPIC_EXTENSION,
     USED_FIELDS,
     content::SERIES,

@@ -1,6 +1,8 @@
 //! Tests what a gateway without Pulsar accepts, and how `outbox peek`, `export` and `import` show it.
 
 use serde_json::{Value, json};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options};
