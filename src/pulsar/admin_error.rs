@@ -1,8 +1,9 @@
 //! Errors of the Pulsar admin API, each with its cause and a remedy for the operator. `[pure]`
 
-use std::io;
+use std::{fmt, io};
 
 use super::credentials::CredentialsError;
+use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_common::security::tls::TlsError;
 
 /// Maximum number of characters of a server's error text quoted in an error message.
@@ -24,20 +25,25 @@ pub enum ErrorClass {
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    #[error("invalid admin URL {url:?}: {reason}")]
-    Url { url: String, reason: String },
-    #[error("cannot load the CA certificates: {0}; check pulsar.ca_file")]
+    Url {
+        url: String,
+        reason: String,
+    },
     Trust(#[from] TlsError),
     /// The token could not be loaded or is malformed.
-    #[error("{0}; check pulsar.{key}", key = .0.key())]
     Credentials(#[from] CredentialsError),
     /// The connection could not be established, or broke during the request.
-    #[error("cannot reach the broker's admin API at {url}: {reason}; {remedy}")]
-    Unreachable { url: String, reason: String, remedy: &'static str },
-    #[error("TLS handshake with {url} failed: {reason}; {remedy}")]
-    Tls { url: String, reason: String, remedy: &'static str },
+    Unreachable {
+        url: String,
+        reason: String,
+        remedy: &'static str,
+    },
+    Tls {
+        url: String,
+        reason: String,
+        remedy: &'static str,
+    },
     /// The server responded with an HTTP error status.
-    #[error("the admin request to {url} failed with HTTP {status}: {reason}; {remedy}")]
     Refused {
         url: String,
         status: u16,
@@ -46,17 +52,54 @@ pub enum AdminError {
         remedy: &'static str,
     },
     /// A redirect was unsafe, invalid, or exceeded the hop limit.
-    #[error("the admin request to {url} was redirected {reason}; check the broker's advertised web addresses")]
     Redirect {
         url: String,
         /// The redirect target, and why it was not followed.
         reason: String,
     },
-    #[error("unexpected response from {url}: {reason}; check that this is the broker's admin API")]
-    UnexpectedResponse { url: String, reason: String },
+    UnexpectedResponse {
+        url: String,
+        reason: String,
+    },
+}
+
+impl fmt::Display for AdminError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.diagnosis())
+    }
 }
 
 impl AdminError {
+    pub const CONNECT_REMEDY: &str =
+        "is the broker running, and is `admin` its web port (8080, with TLS 8443), not the service port (6650)?";
+
+    pub fn diagnosis(&self) -> Diagnosis {
+        match self {
+            Self::Url { url, reason } => Diagnosis::without_remedy(format!("invalid admin URL {url:?}: {reason}")),
+            Self::Trust(error) => {
+                Diagnosis::new(format!("cannot load the CA certificates: {error}"), "check pulsar.ca_file")
+            }
+            Self::Credentials(error) => Diagnosis::new(error.to_string(), format!("check pulsar.{}", error.key())),
+            Self::Unreachable { url, reason, remedy } => {
+                Diagnosis::new(format!("cannot reach the broker's admin API at {url}: {reason}"), *remedy)
+            }
+            Self::Tls { url, reason, remedy } => {
+                Diagnosis::new(format!("TLS handshake with {url} failed: {reason}"), *remedy)
+            }
+            Self::Refused { url, status, reason, remedy } => {
+                Diagnosis::new(format!("the admin request to {url} failed with HTTP {status}: {reason}"), *remedy)
+            }
+            Self::Redirect { url, reason } => Diagnosis::new(
+                format!("the admin request to {url} was redirected {reason}"),
+                "check the broker's advertised web addresses",
+            ),
+            Self::UnexpectedResponse { url, reason } => Diagnosis::new(
+                format!("unexpected response from {url}: {reason}"),
+                "check that this is the broker's admin API",
+            ),
+        }
+    }
+
     /// Returns whether the error may come from a broker that is still starting.
     ///
     /// Such a broker can reject a tenant request with HTTP 412 "Clusters do not exist" (seen with Pulsar 4.0.7). The
@@ -90,10 +133,9 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
         ureq::Error::Timeout(which) => {
             (format!("timed out ({which})"), "check that the broker runs and that a firewall lets its web port through")
         }
-        ureq::Error::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused => (
-            "connection refused".to_owned(),
-            "is the broker running, and is `admin` its web port (8080, with TLS 8443), not the service port (6650)?",
-        ),
+        ureq::Error::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused => {
+            ("connection refused".to_owned(), AdminError::CONNECT_REMEDY)
+        }
         ureq::Error::Io(e) => (
             e.to_string(),
             "if this port speaks TLS, write https:// in `admin`; if it is the service port (6650), write the web \

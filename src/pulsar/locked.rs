@@ -15,12 +15,13 @@ use crate::admin::{Admin, encode};
 use crate::admin_error::AdminError;
 use crate::names::{self, Shard};
 use crate::shard;
+use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_config::CloudConfig;
 
 /// Omits the lists of clients, which have an entry for each gateway.
 const SUMS_ONLY: &str = "excludePublishers=true&excludeConsumers=true";
 
-/// A locked topic or partition. It is displayed as the problem, "; " and the remedy.
+/// A locked topic or partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockedTopic {
     topic: String,
@@ -88,7 +89,7 @@ pub fn find(admin: &Admin, config: &CloudConfig) -> Result<Vec<LockedTopic>, Adm
 fn holder(admin: &Admin, tenant: &str, topic: &str) -> Option<Holder> {
     let listed = match stats(admin, topic, "stats?excludeConsumers=true") {
         Ok(listed) => listed,
-        Err(e) => return Some(Holder::Unlisted(e.to_string().split("; ").next().unwrap_or_default().to_owned())),
+        Err(e) => return Some(Holder::Unlisted(e.diagnosis().cause)),
     };
     let is_exclusive = |producer: &Client| producer.access_mode.as_ref().is_some_and(|mode| mode != "Shared");
     let producer = listed.publishers.into_iter().find(is_exclusive)?;
@@ -107,16 +108,21 @@ fn stats(admin: &Admin, topic: &str, request: &str) -> Result<Stats, AdminError>
 
 impl std::fmt::Display for LockedTopic {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.diagnosis())
+    }
+}
+
+impl LockedTopic {
+    pub fn diagnosis(&self) -> Diagnosis {
         let Self { topic, broker, holder } = self;
         let locks = format!("has locked {topic} with an exclusive producer, so gateways cannot deliver");
         let (problem, line) = match holder {
             Holder::Role(role) => {
-                return match names::gateway_of_role(role) {
-                    Some(gateway) => write!(f, "the role {role} {locks}; run `tidegate gateways revoke {gateway}`"),
-                    None => {
-                        write!(f, "the role {role} {locks}; run `tidegate broker access revoke NAME --role {role}`")
-                    }
+                let remedy = match names::gateway_of_role(role) {
+                    Some(gateway) => format!("run `tidegate gateways revoke {gateway}`"),
+                    None => format!("run `tidegate broker access revoke NAME --role {role}`"),
                 };
+                return Diagnosis::new(format!("the role {role} {locks}"), remedy);
             }
             Holder::Address(address) => {
                 (format!("the client at {address} {locks}"), format!("\"[{address}] connected\""))
@@ -130,10 +136,10 @@ impl std::fmt::Display for LockedTopic {
                 "\"Created new producer\"".to_owned(),
             ),
         };
-        write!(
-            f,
-            "{problem}; only the log of the broker {broker} names its role, in the line {line}. If that is \
+        let remedy = format!(
+            "only the log of the broker {broker} names its role, in the line {line}. If that is \
              gw.NAME.KEY, run `tidegate gateways revoke NAME`"
-        )
+        );
+        Diagnosis::new(problem, remedy)
     }
 }

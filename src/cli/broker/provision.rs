@@ -125,8 +125,8 @@ impl ProgressPrinter<'_> {
 
 impl Progress for ProgressPrinter<'_> {
     fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan) {
-        for remark in &plan.warnings {
-            self.print(format_args!("warning: {}: {}\n", remark.cluster, remark.text));
+        for warning in &plan.warnings {
+            self.print(format_args!("warning: {warning}\n"));
         }
         for remark in plan.notes.iter().chain(&plan.waiting) {
             self.print(format_args!("note: {}: {}\n", remark.cluster, remark.text));

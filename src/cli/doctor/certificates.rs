@@ -27,10 +27,9 @@ pub fn devices(config: &EdgeConfig, clock: &Clock) -> Vec<Finding> {
     let why = "devices cannot connect as configured";
     let mut findings: Vec<Finding> =
         files.errors.iter().map(|wrong| Finding::from_error(name, wrong, why, "tidegate doctor config FILE")).collect();
-    findings.extend(files.warnings.iter().map(|text| {
-        let (what, remedy) = text.split_once("; ").unwrap_or((text, ""));
-        Finding::warning(name, what, "no device can authenticate", remedy)
-    }));
+    for warning in files.warnings {
+        findings.push(Finding::from_diagnosis(name, warning, "no device can authenticate", "").downgrade());
+    }
     let shown = [("tls.certificate_file", &tls.certificate_file), ("tls.client_ca_file", &tls.client_ca_file)];
     for (key, file) in shown {
         let Some(file) = file else { continue };
@@ -61,9 +60,8 @@ pub fn certificate(key: &str, file: &Path, clock: &Clock) -> Vec<Finding> {
     }
     let days_left = expiry.days_left(now_s);
     let finding = if let Some(problem) = expiry.validity_error(now_s) {
-        let cause = problem.split("; ").next().unwrap_or_default();
         let why = "peers that verify the certificate refuse the connection";
-        Finding::error(name, format!("{key}: {cause}"), why, renew)
+        Finding::error(name, format!("{key}: {}", problem.cause), why, renew)
     } else if expiry.urgency(now_s) == 0 {
         Finding::ok(name, format!("{key} {path}: {days_left} days left"))
     } else {

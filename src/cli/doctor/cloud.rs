@@ -236,7 +236,7 @@ fn database_findings<E: std::error::Error>(url: &str, result: Result<(), E>) -> 
     let why = "events cannot be stored in this sink, and stay in the broker meanwhile";
     vec![match result {
         Ok(()) => Finding::ok("database", format!("{url} is reachable")),
-        Err(e) => Finding::from_error("database", &e, why, "check the url of the [[sink]]"),
+        Err(e) => Finding::from_error("database", &e, why, "check the [[sink]] and its server"),
     }]
 }
 
@@ -245,7 +245,7 @@ fn mqtt_broker(sink: MqttSink, clock: Clock) -> Check {
         let why = "events are not published, and wait meanwhile";
         let mut findings = vec![match mqtt::check(&sink).await {
             Ok(()) => Finding::ok("sink", format!("{} is reachable, and gets each event at least once", sink.url)),
-            Err(error) => Finding::from_error("sink", &error, why, "check the url of the [[sink]]"),
+            Err(error) => Finding::from_error("sink", &error, why, "check the [[sink]] and its server"),
         }];
         for (key, file) in [("sink.ca_file", &sink.ca_file), ("sink.certificate_file", &sink.certificate_file)] {
             findings.extend(file.iter().flat_map(|file| certificates::certificate(key, file, &clock)));
@@ -334,7 +334,7 @@ fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
     let admin = Admin::of(pulsar);
     let locked = admin.and_then(|admin| locked::find(&admin, config)).unwrap_or_default();
     let why = "no gateway does this, so the token was probably stolen. Events wait on the gateways";
-    locked.iter().map(|topic| Finding::from_error("topics", topic, why, "")).collect()
+    locked.iter().map(|topic| Finding::from_diagnosis("topics", topic.diagnosis(), why, "")).collect()
 }
 
 /// Reports what `tidegate broker provision --dry-run` finds missing: deduplication, retention, topics and
@@ -342,19 +342,17 @@ fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
 fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
+    let why_unknown = "cannot determine whether the broker is provisioned";
     match provision(config, 0, true, Duration::ZERO, &mut seen) {
         Err(ProvisionError::Conflicts(conflicts)) => {
             let why = "the broker does not match the configuration, and provisioning cannot repair that";
             conflicts.iter().map(|conflict| Finding::from_error("provisioned", conflict, why, "")).collect()
         }
-        Err(e) => {
-            vec![Finding::from_error(
-                "provisioned",
-                &e,
-                "cannot determine whether the broker is provisioned",
-                "check pulsar.admin",
-            )]
+        Err(ProvisionError::Access { cluster, error }) => {
+            let diagnosis = error.diagnosis().with_context(&format!("cannot access cluster {cluster}"));
+            vec![Finding::from_diagnosis("provisioned", diagnosis, why_unknown, "check pulsar.admin")]
         }
+        Err(e) => vec![Finding::from_error("provisioned", &e, why_unknown, "check pulsar.admin")],
         Ok(summary) if summary.steps > STEPS_MAX => {
             let what = format!("{} more provisioning steps are missing in the broker", summary.steps - STEPS_MAX);
             seen.findings.push(Finding::error(
@@ -384,16 +382,10 @@ impl Progress for PlanCollector {
             let what = format!("{}: missing step: {}", clusters[step.cluster_index].name, step.description);
             Finding::error("provisioned", what, why, format!("tidegate broker provision --config {}", self.file))
         }));
-        self.findings.extend(plan.warnings.iter().map(|remark| {
-            let parts = remark.text.split_once("; ").or_else(|| remark.text.split_once(": "));
-            let (what, remedy) = parts.unwrap_or((&remark.text, "check the broker's configuration"));
-            Finding::warning(
-                "provisioned",
-                format!("{}: {what}", remark.cluster),
-                "events may be lost, duplicated or delayed",
-                remedy,
-            )
-        }));
+        let why = "events may be lost, duplicated or delayed";
+        for warning in &plan.warnings {
+            self.findings.push(Finding::from_diagnosis("provisioned", warning.clone(), why, "").downgrade());
+        }
     }
 
     fn step_started(&mut self, _: usize, _: usize, _: &str, _: &Step) {}

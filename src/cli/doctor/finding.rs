@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use crate::shared::text::pluralize;
+use tidegate_common::observe::diagnosis::Diagnosis;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -56,14 +57,14 @@ impl Finding {
         Self { level: Level::Error, ..Self::warning(check, what, why, remedy) }
     }
 
-    /// Creates an error finding by splitting a message of the form "problem; remedy". Uses `otherwise` as the remedy if
-    /// the message has none.
-    pub fn from_error(check: &'static str, error: &impl ToString, why: &str, otherwise: &str) -> Self {
-        let text = error.to_string();
-        match text.split_once("; ") {
-            Some((what, remedy)) => Self::error(check, what, why, remedy),
-            None => Self::error(check, text, why, otherwise),
-        }
+    /// Creates an error finding. Uses `otherwise` as the remedy if the diagnosis has none.
+    pub fn from_diagnosis(check: &'static str, diagnosis: Diagnosis, why: &str, otherwise: &str) -> Self {
+        Self::error(check, diagnosis.cause, why, diagnosis.remedy.as_deref().unwrap_or(otherwise))
+    }
+
+    /// Creates an error finding that quotes a whole message, such as one from another process.
+    pub fn from_error(check: &'static str, error: &impl ToString, why: &str, remedy: &str) -> Self {
+        Self::error(check, error.to_string(), why, remedy)
     }
 
     pub fn downgrade(self) -> Self {
@@ -115,13 +116,14 @@ mod tests {
     fn doctor_output_lists_problem_reason_and_remedy() {
         let findings = [
             Finding::ok("clock", "right"),
-            Finding::from_error("broker", &"no way: lost; check it", "events wait", "-"),
-            Finding::from_error("broker", &"no way out", "events wait", "ask").downgrade(),
+            Finding::from_diagnosis("broker", Diagnosis::new("no way; lost", "check it"), "events wait", "-"),
+            Finding::from_diagnosis("broker", Diagnosis::without_remedy("no way out"), "events wait", "ask")
+                .downgrade(),
         ];
         assert_eq!(
             list(&findings),
             "ok      clock          right\n\
-             ERROR   broker         no way: lost\n                       why: events wait\n                       \
+             ERROR   broker         no way; lost\n                       why: events wait\n                       \
              do: check it\n\
              warning broker         no way out\n                       why: events wait\n                       \
              do: ask\n\

@@ -153,7 +153,7 @@ fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Fin
     match (link.state, &link.last_error) {
         (LinkState::Down | LinkState::Connecting, Some(error)) => {
             let why = format!("nothing is lost: {waiting} events are waiting on disk");
-            let finding = Finding::from_error("lanes", &about(error), &why, "see the pulsar findings below");
+            let finding = Finding::from_error("lanes", &about(error), &why, "see the broker findings below");
             findings.push(finding.lasting(lasted_s("uplink-down")));
         }
         (LinkState::Off, _) => {}
@@ -216,8 +216,15 @@ mod tests {
         let ill =
             json!({ "state": "down", "last_error": "no way; check it", "warning": "deduplication is OFF; run it" });
         let found = said(lane(ill, json!("full; make room")));
-        let outs: Vec<_> = found.iter().skip(1).map(|f| (&*f.check, f.remedy.as_str())).collect();
-        assert_eq!(outs, [("outbox", "make room"), ("lanes", "run it"), ("lanes", "check it")]);
+        let outs: Vec<_> = found.iter().skip(1).map(|f| (&*f.check, f.what.as_str())).collect();
+        assert_eq!(
+            outs,
+            [
+                ("outbox", "lane a: full; make room"),
+                ("lanes", "lane a: deduplication is OFF; run it"),
+                ("lanes", "lane a: no way; check it")
+            ]
+        );
         let mut dead = lane(json!({ "state": "up" }), Value::Null);
         dead["dead_letters"] = json!(3);
         let found = said(dead);
@@ -233,8 +240,8 @@ mod tests {
         let page = json!({ "lanes": [], "summaries": summaries, "problems": problems }).to_string();
         let found = status_findings(&read(&page).unwrap(), None);
         assert!(found[1].what.starts_with("5 raw events are kept, back to 1970-01-01"), "{found:?}");
-        let problems: Vec<_> = found[2..].iter().map(|finding| (finding.level, finding.remedy.as_str())).collect();
-        assert_eq!(problems, [(Level::Warning, "c"), (Level::Error, "c")]);
+        let problems: Vec<_> = found[2..].iter().map(|finding| (finding.level, finding.what.as_str())).collect();
+        assert_eq!(problems, [(Level::Warning, "A: b; c"), (Level::Error, "A: b; c")]);
     }
 
     #[test]

@@ -142,15 +142,14 @@ impl PulsarEndpoint {
         }]
     }
 
-    fn error_finding(&self, check: &'static str, error: &impl ToString, why: &str) -> Finding {
-        let text = match self.section {
-            "uplink" => error.to_string(),
-            section => error
-                .to_string()
-                .replace("uplink.pulsar", &format!("{section}.service"))
-                .replace("uplink.", &format!("{section}.")),
-        };
-        Finding::from_error(check, &text, why, "check the broker's log")
+    fn error_finding(&self, check: &'static str, error: &LinkError, why: &str) -> Finding {
+        let mut finding = Finding::from_diagnosis(check, error.diagnosis(), why, "check the broker's log");
+        let section = self.section;
+        if section != "uplink" {
+            let remedy = finding.remedy.replace("uplink.pulsar", &format!("{section}.service"));
+            finding.remedy = remedy.replace("uplink.", &format!("{section}."));
+        }
+        finding
     }
 }
 

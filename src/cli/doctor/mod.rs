@@ -46,6 +46,8 @@ use tidegate_config::Mode;
 use tidegate_config::cloud::Sink;
 use tidegate_config::mode::LoadedConfig;
 use tidegate_fleet::artifact::Action;
+use tidegate_pulsar::admin_error::AdminError;
+use tidegate_pulsar::wire::LinkError;
 use tidegate_storage::service_user::UserGuard;
 
 pub use self::disk::used_bytes;
@@ -184,8 +186,9 @@ pub fn examine(target: &Target) -> Report {
 
 /// Replaces the advice to start Pulsar, for findings about a standalone's own broker at `port`.
 fn advise_standalone(findings: &mut [Finding], port: u16) {
+    let remedies = [LinkError::CONNECT_REMEDY, AdminError::CONNECT_REMEDY];
     for finding in findings.iter_mut().filter(|finding| finding.what.contains(&format!(":{port}"))) {
-        if ["the broker is running", "is the broker running"].iter().any(|advice| finding.remedy.contains(advice)) {
+        if remedies.iter().any(|remedy| finding.remedy.starts_with(remedy)) {
             finding.remedy = "start `tidegate standalone`, which runs this broker".to_owned();
         }
     }

@@ -62,8 +62,7 @@ fn read_chain(config: &CloudConfig) -> Result<BundleChain, CliError> {
 }
 
 fn unusable(file: &Path, rejection: &Rejection) -> CliError {
-    let text = rejection.to_string();
-    let reason = text.split("; ").next().unwrap_or_default();
+    let reason = rejection.diagnosis().cause;
     CliError::usage(format!("cannot use join.bundle_file {}: {reason}; restore the file", file.display()))
 }
 

@@ -1,5 +1,6 @@
 //! Validates the files that `[identity]` refers to.
 
+use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_config::EdgeConfig;
 use tidegate_identity::{Keys, devices_file};
 
@@ -10,7 +11,7 @@ pub struct FileProblems {
     /// Clients that depend on an invalid file are denied. A running gateway keeps the file's previous version.
     pub errors: Vec<String>,
     /// Files that are valid but probably not what the operator intended.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Diagnosis>,
 }
 
 /// Loads and validates the files that `[identity]` refers to.
@@ -22,7 +23,7 @@ pub fn check_identity_files(config: &EdgeConfig) -> FileProblems {
         Some(Ok(devices)) if devices.is_empty() && identity.jwt_key_file.is_none() => {
             files
                 .warnings
-                .push("identity.devices_file lists no devices yet; run `tidegate devices add NAME`".to_owned());
+                .push(Diagnosis::new("identity.devices_file lists no devices yet", "run `tidegate devices add NAME`"));
         }
         Some(Ok(_)) | None => {}
     }

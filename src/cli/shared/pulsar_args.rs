@@ -37,10 +37,7 @@ pub struct ServiceUrlError {
 }
 
 pub fn service_url(url: &str) -> Result<Address, ServiceUrlError> {
-    Address::parse(url).map_err(|error| {
-        let cause = error.to_string().split("; ").next().unwrap_or_default().to_owned();
-        ServiceUrlError { cause }
-    })
+    Address::parse(url).map_err(|error| ServiceUrlError { cause: error.diagnosis().cause })
 }
 
 impl PulsarArgs {

@@ -1,5 +1,6 @@
 //! Observability: logging, metrics, trace spans and link status.
 
+pub mod diagnosis;
 pub mod limit;
 pub mod log_throttle;
 pub mod logs;

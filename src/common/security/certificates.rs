@@ -11,6 +11,7 @@ use rustls_pki_types::pem::{self, PemObject as _};
 use serde::Serialize;
 use tokio::sync::watch;
 
+use crate::observe::diagnosis::Diagnosis;
 use crate::observe::metrics::Metrics;
 use crate::sys::tasks::Tasks;
 
@@ -68,17 +69,19 @@ impl Expiry {
         (self.not_after_s - now_s).div_euclid(DAY_S)
     }
 
-    /// Returns an error message if a certificate has expired or is not valid yet.
-    pub fn validity_error(&self, now_s: i64) -> Option<String> {
+    /// Returns the problem if a certificate has expired or is not valid yet.
+    pub fn validity_error(&self, now_s: i64) -> Option<Diagnosis> {
         let file = self.file.display();
         if now_s > self.not_after_s {
-            return Some(format!("the certificate {file} has expired ({} days ago); renew it", -self.days_left(now_s)));
+            let cause = format!("the certificate {file} has expired ({} days ago)", -self.days_left(now_s));
+            return Some(Diagnosis::new(cause, "renew it"));
         }
-        (now_s < self.not_before_s).then(|| {
-            format!("the certificate {file} is not valid yet (it becomes valid in {} h); check this machine's clock", {
-                (self.not_before_s - now_s) / 3600 + 1
-            })
-        })
+        if now_s < self.not_before_s {
+            let hours = (self.not_before_s - now_s) / 3600 + 1;
+            let cause = format!("the certificate {file} is not valid yet (it becomes valid in {hours} h)");
+            return Some(Diagnosis::new(cause, "check this machine's clock"));
+        }
+        None
     }
 
     /// Returns how urgent it is to renew the certificate, from 0 (not urgent) to 4 (expired).
@@ -205,8 +208,8 @@ mod tests {
         let urgencies = [30, 21, 8, 7, 2, 1, 0, -1].map(|day| expiry.urgency(at(day)));
         assert_eq!(urgencies, [0, 1, 1, 2, 2, 3, 3, 4]);
         assert_eq!(expiry.validity_error(at(1)), None);
-        assert!(expiry.validity_error(at(-3)).unwrap().contains("has expired (3 days ago)"));
-        assert!(expiry.validity_error(0).unwrap().contains("clock"));
+        assert!(expiry.validity_error(at(-3)).unwrap().cause.contains("has expired (3 days ago)"));
+        assert!(expiry.validity_error(0).unwrap().remedy.unwrap().contains("clock"));
         assert_eq!(Expiry::of(Path::new("a.pem"), &[]), None);
     }
 

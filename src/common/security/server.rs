@@ -247,7 +247,7 @@ impl TlsState {
 impl LoadedTls {
     fn validity_errors(&self, clock: &Clock) -> Vec<String> {
         let now_s = clock.unix_ms() / 1000;
-        self.expiries.iter().filter_map(|expiry| expiry.validity_error(now_s)).collect()
+        self.expiries.iter().filter_map(|expiry| expiry.validity_error(now_s)).map(|error| error.to_string()).collect()
     }
 }
 

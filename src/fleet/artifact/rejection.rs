@@ -1,95 +1,215 @@
 //! Errors for signed messages that a gateway rejects, each with its cause and remedy. `[pure]`
 
+use std::fmt;
+
 use super::digest::Sha256Digest;
 use super::envelope::PayloadKind;
 use super::keys::KeyId;
 use super::role::Role;
 use crate::assignment_number::{AssignmentNumber, NEW_EPOCH};
 use tidegate_common::event::time::Timestamp;
+use tidegate_common::observe::diagnosis::Diagnosis;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    #[error("the configuration message is {bytes} bytes, but the limit is {bytes_max}; make the document smaller")]
-    TooLarge { bytes: usize, bytes_max: usize },
-    #[error(
-        "the configuration message is invalid: {why}; push it with \"tidegate config push\" from a compatible version"
-    )]
-    InvalidMessage { why: String },
-    #[error(
-        "the {what} cannot be read: {why}; create it again with a tidegate version that is compatible with this \
-         gateway"
-    )]
-    Malformed { what: PayloadKind, why: String },
-    #[error("the {wanted} is signed with the wrong payload type {found:?}; sign it as {:?}", wanted.media_type())]
-    WrongType { wanted: PayloadKind, found: String },
-    #[error("the {what} is not signed; sign it with a key that this gateway trusts ({})", Role::of(*what).key())]
-    Unsigned { what: PayloadKind },
-    #[error(
-        "the {what} is signed only by {}, which this gateway does not trust; sign it with a key from {}, or add the \
-         key there",
-        key_list(keys), Role::of(*what).key()
-    )]
-    UnknownKey { what: PayloadKind, keys: Vec<String> },
-    #[error("the {what} is signed by {key}, which is {}; sign it with a key from \
-         {}", is.article(), Role::of(*what).key())]
-    WrongRole { what: PayloadKind, key: KeyId, is: Role },
-    #[error("the {what} is signed by {key}, which is revoked; sign it again with another key")]
-    RevokedKey { what: PayloadKind, key: KeyId },
-    #[error(
-        "the signature by {key} does not match the {what}, which was modified after signing; get it again from its \
-         source"
-    )]
-    BadSignature { what: PayloadKind, key: KeyId },
-    #[error(
-        "the {what} is for gateway {for_gateway:?}, but this gateway is {this_gateway:?}; check for two gateways with \
-         the same name"
-    )]
-    ForeignGateway { what: PayloadKind, for_gateway: String, this_gateway: String },
-    #[error("configuration assignment {number} was already accepted; no action is needed")]
-    Replayed { number: AssignmentNumber },
-    #[error("assignment {number} is older than the accepted assignment {accepted}; after a restore, {NEW_EPOCH}")]
-    Older { number: AssignmentNumber, accepted: AssignmentNumber },
-    #[error("assignment {number} differs from the accepted one with the same number; after a restore, {NEW_EPOCH}")]
-    NumberReused { number: AssignmentNumber },
-    #[error(
-        "assignment {number} is from an earlier epoch than the gateway's trust bundle (epoch {epoch}); if this lasts, \
-         {NEW_EPOCH}"
-    )]
-    EpochClosed { number: AssignmentNumber, epoch: u64 },
-    #[error(
-        "{what} {number} is from a later epoch than the trust bundle (epoch {epoch}); it is accepted once the newest \
-         bundle has arrived"
-    )]
-    EpochUnknown { what: PayloadKind, number: AssignmentNumber, epoch: u64 },
-    #[error("the {what} expired at {expires_at} (the time is now {now}); create and sign it again")]
-    Expired { what: PayloadKind, expires_at: Timestamp, now: Timestamp },
-    #[error("the message assigns configuration version {version} but does not include that document; push it again")]
-    DocumentMissing { version: u64 },
-    #[error("the configuration document's SHA-256 is {found}, but {assigned} was expected; push it again")]
-    DigestMismatch { assigned: Sha256Digest, found: Sha256Digest },
-    #[error(
-        "the configuration document has version {found}, but the cloud assigned version {assigned}; assign it again \
-         with the correct version"
-    )]
-    VersionMismatch { assigned: u64, found: u64 },
+    TooLarge {
+        bytes: usize,
+        bytes_max: usize,
+    },
+    InvalidMessage {
+        why: String,
+    },
+    Malformed {
+        what: PayloadKind,
+        why: String,
+    },
+    WrongType {
+        wanted: PayloadKind,
+        found: String,
+    },
+    Unsigned {
+        what: PayloadKind,
+    },
+    UnknownKey {
+        what: PayloadKind,
+        keys: Vec<String>,
+    },
+    WrongRole {
+        what: PayloadKind,
+        key: KeyId,
+        is: Role,
+    },
+    RevokedKey {
+        what: PayloadKind,
+        key: KeyId,
+    },
+    BadSignature {
+        what: PayloadKind,
+        key: KeyId,
+    },
+    ForeignGateway {
+        what: PayloadKind,
+        for_gateway: String,
+        this_gateway: String,
+    },
+    Replayed {
+        number: AssignmentNumber,
+    },
+    Older {
+        number: AssignmentNumber,
+        accepted: AssignmentNumber,
+    },
+    NumberReused {
+        number: AssignmentNumber,
+    },
+    EpochClosed {
+        number: AssignmentNumber,
+        epoch: u64,
+    },
+    EpochUnknown {
+        what: PayloadKind,
+        number: AssignmentNumber,
+        epoch: u64,
+    },
+    Expired {
+        what: PayloadKind,
+        expires_at: Timestamp,
+        now: Timestamp,
+    },
+    DocumentMissing {
+        version: u64,
+    },
+    DigestMismatch {
+        assigned: Sha256Digest,
+        found: Sha256Digest,
+    },
+    VersionMismatch {
+        assigned: u64,
+        found: u64,
+    },
     /// The document is not valid TOML, or its `[document]` table is invalid.
-    #[error("the configuration document cannot be read:\n{why}")]
-    Document { why: String },
-    #[error(
-        "trust bundle {version} does not follow the accepted bundle {accepted}, as after a restore of the server; sign \
-         new ones with \"tidegate keys bundle\" and the spare root key until one is accepted"
-    )]
-    BundleOlder { version: u64, accepted: u64 },
-    #[error("trust bundle {version} {change}, which only the spare root key may do; sign it with that key")]
-    BundleNeedsSpare { version: u64, change: &'static str },
-    #[error(
-        "device list {version} is not newer than the accepted list {accepted}; repeat the change, and if that fails, \
-         {NEW_EPOCH}"
-    )]
-    DeviceListOlder { version: AssignmentNumber, accepted: AssignmentNumber },
+    Document {
+        why: String,
+    },
+    BundleOlder {
+        version: u64,
+        accepted: u64,
+    },
+    BundleNeedsSpare {
+        version: u64,
+        change: &'static str,
+    },
+    DeviceListOlder {
+        version: AssignmentNumber,
+        accepted: AssignmentNumber,
+    },
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.diagnosis())
+    }
 }
 
 impl Rejection {
+    pub fn diagnosis(&self) -> Diagnosis {
+        match self {
+            Self::TooLarge { bytes, bytes_max } => Diagnosis::new(
+                format!("the configuration message is {bytes} bytes, but the limit is {bytes_max}"),
+                "make the document smaller",
+            ),
+            Self::InvalidMessage { why } => Diagnosis::new(
+                format!("the configuration message is invalid: {why}"),
+                "push it with \"tidegate config push\" from a compatible version",
+            ),
+            Self::Malformed { what, why } => Diagnosis::new(
+                format!("the {what} cannot be read: {why}"),
+                "create it again with a tidegate version that is compatible with this gateway",
+            ),
+            Self::WrongType { wanted, found } => Diagnosis::new(
+                format!("the {wanted} is signed with the wrong payload type {found:?}"),
+                format!("sign it as {:?}", wanted.media_type()),
+            ),
+            Self::Unsigned { what } => Diagnosis::new(
+                format!("the {what} is not signed"),
+                format!("sign it with a key that this gateway trusts ({})", Role::of(*what).key()),
+            ),
+            Self::UnknownKey { what, keys } => Diagnosis::new(
+                format!("the {what} is signed only by {}, which this gateway does not trust", key_list(keys)),
+                format!("sign it with a key from {}, or add the key there", Role::of(*what).key()),
+            ),
+            Self::WrongRole { what, key, is } => Diagnosis::new(
+                format!("the {what} is signed by {key}, which is {}", is.article()),
+                format!("sign it with a key from {}", Role::of(*what).key()),
+            ),
+            Self::RevokedKey { what, key } => Diagnosis::new(
+                format!("the {what} is signed by {key}, which is revoked"),
+                "sign it again with another key",
+            ),
+            Self::BadSignature { what, key } => Diagnosis::new(
+                format!("the signature by {key} does not match the {what}, which was modified after signing"),
+                "get it again from its source",
+            ),
+            Self::ForeignGateway { what, for_gateway, this_gateway } => Diagnosis::new(
+                format!("the {what} is for gateway {for_gateway:?}, but this gateway is {this_gateway:?}"),
+                "check for two gateways with the same name",
+            ),
+            Self::Replayed { number } => {
+                Diagnosis::new(format!("configuration assignment {number} was already accepted"), "no action is needed")
+            }
+            Self::Older { number, accepted } => Diagnosis::new(
+                format!("assignment {number} is older than the accepted assignment {accepted}"),
+                format!("after a restore, {NEW_EPOCH}"),
+            ),
+            Self::NumberReused { number } => Diagnosis::new(
+                format!("assignment {number} differs from the accepted one with the same number"),
+                format!("after a restore, {NEW_EPOCH}"),
+            ),
+            Self::EpochClosed { number, epoch } => Diagnosis::new(
+                format!("assignment {number} is from an earlier epoch than the gateway's trust bundle (epoch {epoch})"),
+                format!("if this lasts, {NEW_EPOCH}"),
+            ),
+            Self::EpochUnknown { what, number, epoch } => Diagnosis::new(
+                format!("{what} {number} is from a later epoch than the trust bundle (epoch {epoch})"),
+                "it is accepted once the newest bundle has arrived",
+            ),
+            Self::Expired { what, expires_at, now } => Diagnosis::new(
+                format!("the {what} expired at {expires_at} (the time is now {now})"),
+                "create and sign it again",
+            ),
+            Self::DocumentMissing { version } => Diagnosis::new(
+                format!("the message assigns configuration version {version} but does not include that document"),
+                "push it again",
+            ),
+            Self::DigestMismatch { assigned, found } => Diagnosis::new(
+                format!("the configuration document's SHA-256 is {found}, but {assigned} was expected"),
+                "push it again",
+            ),
+            Self::VersionMismatch { assigned, found } => Diagnosis::new(
+                format!("the configuration document has version {found}, but the cloud assigned version {assigned}"),
+                "assign it again with the correct version",
+            ),
+            Self::Document { why } => {
+                Diagnosis::without_remedy(format!("the configuration document cannot be read:\n{why}"))
+            }
+            Self::BundleOlder { version, accepted } => Diagnosis::new(
+                format!(
+                    "trust bundle {version} does not follow the accepted bundle {accepted}, as after a restore of the \
+                     server"
+                ),
+                "sign new ones with \"tidegate keys bundle\" and the spare root key until one is accepted",
+            ),
+            Self::BundleNeedsSpare { version, change } => Diagnosis::new(
+                format!("trust bundle {version} {change}, which only the spare root key may do"),
+                "sign it with that key",
+            ),
+            Self::DeviceListOlder { version, accepted } => Diagnosis::new(
+                format!("device list {version} is not newer than the accepted list {accepted}"),
+                format!("repeat the change, and if that fails, {NEW_EPOCH}"),
+            ),
+        }
+    }
+
     /// Fails if `expires_at` has passed. Skips the check if `now` is `None` (clock not trusted).
     pub(super) fn check_expiry(
         what: PayloadKind,

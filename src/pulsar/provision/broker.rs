@@ -2,6 +2,7 @@
 //! changed. `[pure]`
 
 use serde_json::{Map, Value};
+use tidegate_common::observe::diagnosis::Diagnosis;
 
 /// Warning threshold for how long a broker's deduplication remembers an inactive producer, in minutes.
 ///
@@ -62,38 +63,46 @@ impl BrokerSettings {
     }
 
     /// Returns a warning with a remedy for each setting that can lose or duplicate events.
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<Diagnosis> {
         let mut all = Vec::new();
         if let Some(minutes) = self.inactivity_minutes.filter(|&n| n <= INACTIVITY_MINUTES_LOW) {
-            all.push(format!(
-                "the broker forgets a gateway that is offline for {minutes} minutes, and then stores its resent \
-                 events twice: set brokerDeduplicationProducerInactivityTimeoutMinutes=43200 (30 days) in \
-                 broker.conf"
+            all.push(Diagnosis::new(
+                format!(
+                    "the broker forgets a gateway that is offline for {minutes} minutes, and then stores its resent \
+                     events twice"
+                ),
+                "set brokerDeduplicationProducerInactivityTimeoutMinutes=43200 (30 days) in broker.conf",
             ));
         }
         if let Some(producers) = self.producers_max.filter(|&n| n <= PRODUCERS_LOW) {
-            all.push(format!(
-                "the broker remembers {producers} producers per topic; with more gateways than that it stores repeated \
-                 events twice: set brokerDeduplicationMaxNumberOfProducers=30000 in broker.conf"
+            all.push(Diagnosis::new(
+                format!(
+                    "the broker remembers {producers} producers per topic; with more gateways than that it stores \
+                     repeated events twice"
+                ),
+                "set brokerDeduplicationMaxNumberOfProducers=30000 in broker.conf",
             ));
         }
         if let Some(seconds) = self.ttl_seconds.filter(|&n| n > 0) {
-            all.push(format!(
-                "the broker drops unconsumed events after {seconds} s: set ttlDurationDefaultInSeconds=0"
+            all.push(Diagnosis::new(
+                format!("the broker drops unconsumed events after {seconds} s"),
+                "set ttlDurationDefaultInSeconds=0",
             ));
         }
         if let Some(minutes) = self.subscription_minutes.filter(|&n| n > 0) {
-            all.push(format!(
-                "the broker deletes the cloud's subscription and its backlog if no cloud process runs for {minutes} \
-                 minutes: set subscriptionExpirationTimeMinutes=0"
+            all.push(Diagnosis::new(
+                format!(
+                    "the broker deletes the cloud's subscription and its backlog if no cloud process runs for \
+                     {minutes} minutes"
+                ),
+                "set subscriptionExpirationTimeMinutes=0",
             ));
         }
         if self.evicts_backlog {
-            all.push(
-                "the broker drops the oldest events of a backlog over its limit: \
-                 set backlogQuotaDefaultRetentionPolicy=producer_request_hold"
-                    .to_owned(),
-            );
+            all.push(Diagnosis::new(
+                "the broker drops the oldest events of a backlog over its limit",
+                "set backlogQuotaDefaultRetentionPolicy=producer_request_hold",
+            ));
         }
         all
     }

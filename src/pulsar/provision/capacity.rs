@@ -5,6 +5,7 @@ use super::desired::DesiredSetup;
 use super::observe::Observed;
 use crate::names::Shard;
 use crate::shard::{GATEWAYS_MAX, GATEWAYS_PLANNED};
+use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_config::EPISODES_LANE;
 
 /// Share of a limit from which there is a warning, in percent.
@@ -13,8 +14,8 @@ const WARN_PERCENT: usize = 80;
 /// Least interval of the cache eviction in a large fleet. Pulsar's default is 10.
 const EVICTION_MS: i64 = 1000;
 
-/// Returns a warning, "; " and a remedy for each limit that the present or the planned fleet comes close to.
-pub fn warnings(desired: &DesiredSetup, observed: &Observed) -> Vec<String> {
+/// Returns a warning for each limit that the present or the planned fleet comes close to.
+pub fn warnings(desired: &DesiredSetup, observed: &Observed) -> Vec<Diagnosis> {
     if observed.version.as_deref().is_some_and(is_embedded) {
         return Vec::new();
     }
@@ -25,24 +26,22 @@ pub fn warnings(desired: &DesiredSetup, observed: &Observed) -> Vec<String> {
     let max = GATEWAYS_MAX.max(2 * planned);
     let mut all = Vec::new();
     if is_near(present, max) {
-        all.push(format!(
-            "the fleet has {present} gateways, and joining slows down beyond {max}; run \"tidegate broker provision \
-             --gateways {}\"",
-            (2 * present).next_multiple_of(GATEWAYS_MAX)
+        all.push(Diagnosis::new(
+            format!("the fleet has {present} gateways, and joining slows down beyond {max}"),
+            format!("run \"tidegate broker provision --gateways {}\"", (2 * present).next_multiple_of(GATEWAYS_MAX)),
         ));
     }
     let Some(broker) = &observed.broker else { return all };
     if desired.last_shard != Shard::FIRST && broker.matches_wildcards == Some(false) {
-        all.push(
-            "each gateway needs its own permission on the lanes, so joining slows down as the fleet grows; set \
-             authorizationAllowWildcardsMatching=true in broker.conf, and provision again"
-                .to_owned(),
-        );
+        all.push(Diagnosis::new(
+            "each gateway needs its own permission on the lanes, so joining slows down as the fleet grows",
+            "set authorizationAllowWildcardsMatching=true in broker.conf, and provision again",
+        ));
     }
     if desired.last_shard != Shard::FIRST && broker.eviction_ms.is_some_and(|ms| ms < EVICTION_MS) {
-        all.push(format!(
-            "the broker spends much of its time looking through the caches of idle topics; set \
-             managedLedgerCacheEvictionIntervalMs={EVICTION_MS} in broker.conf"
+        all.push(Diagnosis::new(
+            "the broker spends much of its time looking through the caches of idle topics",
+            format!("set managedLedgerCacheEvictionIntervalMs={EVICTION_MS} in broker.conf"),
         ));
     }
     let limit = |max: Option<i64>, count| usize::try_from(max?).ok().filter(|max| is_near(count, *max));
@@ -51,17 +50,15 @@ pub fn warnings(desired: &DesiredSetup, observed: &Observed) -> Vec<String> {
     let partitions = configured.filter_map(|topic| topic.partitions).min().unwrap_or(1);
     let producers = gateways.div_ceil(partitions as usize);
     if let Some(max) = limit(broker.producers_max, producers) {
-        all.push(format!(
-            "{producers} gateways share a partition, and the broker's deduplication remembers {max}; set \
-             brokerDeduplicationMaxNumberOfProducers={} in broker.conf",
-            2 * producers
+        all.push(Diagnosis::new(
+            format!("{producers} gateways share a partition, and the broker's deduplication remembers {max}"),
+            format!("set brokerDeduplicationMaxNumberOfProducers={} in broker.conf", 2 * producers),
         ));
     }
     if let Some(max) = limit(broker.connections_max, gateways) {
-        all.push(format!(
-            "{gateways} gateways may connect to one broker, which accepts {max} connections; set \
-             brokerMaxConnections={} in broker.conf",
-            2 * gateways
+        all.push(Diagnosis::new(
+            format!("{gateways} gateways may connect to one broker, which accepts {max} connections"),
+            format!("set brokerMaxConnections={} in broker.conf", 2 * gateways),
         ));
     }
     all
@@ -76,7 +73,8 @@ mod tests {
         let mut desired = DesiredSetup::from_config(&Default::default()).unwrap();
         desired.grow_to(Shard(last));
         let (last_shard, gateways) = (Shard(last), gateways.to_vec());
-        warnings(&desired, &Observed { last_shard, gateways, broker: Some(broker), ..Observed::default() }).join("\n")
+        let all = warnings(&desired, &Observed { last_shard, gateways, broker: Some(broker), ..Observed::default() });
+        all.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Errors of Pulsar connections and requests, with remedies for the operator and a class for metrics. Callers retry all
 //! of them indefinitely, so the next attempt picks up any fix.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,42 +11,43 @@ use super::address::Address;
 use super::frame::WireError;
 use crate::credentials::CredentialsError;
 use tidegate_common::net::{Failure, ProxyError};
+use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_common::security::tls::TlsError;
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LinkError {
-    #[error(
-        "{url:?} is not a service URL ({reason}); set uplink.pulsar to pulsar://host:6650 or pulsar+ssl://host:6651"
-    )]
-    Url { url: String, reason: &'static str },
-    #[error("cannot find the address of {host}: {reason}; check uplink.pulsar and this machine's DNS")]
-    Dns { host: String, reason: String },
-    #[error(
-        "cannot connect to {broker}: {reason}; check that the broker is running there and that no firewall blocks the \
-         connection"
-    )]
-    Connect { broker: String, reason: String },
+    Url {
+        url: String,
+        reason: &'static str,
+    },
+    Dns {
+        host: String,
+        reason: String,
+    },
+    Connect {
+        broker: String,
+        reason: String,
+    },
     /// The HTTP proxy opened no tunnel to `broker`.
-    #[error("{error}")]
-    Proxy { broker: String, error: ProxyError },
+    Proxy {
+        broker: String,
+        error: ProxyError,
+    },
     /// The broker that a topic lookup returned is unreachable.
-    #[error(
-        "the topic's broker {broker} is unreachable: {reason}; if it is running, set advertisedAddress in its \
-         broker.conf to an address that gateways can reach, or set uplink.pulsar to Pulsar's proxy"
-    )]
     OwnerUnreachable {
         /// The broker's host, with the port unless the DNS lookup failed.
         broker: String,
         reason: String,
     },
-    #[error("TLS handshake with {broker} failed: {reason}; {advice}")]
-    Tls { broker: String, reason: String, advice: &'static str, is_rejection: bool },
+    Tls {
+        broker: String,
+        reason: String,
+        advice: &'static str,
+        is_rejection: bool,
+    },
     /// A CA certificate, client certificate or key cannot be loaded.
-    #[error("{0}; check uplink.ca_file")]
     Trust(Arc<TlsError>),
-    #[error("{0}; check uplink.{key}", key = .0.key())]
     Credentials(Arc<CredentialsError>),
-    #[error("timeout at broker {broker}: {step} took longer than {} ms", limit.as_millis())]
     Timeout {
         broker: String,
         /// The operation that timed out, such as "connecting".
@@ -53,17 +55,19 @@ pub enum LinkError {
         limit: Duration,
     },
     /// The peer or the operating system closed the connection.
-    #[error("connection to {broker} lost: {reason}")]
-    Lost { broker: String, reason: String },
-    #[error("received nothing from {broker} for {} s; closing the connection", silence.as_secs())]
-    Silent { broker: String, silence: Duration },
+    Lost {
+        broker: String,
+        reason: String,
+    },
+    Silent {
+        broker: String,
+        silence: Duration,
+    },
     /// The received bytes do not follow Pulsar's binary protocol.
-    #[error(
-        "invalid response from {broker}: {reason}; check that this is the broker's binary port (usually 6650, TLS \
-         6651) and that no captive portal or proxy that inspects TLS intercepts the connection"
-    )]
-    Protocol { broker: String, reason: String },
-    #[error("broker {broker} refused {what}: {message} ({code:?}){}", advice(*code, message))]
+    Protocol {
+        broker: String,
+        reason: String,
+    },
     Refused {
         broker: String,
         /// The subject of the request, such as "the connection".
@@ -73,7 +77,6 @@ pub enum LinkError {
         message: String,
     },
     /// The broker closed our producer or consumer because the topic is moving, or was deleted or terminated.
-    #[error("{broker} closed the {what} of {topic}: the topic is moving to another broker, or was unloaded or deleted")]
     Closed {
         broker: String,
         /// Either "producer" or "consumer".
@@ -81,22 +84,26 @@ pub enum LinkError {
         topic: String,
     },
     /// The operator has moved the topic to the cluster at `to` (blue/green migration).
-    #[error(
-        "the cluster of {broker} has migrated to {to}; set uplink.pulsar to the new cluster (docs/reference/pulsar.md)"
-    )]
-    Migrated { broker: String, to: Address },
-    #[error(
-        "the cluster of {broker} has migrated, but did not provide a usable new address; set uplink.pulsar \
-         to the new cluster, or repeat the migration with a service URL for TLS"
-    )]
-    MigratedWithoutAddress { broker: String },
-    #[error(
-        "found no configuration for this gateway on {broker}, so this may be the wrong cluster; correct \
-         uplink.pulsar, or assign the configuration again if the cluster lost it"
-    )]
-    NoAssignment { broker: String },
-    #[error("lookup of {topic} was redirected more than {limit} times; check the brokers' advertised addresses")]
-    Redirects { topic: String, limit: usize },
+    Migrated {
+        broker: String,
+        to: Address,
+    },
+    MigratedWithoutAddress {
+        broker: String,
+    },
+    NoAssignment {
+        broker: String,
+    },
+    Redirects {
+        topic: String,
+        limit: usize,
+    },
+}
+
+impl fmt::Display for LinkError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.diagnosis())
+    }
 }
 
 impl From<TlsError> for LinkError {
@@ -125,69 +132,140 @@ pub fn is_exclusive(words: &str) -> bool {
     words.contains("has an existing exclusive producer")
 }
 
-/// Returns the remedy for a broker error, starting with "; ", or an empty string if there is none.
-fn advice(code: ServerError, words: &str) -> &'static str {
+/// Returns the remedy for a broker error.
+fn advice(code: ServerError, words: &str) -> Option<&'static str> {
     use ServerError as E;
-    match code {
+    let remedy = match code {
         E::ProducerBusy if is_exclusive(words) => {
-            "; another client has locked this topic, perhaps a stolen gateway: run `tidegate doctor` on the server"
+            "another client has locked this topic, perhaps a stolen gateway: run `tidegate doctor` on the server"
         }
         E::ProducerBusy | E::ConsumerBusy if is_limit(words) => {
-            "; raise maxProducersPerTopic or maxConsumersPerTopic (broker.conf, or the topic and namespace \
+            "raise maxProducersPerTopic or maxConsumersPerTopic (broker.conf, or the topic and namespace \
              policies), or, if gateways share an address, maxSameAddressProducersPerTopic or \
              maxSameAddressConsumersPerTopic"
         }
         E::NotAllowedError if words.contains("number of connections") => {
-            "; raise brokerMaxConnections in broker.conf, or brokerMaxConnectionsPerIp if gateways share an address"
+            "raise brokerMaxConnections in broker.conf, or brokerMaxConnectionsPerIp if gateways share an address"
         }
         E::MetadataError if words.contains("ncryption is required") || words.contains("must be encrypted") => {
-            "; gateways do not encrypt messages, so run `pulsar-admin namespaces set-encryption-required --disable`"
+            "gateways do not encrypt messages, so run `pulsar-admin namespaces set-encryption-required --disable`"
         }
         E::IncompatibleSchema => {
-            "; events have no schema, so run `pulsar-admin namespaces set-schema-validation-enforce --disable`"
+            "events have no schema, so run `pulsar-admin namespaces set-schema-validation-enforce --disable`"
         }
-        E::TopicNotFound | E::MetadataError => "; if the topic does not exist, run `tidegate broker provision`",
+        E::TopicNotFound | E::MetadataError => "if the topic does not exist, run `tidegate broker provision`",
         E::AuthenticationError => {
-            "; a joined gateway renews its token by itself. Otherwise check uplink.token, uplink.token_file or \
+            "a joined gateway renews its token by itself. Otherwise check uplink.token, uplink.token_file or \
              uplink.certificate_file: the credentials are missing, expired or for another cluster"
         }
         // Brokers check permissions first, so a client without one cannot learn whether the topic exists.
         E::AuthorizationError => {
-            "; a joined gateway gets its permissions by itself, unless it is revoked. Otherwise grant the missing \
+            "a joined gateway gets its permissions by itself, unless it is revoked. Otherwise grant the missing \
              permission to the token's role (docs/reference/security.md). If the topic was deleted, so were its \
              permissions: run `tidegate broker provision` and `tidegate broker access grant`"
         }
         E::ProducerBusy => {
-            "; another process uses this gateway's identity (a copied disk?), or the broker has not dropped our \
+            "another process uses this gateway's identity (a copied disk?), or the broker has not dropped our \
              previous connection yet, which takes up to a minute. The gateway takes a new producer name after \
              uplink.busy_timeout"
         }
         E::ConsumerBusy => {
-            "; another process consumes with this gateway's identity (a copied disk?), or the broker has not dropped \
+            "another process consumes with this gateway's identity (a copied disk?), or the broker has not dropped \
              our previous connection yet, which takes seconds, or up to a minute on older brokers"
         }
         E::ProducerBlockedQuotaExceededError if words.contains("its share") => {
-            "; delivery continues once the cloud has read the backlog and the hour has passed, or raise broker.disk_max"
+            "delivery continues once the cloud has read the backlog and the hour has passed, or raise broker.disk_max"
         }
         E::ProducerBlockedQuotaExceededError | E::ProducerBlockedQuotaExceededException => {
-            "; the topic's backlog quota is exceeded: check for a subscription that is not consuming"
+            "the topic's backlog quota is exceeded: check for a subscription that is not consuming"
         }
         E::ServiceNotReady | E::PersistenceError | E::UnknownError => {
-            "; the broker is not ready, which is usually temporary"
+            "the broker is not ready, which is usually temporary"
         }
-        E::NotAllowedError => "; see the policies of the topic and its namespace (maxMessageSize)",
+        E::NotAllowedError => "see the policies of the topic and its namespace (maxMessageSize)",
         E::TopicTerminatedError => {
-            "; the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate broker \
+            "the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate broker \
              provision`. Pulsar 5 also terminates a topic that it turns into a scalable topic, which Tidegate cannot \
              use"
         }
-        E::TooManyRequests if words.contains("its share") => "; too many gateways use this role: give each its own",
-        E::TooManyRequests => "; the broker is overloaded, which is usually temporary",
-        _ => "",
-    }
+        E::TooManyRequests if words.contains("its share") => "too many gateways use this role: give each its own",
+        E::TooManyRequests => "the broker is overloaded, which is usually temporary",
+        _ => return None,
+    };
+    Some(remedy)
 }
 
 impl LinkError {
+    pub const CONNECT_REMEDY: &str =
+        "check that the broker is running there and that no firewall blocks the connection";
+
+    pub fn diagnosis(&self) -> Diagnosis {
+        match self {
+            Self::Url { url, reason } => Diagnosis::new(
+                format!("{url:?} is not a service URL ({reason})"),
+                "set uplink.pulsar to pulsar://host:6650 or pulsar+ssl://host:6651",
+            ),
+            Self::Dns { host, reason } => Diagnosis::new(
+                format!("cannot find the address of {host}: {reason}"),
+                "check uplink.pulsar and this machine's DNS",
+            ),
+            Self::Connect { broker, reason } => {
+                Diagnosis::new(format!("cannot connect to {broker}: {reason}"), Self::CONNECT_REMEDY)
+            }
+            Self::Proxy { error, .. } => Diagnosis::new(&error.problem, &error.remedy),
+            Self::OwnerUnreachable { broker, reason } => Diagnosis::new(
+                format!("the topic's broker {broker} is unreachable: {reason}"),
+                "if it is running, set advertisedAddress in its broker.conf to an address that gateways can \
+                 reach, or set uplink.pulsar to Pulsar's proxy",
+            ),
+            Self::Tls { broker, reason, advice, .. } => {
+                Diagnosis::new(format!("TLS handshake with {broker} failed: {reason}"), *advice)
+            }
+            Self::Trust(error) => Diagnosis::new(error.to_string(), "check uplink.ca_file"),
+            Self::Credentials(error) => Diagnosis::new(error.to_string(), format!("check uplink.{}", error.key())),
+            Self::Timeout { broker, step, limit } => Diagnosis::without_remedy(format!(
+                "timeout at broker {broker}: {step} took longer than {} ms",
+                limit.as_millis()
+            )),
+            Self::Lost { broker, reason } => {
+                Diagnosis::without_remedy(format!("connection to {broker} lost: {reason}"))
+            }
+            Self::Silent { broker, silence } => Diagnosis::without_remedy(format!(
+                "received nothing from {broker} for {} s; closing the connection",
+                silence.as_secs()
+            )),
+            Self::Protocol { broker, reason } => Diagnosis::new(
+                format!("invalid response from {broker}: {reason}"),
+                "check that this is the broker's binary port (usually 6650, TLS 6651) and that no captive portal \
+                 or proxy that inspects TLS intercepts the connection",
+            ),
+            Self::Refused { broker, what, code, message } => Diagnosis {
+                cause: format!("broker {broker} refused {what}: {message} ({code:?})"),
+                remedy: advice(*code, message).map(str::to_owned),
+            },
+            Self::Closed { broker, what, topic } => Diagnosis::without_remedy(format!(
+                "{broker} closed the {what} of {topic}: the topic is moving to another broker, or was unloaded or \
+                     deleted"
+            )),
+            Self::Migrated { broker, to } => Diagnosis::new(
+                format!("the cluster of {broker} has migrated to {to}"),
+                "set uplink.pulsar to the new cluster (docs/reference/pulsar.md)",
+            ),
+            Self::MigratedWithoutAddress { broker } => Diagnosis::new(
+                format!("the cluster of {broker} has migrated, but did not provide a usable new address"),
+                "set uplink.pulsar to the new cluster, or repeat the migration with a service URL for TLS",
+            ),
+            Self::NoAssignment { broker } => Diagnosis::new(
+                format!("found no configuration for this gateway on {broker}, so this may be the wrong cluster"),
+                "correct uplink.pulsar, or assign the configuration again if the cluster lost it",
+            ),
+            Self::Redirects { topic, limit } => Diagnosis::new(
+                format!("lookup of {topic} was redirected more than {limit} times"),
+                "check the brokers' advertised addresses",
+            ),
+        }
+    }
+
     /// Returns the error's class, for use as a metric label.
     pub fn class(&self) -> &'static str {
         use ServerError as E;

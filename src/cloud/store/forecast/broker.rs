@@ -5,6 +5,7 @@ use serde::Deserialize;
 use super::{GROWTH_WINDOW_MS_MAX, GROWTH_WINDOW_MS_MIN, Growth, MINUTE_MS, in_words, megabytes_per_day};
 use tidegate_api::status::{Prediction, PredictionSubject};
 use tidegate_common::event::Timestamp;
+use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_config::CloudConfig;
@@ -70,11 +71,19 @@ pub fn measure(config: &CloudConfig, now_ms: i64) -> Result<Vec<Partition>, Meas
 }
 
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.diagnosis())]
 pub enum MeasureError {
-    #[error("pulsar.admin is not set; set it to the address of the admin API")]
     NoAdmin,
-    #[error(transparent)]
     Admin(#[from] AdminError),
+}
+
+impl MeasureError {
+    pub fn diagnosis(&self) -> Diagnosis {
+        match self {
+            Self::NoAdmin => Diagnosis::new("pulsar.admin is not set", "set it to the address of the admin API"),
+            Self::Admin(error) => error.diagnosis(),
+        }
+    }
 }
 
 /// Returns how the embedded broker grows while its disk has room.

@@ -119,9 +119,9 @@ impl<'c> Forecast<'c> {
                 broker::predict(self.config, partitions, room_bytes)
             }
             Err(error) => {
-                let error = error.to_string();
-                let (cause, remedy) = error.split_once("; ").unwrap_or((&error, "check pulsar.admin"));
-                unknown(PredictionSubject::Broker, "the broker keeps events", cause, remedy)
+                let diagnosis = error.diagnosis();
+                let remedy = diagnosis.remedy.as_deref().unwrap_or("check pulsar.admin");
+                unknown(PredictionSubject::Broker, "the broker keeps events", &diagnosis.cause, remedy)
             }
         });
         let outlook = self.disks.values().find(|disk| disk.history.is_some()).map(Disk::outlook);

@@ -170,10 +170,7 @@ impl Gateway {
     pub fn status_line(&self) -> impl Fn() -> String + Send + use<> {
         let outbox = self.outbox.clone();
         let links = self.links.clone();
-        move || {
-            let line = status_line::edge_line(&outbox.status(), &links.snapshot());
-            status_line::with_membership(line, links.membership())
-        }
+        move || status_line::edge_line(&outbox.status(), &links.snapshot(), links.membership())
     }
 
     /// Shuts down in order: ingest first, which finishes and commits in-flight requests, then the uplink, and the

@@ -5,9 +5,22 @@ use std::collections::BTreeMap;
 use tidegate_common::observe::status::{LinkState, LinkStatus, MembershipStatus};
 use tidegate_storage::outbox::LaneStatus;
 
-/// Formats the status line: whether events are accepted, the size of the backlog, and the state of the uplink.
-pub fn edge_line(lanes: &[LaneStatus], links: &BTreeMap<String, LinkStatus>) -> String {
-    format!("{}; {}; {}", describe_ingest(lanes), describe_backlog(lanes), describe_uplink(links))
+/// Formats the status line: whether events are accepted, the size of the backlog, the state of the uplink, and why
+/// the gateway cannot join or renew its credentials.
+pub fn edge_line(
+    lanes: &[LaneStatus],
+    links: &BTreeMap<String, LinkStatus>,
+    membership: Option<MembershipStatus>,
+) -> String {
+    let problem = membership.and_then(|status| status.problem);
+    let mut parts = vec![describe_ingest(lanes), describe_backlog(lanes)];
+    if links.values().any(|link| link.state != LinkState::Off) {
+        parts.push(describe_uplink(links));
+    } else if problem.is_none() {
+        parts.push("no uplink is configured".to_owned());
+    }
+    parts.extend(problem);
+    parts.join("; ")
 }
 
 fn describe_ingest(lanes: &[LaneStatus]) -> String {
@@ -37,21 +50,12 @@ fn describe_uplink(links: &BTreeMap<String, LinkStatus>) -> String {
             None => format!("lane {lane} is connecting"),
         };
     }
-    if links.values().all(|link| link.state == LinkState::Off) {
-        return "no uplink is configured".to_owned();
-    }
     for (lane, link) in links {
         if let Some(limit) = &link.paused_by {
             return format!("lane {lane} is paused: {limit}");
         }
     }
     "link up".to_owned()
-}
-
-/// Adds why the gateway cannot join or renew its credentials, if it cannot.
-pub fn with_membership(line: String, membership: Option<MembershipStatus>) -> String {
-    let Some(problem) = membership.and_then(|status| status.problem) else { return line };
-    format!("{}; {problem}", line.trim_end_matches("; no uplink is configured"))
 }
 
 #[cfg(test)]
@@ -76,7 +80,7 @@ mod tests {
 
     #[test]
     fn gateway_status_line_shows_backlog_and_its_cause() {
-        let says = |lanes: &[LaneStatus], links, line: &str| assert_eq!(edge_line(lanes, &links), line);
+        let says = |lanes: &[LaneStatus], links, line: &str| assert_eq!(edge_line(lanes, &links, None), line);
         says(&[lane(0, None)], BTreeMap::new(), "accepting events; no backlog; no uplink is configured");
         says(&[lane(0, None)], link(LinkState::Up, Some("old")), "accepting events; no backlog; link up");
         says(

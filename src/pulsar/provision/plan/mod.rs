@@ -18,6 +18,7 @@ use super::desired::{ClusterEndpoint, DesiredSetup, Namespace, Topic};
 use super::observe::{Observed, Policies};
 use crate::admin::{Change, Verb, encode};
 use crate::names;
+use tidegate_common::observe::diagnosis::Diagnosis;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProvisionPlan {
@@ -28,8 +29,8 @@ pub struct ProvisionPlan {
     pub waiting: Vec<ClusterNote>,
     /// Differences from the configuration that are deliberately left unchanged.
     pub notes: Vec<ClusterNote>,
-    /// Settings that can lose events, but that provisioning does not change.
-    pub warnings: Vec<ClusterNote>,
+    /// Settings that can lose events, but that provisioning does not change. Each cause starts with its cluster.
+    pub warnings: Vec<Diagnosis>,
 }
 
 /// One admin request to one cluster, with its description.
@@ -110,8 +111,8 @@ impl<'a> Planner<'a> {
         self.plan.notes.push(ClusterNote { cluster: self.cluster().name.clone(), text });
     }
 
-    fn warn(&mut self, text: String) {
-        self.plan.warnings.push(ClusterNote { cluster: self.cluster().name.clone(), text });
+    fn warn(&mut self, warning: Diagnosis) {
+        self.plan.warnings.push(warning.with_context(&self.cluster().name));
     }
 
     /// Adds the steps that register every other Pulsar cluster with this cluster for geo-replication. The cluster's own
@@ -245,17 +246,24 @@ impl<'a> Planner<'a> {
     /// deliberately.
     fn risks(&mut self, name: &str, existing: &Policies) {
         if let Some(seconds) = existing.message_ttl_in_seconds.filter(|&n| n > 0) {
-            self.warn(format!("{name} drops unconsumed events after {seconds} s: remove its message TTL"));
+            self.warn(Diagnosis::new(
+                format!("{name} drops unconsumed events after {seconds} s"),
+                "remove its message TTL",
+            ));
         }
         if let Some(minutes) = existing.subscription_expiration_time_minutes.filter(|&n| n > 0) {
-            self.warn(format!(
-                "{name} deletes the cloud's subscription and its backlog if no cloud process runs for {minutes} \
-                 minutes: remove its subscription expiration time"
+            self.warn(Diagnosis::new(
+                format!(
+                    "{name} deletes the cloud's subscription and its backlog if no cloud process runs for {minutes} \
+                     minutes"
+                ),
+                "remove its subscription expiration time",
             ));
         }
         if existing.backlog_quota_map.values().any(|q| q.policy == "consumer_backlog_eviction") {
-            self.warn(format!(
-                "{name} drops the oldest events of a backlog over its quota: use producer_request_hold instead"
+            self.warn(Diagnosis::new(
+                format!("{name} drops the oldest events of a backlog over its quota"),
+                "use producer_request_hold instead",
             ));
         }
     }
@@ -371,26 +379,22 @@ impl<'a> Planner<'a> {
                 }
             }
             for (other, backlog) in stuck {
-                self.warn(format!(
-                    "{backlog} events of {name} wait for {other}, and replication is not connected: check that the \
-                     brokers of {} reach {other}'s service URL, trust its CA and have a token for it",
-                    here.name
-                ));
+                self.warn(Diagnosis::new(format!("{backlog} events of {name} wait for {other}, and replication is not connected"), format!("check that the brokers of {} reach {other}'s service URL, trust its CA and have a token for it", here.name)));
             }
         }
     }
 
     fn broker(&mut self, observed: &Observed) {
         if observed.is_migrated {
-            self.warn(
-                "the cluster has migrated and sends gateways to its successor; once the cloud has read every topic to \
-                 its end, set pulsar.service and pulsar.admin to the new cluster (docs/reference/pulsar.md)"
-                    .to_owned(),
-            );
+            self.warn(Diagnosis::new(
+                "the cluster has migrated and sends gateways to its successor",
+                "once the cloud has read every topic to its end, set pulsar.service and pulsar.admin to the new \
+                 cluster (docs/reference/pulsar.md)",
+            ));
         }
-        capacity::warnings(self.desired, observed).into_iter().for_each(|text| self.warn(text));
+        capacity::warnings(self.desired, observed).into_iter().for_each(|warning| self.warn(warning));
         match &observed.broker {
-            Some(broker) => broker.warnings().into_iter().for_each(|text| self.warn(text)),
+            Some(broker) => broker.warnings().into_iter().for_each(|warning| self.warn(warning)),
             None => self.note(
                 "the token may not read the broker's settings; check \
                  brokerDeduplicationProducerInactivityTimeoutMinutes and brokerDeduplicationMaxNumberOfProducers \

@@ -293,7 +293,7 @@ fn provisioning_waits_until_geo_replication_has_begun_on_every_partition() {
     seen[0].topics.get_mut("telemetry").unwrap().replicators = vec![there(false, 3), there(true, 5)];
     let plan_now = plan(&desired, &seen).unwrap();
     assert_eq!(plan_now.waiting, vec![]);
-    assert!(plan_now.warnings[0].text.starts_with("3 events of telemetry wait for c1"), "{plan_now:?}");
+    assert!(plan_now.warnings[0].cause.starts_with("c0: 3 events of telemetry wait for c1"), "{plan_now:?}");
 }
 
 #[test]
@@ -311,7 +311,7 @@ fn provisioning_warns_about_low_broker_defaults() {
             "ttlDurationDefaultInSeconds":"0","backlogQuotaDefaultRetentionPolicy":"consumer_backlog_eviction",
             "backlogQuotaDefaultLimitBytes":"-1"}"#,
     );
-    assert_eq!(high.warnings(), Vec::<String>::new());
+    assert_eq!(high.warnings(), []);
 }
 
 #[test]
