@@ -284,6 +284,20 @@ fn postgres_with_unsuitable_encoding_is_rejected_with_remedy() {
     });
 }
 
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_tables_of_another_version_are_refused_and_stay_untouched() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = Postgres::start();
+    database.sql("create table tidegate_schema as select 'events' as name, 4 as version");
+    database.sql("grant all on tidegate_schema to public");
+    let nowhere = format!("service = \"pulsar://127.0.0.1:{}\"", free_port());
+    let mut cloud = Cloud::start_at(&nowhere, "t", &["telemetry"], dir.path(), &database.sink());
+    cloud.wait_for("/v1/status", |status| status["lanes"][0]["problems"].to_string().contains("has schema version 4"));
+    assert_eq!(database.sql("select version from tidegate_schema"), "4");
+    assert_eq!(database.sql("select count(*) from pg_tables where tablename like 'events%'"), "0");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_cloud_lane_acknowledges_nothing_and_spares_other_lanes() {
     let broker = Broker::start();

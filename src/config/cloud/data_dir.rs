@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Broker, CloudConfig, FilesSink, History, Sink};
+use super::history::History;
+use super::{Broker, CloudConfig, FilesSink, Sink};
 use crate::syntax::reader::{ConfigReader, KeyPath};
 use crate::syntax::table::{key, section};
 use crate::syntax::value_types::FilePath;

@@ -245,7 +245,7 @@ impl LinkError {
             },
             Self::Closed { broker, what, topic } => Diagnosis::without_remedy(format!(
                 "{broker} closed the {what} of {topic}: the topic is moving to another broker, or was unloaded or \
-                     deleted"
+                 deleted"
             )),
             Self::Migrated { broker, to } => Diagnosis::new(
                 format!("the cluster of {broker} has migrated to {to}"),

@@ -2,7 +2,7 @@
 //!
 //! The file has two slots of fixed size, which are overwritten in turn. So a full disk cannot prevent a write, and a
 //! power cut leaves one slot intact. It is written at start and stop, before the first event is sent, and when the
-//! clock is set or the true time arrives. Periods that no longer fit are in a second file, so that an event which is kept for
+//! clock is set or the true time arrives. Periods that no longer fit are in a second file, so that an event kept for
 //! years keeps its time.
 //!
 //! Architecture invariant: a period is on disk before its first event is committed, and a correction before the first

@@ -324,13 +324,16 @@ impl ChunkReader for GroupBytes {
 }
 
 fn check_version(footer: &ParquetMetaData) -> io::Result<()> {
-    match footer_value(footer, VERSION_KEY) {
-        None | Some(VERSION) => Ok(()),
-        Some(found) => Err(io::Error::new(
-            io::ErrorKind::Unsupported,
-            format!("the file has format version {found}, but this Tidegate reads only {VERSION}; upgrade it"),
-        )),
-    }
+    let found = match footer_value(footer, VERSION_KEY) {
+        Some(VERSION) => return Ok(()),
+        Some(found) => format!("format version {found}"),
+        // The caller reports a file of another program.
+        None if footer_value(footer, CHECKSUMS_KEY).is_none() => return Ok(()),
+        None => "no format version".to_owned(),
+    };
+    let text =
+        format!("the file has {found}, but this Tidegate reads only version {VERSION}; run the one that wrote it");
+    Err(io::Error::new(io::ErrorKind::Unsupported, text))
 }
 
 /// Returns `None` unless the footer is one of ours. A later release may have added columns at the end.

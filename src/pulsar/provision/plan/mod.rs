@@ -379,7 +379,14 @@ impl<'a> Planner<'a> {
                 }
             }
             for (other, backlog) in stuck {
-                self.warn(Diagnosis::new(format!("{backlog} events of {name} wait for {other}, and replication is not connected"), format!("check that the brokers of {} reach {other}'s service URL, trust its CA and have a token for it", here.name)));
+                self.warn(Diagnosis::new(
+                    format!("{backlog} events of {name} wait for {other}, and replication is not connected"),
+                    format!(
+                        "check that the brokers of {} reach {other}'s service URL, trust its CA and have a token \
+                         for it",
+                        here.name
+                    ),
+                ));
             }
         }
     }

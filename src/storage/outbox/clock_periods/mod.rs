@@ -19,7 +19,7 @@ pub const ARCHIVED_MAX: usize = 4096;
 /// Maximum number of settings that are remembered from the previous boot.
 pub const FORMER_SETTINGS_MAX: usize = 8;
 
-/// A smaller change of the clock begins no period. With [`ERROR_MS_MAX`], this keeps events within 2 s of the true time.
+/// A smaller change of the clock begins no period. With [`ERROR_MS_MAX`], events stay within 2 s of the true time.
 const STEP_MS_MAX: u64 = 500;
 /// A smaller error of the clock is not corrected.
 const ERROR_MS_MAX: u64 = 1500;
