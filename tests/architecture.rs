@@ -108,14 +108,19 @@ fn code(path: &Path) -> String {
 }
 
 #[test]
+fn no_code_cuts_the_remedy_out_of_an_error() {
+    let cuts = |path: &PathBuf| {
+        let code = code(path);
+        ["split(\"; \")", "split_once(\"; \")", "find(\"; \")"].iter().any(|call| code.contains(call))
+    };
+    let wrong: Vec<PathBuf> = sources(Path::new("src")).into_iter().filter(cuts).collect();
+    assert!(wrong.is_empty(), "use a Diagnosis in {wrong:?}");
+}
+
+#[test]
 fn gateway_is_never_called_a_node() {
-    /// Files in which it is the word of ONNX, Sparkplug, Node.js or QEMU, or that read old events.
-    const EXEMPT: [&str; 16] = [
-        "cloud/store/sinks/clickhouse/mod.rs",
-        "cloud/store/sinks/postgres/schema.rs",
-        "cloud/store/sinks/recovery.rs",
-        "cloud/store/stored/event.rs",
-        "cloud/store/stored/row.rs",
+    /// Files in which it is the word of ONNX, Sparkplug, Node.js or QEMU.
+    const EXEMPT: [&str; 9] = [
         "edge/decode/payload",
         "edge/analytics/inference/graph.rs",
         "edge/analytics/inference/leaf_folding.rs",
@@ -124,8 +129,6 @@ fn gateway_is_never_called_a_node() {
         "edge/analytics/inference/trees.rs",
         "mqtt/broker",
         "readings/series/formats.rs",
-        "readings/series/mod.rs",
-        "storage/outbox/runs.rs",
         "storage/testing",
     ];
     let src = Path::new("src");

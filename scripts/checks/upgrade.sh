@@ -3,7 +3,8 @@
 #
 # usage: scripts/checks/upgrade.sh [COMMIT]
 #
-# The default is the last release before this commit. Until there is one, it is the commit that froze the formats.
+# The default is the last release before this commit. Until there is one, it is the last commit that changed a
+# sample of a format, because nothing reads the files of the builds before it.
 # With TIDEGATE_TEST_EARLIER_BINARY, that program is used instead of a build.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -11,7 +12,7 @@ cd "$(dirname "$0")/../.."
 
 default_commit() {
   git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null ||
-    git log --diff-filter=A --format=%H -- docs/reference/formats.md | tail -n 1
+    git log -1 --first-parent --format=%H -- tests/data/formats
 }
 
 if [ -z "${TIDEGATE_TEST_EARLIER_BINARY:-}" ]; then

@@ -1,4 +1,4 @@
-//! A problem's cause and its remedy as two values, for callers that show them apart or know a better remedy. [pure]
+//! A problem's cause and its remedy as two values, for callers that need them apart. `[pure]`
 
 use std::fmt;
 

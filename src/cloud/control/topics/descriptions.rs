@@ -44,10 +44,11 @@ impl MessageKind {
 
     /// Returns `None` for a kind that a later release has added.
     pub(super) fn of(entry: &Entry) -> Result<Option<Self>, UnknownFormatError> {
-        if entry.property(FORMAT).is_some_and(|format| format != FORMAT_VERSION) {
-            return Err(UnknownFormatError);
+        let kind = Self::ALL.into_iter().find(|kind| entry.key.as_deref() == Some(kind.key()));
+        match (entry.property(FORMAT), kind) {
+            (Some(FORMAT_VERSION), _) | (None, None) => Ok(kind),
+            _ => Err(UnknownFormatError),
         }
-        Ok(Self::ALL.into_iter().find(|kind| entry.key.as_deref() == Some(kind.key())))
     }
 
     pub(super) fn message(
@@ -224,6 +225,7 @@ mod tests {
     fn unknown_key_is_skipped_but_unknown_version_never_is() {
         let kind_of = |key, version: &str| MessageKind::of(&entry(key, &[(FORMAT, version.to_owned())]));
         assert_eq!(kind_of("later", FORMAT_VERSION), Ok(None));
+        assert_eq!(MessageKind::of(&entry("change", &[])), Err(UnknownFormatError));
         for key in MessageKind::ALL.map(MessageKind::key).into_iter().chain(["later"]) {
             assert_eq!(kind_of(key, "1"), Err(UnknownFormatError));
             assert_eq!(kind_of(key, "3"), Err(UnknownFormatError));
