@@ -3,6 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib/need.sh
+. scripts/lib/deb.sh
 
 usage() {
   cat <<'HELP'
@@ -68,9 +69,6 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir "$work/out"
 
-# TARGET: prints the command that runs the target's programs on this machine.
-runner() { if [ "$1" = "$(uname -m)" ]; then echo env; else echo "qemu-${1/armv7/arm}-static"; fi; }
-
 # OWNER TAR-ARGUMENT…: runs tar so that the archive does not depend on the user, the clock or the order of files on disk.
 pack() {
   tar --format=gnu --sort=name --mtime="@$SOURCE_DATE_EPOCH" --mode=u=rwX,go=rX,a-s --numeric-owner --owner="$1" --group="$1" "${@:2}"
@@ -107,18 +105,6 @@ make_rootfs() {
   gzip -9n <"$root.tar" >"$work/out/$1-rootfs.tar.gz"
 }
 
-# TARGET TRIPLE PROGRAM: cargo-deb takes the program and its pages from a target directory.
-make_deb() {
-  local built=$work/target/$2/release
-  install -D "$3" "$built/tidegate"
-  mkdir "$built/man" "$built/completions"
-  "$(runner "$1")" "$3" --completions bash >"$built/completions/tidegate"
-  "$(runner "$1")" "$3" --man "$built/man" >/dev/null
-  gzip -9n "$built"/man/*.1
-  CARGO_TARGET_DIR=$work/target cargo deb --quiet --locked --no-build --no-strip --variant static --target "$2" \
-    --output "$work/out/" >/dev/null
-}
-
 build_programs() {
   local target options
   for target in "${targets[@]}"; do
@@ -149,26 +135,24 @@ if [ -n "$sign" ]; then
 fi
 
 # Find missing tools before the builds, which take minutes.
-need python3=python3 readelf=binutils cc=build-essential
-need_rust
-need_cargo_deb
+need dpkg-deb=dpkg
 for target in "${targets[@]}"; do need "$(runner "$target")=qemu-user-static"; done
 if [ -z "$programs" ]; then
+  need python3=python3 readelf=binutils cc=build-essential
+  need_rust
   programs=dist
   build_programs
 fi
 
 for target in "${targets[@]}"; do
   program=$programs/tidegate-$target name=tidegate-$version-$target
-  triple=$target-unknown-linux-gnu
-  [ "$target" != armv7 ] || triple+=eabihf
   for variant in $(printf '%s\n' "${!VARIANTS[@]}" | sort); do
     check_program "$target" "$programs/$variant-$target" "${VARIANTS[$variant]}"
     make_archive "$variant-$version-$target" "$programs/$variant-$target"
     cp "$programs/$variant-$target.cdx.json" "$work/out/$variant-$version-$target.cdx.json"
   done
   make_rootfs "$name" "$program"
-  make_deb "$target" "$triple" "$program"
+  make_deb "$program" "$target" "$version" "$work/out"
 done
 cp deploy/install.sh "$work/out"
 [ -n "$unsigned" ] || sign_files "$work/out"

@@ -90,7 +90,7 @@ fn has_anchor(page: &Path, anchor: &str) -> bool {
 #[test]
 fn documentation_links_resolve() {
     let top = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(PathBuf::from);
-    for page in files("docs", "md").into_iter().chain(top).chain(files("deploy", "md")) {
+    for page in ["docs", "deploy", "examples", "scripts"].into_iter().flat_map(|dir| files(dir, "md")).chain(top) {
         let text = fs::read_to_string(&page).unwrap();
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
         for link in links.filter(|link| !link.contains("://")) {

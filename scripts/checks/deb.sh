@@ -5,6 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
+. scripts/lib/deb.sh
 command -v dpkg >/dev/null 2>&1 || { echo "not checked: the Debian package (dpkg is not installed)"; exit 0; }
 need strip=binutils shellcheck=shellcheck
 tidegate=$(realpath "${1:-target/debug/tidegate}")
@@ -14,18 +15,18 @@ checks=0
 ok() { checks=$((checks + 1)); echo "ok: $*"; }
 no() { echo "FAILED: $*" >&2; cat "$work/out" >&2; exit 1; }
 
-shellcheck -s sh deploy/debian/*
-shellcheck -x scripts/checks/deb.sh
+shellcheck -s sh deploy/debian/{postinst,prerm,postrm}
+shellcheck -x scripts/checks/deb.sh scripts/lib/deb.sh
 ok "shellcheck"
 
 # Strip the debug binary to keep the package small.
 strip -o "$work/tidegate" "$tidegate" 2>/dev/null || cp "$tidegate" "$work/tidegate"
 mkdir -p "$work/1" "$work/2" "$work/bin"
-quick_deb "$work/tidegate" --output "$work/1/"
-quick_deb "$work/tidegate" --output "$work/2/" --deb-version 99.0.0-1
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
+make_deb "$work/tidegate" "$(uname -m)" "$version" "$work/1" -Znone
+make_deb "$work/tidegate" "$(uname -m)" 99.0.0 "$work/2" -Znone
 [ "$(dpkg-deb --field "$work"/1/*.deb Version)" = "$version-1" ] || no "version"
-ok "$(basename "$work"/1/*.deb): $(($(stat -c %s "$work"/1/*.deb) / 1024)) KiB, Depends: $(dpkg-deb --field "$work"/1/*.deb Depends)"
+ok "$(basename "$work"/1/*.deb): $(($(stat -c %s "$work"/1/*.deb) / 1024)) KiB"
 
 root=$work/root
 mkdir -p "$root/var/lib/dpkg/info" "$root/var/lib/dpkg/updates" "$root/run/systemd/system"
@@ -36,10 +37,10 @@ echo "\$*" >>"$work/calls"
 STUB
 chmod +x "$work/bin/systemctl"
 touch "$work/calls"
-# Without a chroot, the maintainer scripts get DPKG_ROOT. --force-depends is needed because the new root has no libc6.
+# Without a chroot, the maintainer scripts get DPKG_ROOT.
 package() {
   : >"$work/calls"
-  PATH="$work/bin:$PATH" dpkg --root="$root" --force-script-chrootless --force-not-root --force-depends --log=/dev/null "$@" >"$work/out" 2>&1 || no "dpkg $*"
+  PATH="$work/bin:$PATH" dpkg --root="$root" --force-script-chrootless --force-not-root --force-unsafe-io --log=/dev/null "$@" >"$work/out" 2>&1 || no "dpkg $*"
 }
 called() { [ "$(cat "$work/calls")" = "$1" ] || no "unexpected systemctl calls: $(cat "$work/calls")"; }
 

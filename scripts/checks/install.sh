@@ -6,6 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
+. scripts/lib/ports.sh
 need curl=curl shellcheck=shellcheck python3=python3
 [ -z "${CI:-}" ] || need systemd-analyze=systemd
 tidegate=$(realpath "${1:-target/debug/tidegate}")
@@ -87,7 +88,7 @@ export INSTALL_PAUSE=0.2 ROOT=$root MANAGER=$work/manager PATH="$work/bin:$PATH"
 
 # --- test helpers
 
-free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
+reserve_ports
 ok() { checks=$((checks + 1)); echo "ok: $*"; }
 no() { echo "FAILED: $*" >&2; exit 1; }
 installer() { deploy/install.sh --root "$root" --service systemd "$@" >"$work/out" 2>&1; }
@@ -100,13 +101,13 @@ exits() {
 }
 says() { grep -q -e "$1" "$work/out" || no "the installer did not print: $1"; }
 same() { cmp -s "$1" "$2" || no "$1 differs from $2"; }
-edge=http://127.0.0.1:$(free_port)
-cloud=http://127.0.0.1:$(free_port)
+edge=http://127.0.0.1:${ports[0]}
+cloud=http://127.0.0.1:${ports[1]}
 # Posts an event and checks that its sequence number equals the total number of events posted.
 posted=0
 post() {
   posted=$((posted + 1))
-  curl -fsS -m 5 -H 'content-type: application/json' -d '{"n":1}' "$edge/v1/devices/d/events" | grep -q "\"last\":$posted}" || no "event $posted did not get sequence number $posted"
+  curl -fsS -m 30 -H 'content-type: application/json' -d '{"n":1}' "$edge/v1/devices/d/events" | grep -q "\"last\":$posted}" || no "event $posted did not get sequence number $posted"
 }
 
 # Test binaries: two different working ones, and several broken ones.
@@ -304,7 +305,7 @@ exits 0 --role cloud --uninstall --purge --start
 same "$program" "$work/v2"
 [ ! -e "$root/var/lib/tidegate-cloud" ] || no "--purge left the cloud's data"
 [ -e "$root/etc/tidegate/edge.toml" ] || no "--purge of the cloud role deleted the edge's configuration"
-curl -fsS -m 5 "$edge/readyz" >/dev/null || no "the edge is no longer running"
+curl -fsS -m 30 "$edge/readyz" >/dev/null || no "the edge is no longer running"
 ok "the cloud role is installed, upgraded without Pulsar and removed without affecting the edge"
 
 exits 0 --role cloud --binary "$work/v2" --service none
@@ -423,7 +424,7 @@ installer --uninstall --purge
 MACHINE
   rm -rf "$MANAGER" && mkdir "$MANAGER" "$work/cover"
   ROOT='' unshare -m --propagation private bash -e "$work/machine" "$work/cover" "${edge#http://}" "$work/v1" "$work/hangs" "$work/v2" \
-    "$(free_port)" "$(free_port)" "$(free_port)" >"$work/out" 2>&1 || no "installation as root"
+    "${ports[2]}" "${ports[3]}" "${ports[4]}" >"$work/out" 2>&1 || no "installation as root"
   ok "as root: user, owners and modes are correct; the service runs as that user and joins; a bad upgrade rolls back; --purge leaves nothing; no binary runs from /tmp"
 else
   echo "not checked: an installation as root (needs root, mount namespaces, and no user tidegate)"

@@ -17,7 +17,7 @@ ok() { checks=$((checks + 1)); echo "ok: $*"; }
 # Helm is not in Debian, but it is in conda-forge.
 PATH=$PATH:$PWD/.work/helm/bin
 if ! has helm && has micromamba; then
-  micromamba create -y -q -p "$PWD/.work/helm" -c conda-forge kubernetes-helm >/dev/null
+  with_lock conda micromamba create -y -q -p "$PWD/.work/helm" -c conda-forge kubernetes-helm >/dev/null
 fi
 has helm || { echo "missing: helm. Install Helm or micromamba, and try again." >&2; exit 64; }
 
@@ -74,10 +74,7 @@ ok "the configured address is used if the probes can reach it, including on IPv6
 
 # ServiceMonitor belongs to the Prometheus operator and is not in the Kubernetes schemas.
 for version in 1.25.0 1.37.0; do
-  for file in "$work"/*.yaml; do
-    [ "$file" != "$work/servicemonitor.yaml" ] || continue
-    "$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k $version "$file"
-  done
+  "$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k $version "$work"/{edge-daemonset,cloud-deployment,kubeedge}.yaml
   ok "the schemas of Kubernetes $version"
 done
 

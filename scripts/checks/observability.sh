@@ -5,6 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
+. scripts/lib/ports.sh
 need curl=curl python3=python3
 tidegate=$(realpath "${1:-target/debug/tidegate}")
 work=$(mktemp -d)
@@ -15,7 +16,7 @@ cleanup() {
   rm -rf "$work"
 }
 trap cleanup EXIT
-free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
+reserve_ports
 checks=0
 ok() { checks=$((checks + 1)); echo "ok: $*"; }
 
@@ -24,7 +25,7 @@ for name in edge cloud models; do cmp "$work/$name.json" "deploy/grafana/$name.j
 ok "the dashboards match the output of make.py"
 
 # Start an edge with TLS and send it a valid and an invalid event, so that its metrics appear.
-edge=127.0.0.1:$(free_port) tls=127.0.0.1:$(free_port) mqtt=127.0.0.1:$(free_port) cloud=127.0.0.1:$(free_port)
+edge=127.0.0.1:${ports[0]} tls=127.0.0.1:${ports[1]} mqtt=127.0.0.1:${ports[2]} cloud=127.0.0.1:${ports[3]}
 "$tidegate" keys server --name localhost --dir "$work/tls" >/dev/null
 cat >"$work/edge.toml" <<TOML
 [gateway]
@@ -44,12 +45,12 @@ mkdir "$work/cloud"
 (cd "$work/cloud" && TIDEGATE_HTTP_LISTEN=$cloud TIDEGATE_PULSAR_SERVICE=pulsar://127.0.0.1:1 exec "$tidegate" cloud) >"$work/cloud.log" 2>&1 &
 pids+=($!)
 # A second cloud process shows the metrics of the embedded broker.
-server=127.0.0.1:$(free_port)
+server=127.0.0.1:${ports[4]}
 mkdir "$work/server"
-printf '[http]\nlisten = "%s"\n[pulsar]\nservice = "embedded"\n[broker]\nlisten = "127.0.0.1:%s"\n' "$server" "$(free_port)" >"$work/server/cloud.toml"
+printf '[http]\nlisten = "%s"\n[pulsar]\nservice = "embedded"\n[broker]\nlisten = "127.0.0.1:%s"\n' "$server" "${ports[5]}" >"$work/server/cloud.toml"
 (cd "$work/server" && exec "$tidegate" cloud --config cloud.toml) >"$work/server.log" 2>&1 &
 pids+=($!)
-answers() { for _ in $(seq 100); do curl -fsS -o /dev/null "$1" 2>/dev/null && return; sleep 0.1; done; tail "$work"/*.log >&2; return 1; }
+answers() { for _ in $(seq 600); do curl -fsS -o /dev/null "$1" 2>/dev/null && return; sleep 0.1; done; tail "$work"/*.log >&2; return 1; }
 answers "http://$edge/readyz"
 answers "http://$cloud/healthz"
 answers "http://$server/healthz"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Makes a release for this machine, checks its files, and installs it without the repository. A tiny static C program stands in
-# for Tidegate, so this takes seconds. check-install.sh and check-deb.sh test the installers with the real program.
+# for Tidegate, so this takes seconds. install.sh and deb.sh in this folder test the installers with the real program.
 # usage: scripts/checks/release.sh
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -146,8 +146,8 @@ refuses 'describes another program' release --out "$work/refused"
 [ ! -e "$work/refused" ] || no "a refused release left files behind"
 ok "a public key, a used directory, a wrong tag and an outdated bill of materials stop the release"
 
-mkdir -p "$work/copy/deploy"
-cp --parents Cargo.toml scripts/release.sh scripts/lib/need.sh "$work/copy"
+mkdir -p "$work/copy"
+cp --parents Cargo.toml scripts/release.sh scripts/lib/{need,deb}.sh "$work/copy"
 printf '#!/bin/sh\necho "build.sh $*"\n' | install /dev/stdin "$work/copy/scripts/build.sh"
 refuses 'is missing; run scripts/build.sh' "$work/copy/scripts/release.sh" "$target" --unsigned
 grep '^build.sh ' "$work/out" | sort |

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Tests Tidegate under a real systemd in a minimal Debian VM (qemu, no KVM needed): installation with deploy/install.sh and with
 # the package, good and bad upgrades by hand and from the center, reload, kill -9, the watchdog, a hung disk and a power cut.
-# The steps that run inside the VM are in check-systemd-inside.sh.
+# The steps that run inside the VM are in systemd-inside.sh.
 # usage: scripts/checks/systemd.sh [TIDEGATE]    (target/debug/tidegate, or a static one)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
+. scripts/lib/deb.sh
 . /etc/os-release
 if [ "$(uname -m)" != x86_64 ] || [ "$ID" != debian ] || [ "$(id -u)" != 0 ]; then
   echo "not checked: a running systemd (needs root on x86-64 Debian to build the VM)"
@@ -31,10 +32,10 @@ fi
 root=$work/root
 cp -a "$base/root" "$root"
 mkdir -p "$root/root/tidegate/dist" "$root/data"
-cp -r deploy config docs "$root/root/tidegate/"
+cp -r deploy scripts config docs "$root/root/tidegate/"
 strip -o "$root/root/tidegate/dist/v1" "$tidegate" 2>/dev/null || cp "$tidegate" "$root/root/tidegate/dist/v1"
 chmod 0755 "$root/root/tidegate/dist/v1"
-quick_deb "$root/root/tidegate/dist/v1" --output "$root/root/tidegate/dist/"
+make_deb "$root/root/tidegate/dist/v1" x86_64 "$("$tidegate" --version | cut -d ' ' -f 2)" "$root/root/tidegate/dist" -Zgzip -z1
 # The data is on a separate disk, so that it can be frozen on its own.
 truncate -s 256M "$work/data.img"
 mke2fs -q -t ext4 "$work/data.img"

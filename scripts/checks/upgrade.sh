@@ -20,11 +20,11 @@ if [ -z "${TIDEGATE_TEST_EARLIER_BINARY:-}" ]; then
   need_rust
   # In a shallow clone, the oldest commit seems to add every file.
   if [ $# = 0 ] && [ "$(git rev-parse --is-shallow-repository)" = true ]; then
-    echo 'check-upgrade.sh: this clone has no history; run git fetch --unshallow --tags' >&2
+    echo 'upgrade.sh: this clone has no history; run git fetch --unshallow --tags' >&2
     exit 64
   fi
   commit=$(git rev-parse --verify "${1:-$(default_commit)}^{commit}")
-  echo "check-upgrade.sh: the earlier build is $(git log -1 --format='%h %s' "$commit")"
+  echo "upgrade.sh: the earlier build is $(git log -1 --format='%h %s' "$commit")"
   earlier=$PWD/target/earlier
   rm -rf "$earlier/source"
   mkdir -p "$earlier/source"

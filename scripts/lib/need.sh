@@ -13,8 +13,20 @@ as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
 can_install() { has apt-get && { [ "$(id -u)" = 0 ] || has sudo; }; }
 
+# with_lock NAME COMMAND …: runs the command while no other script of this user runs one under NAME. Calls may nest.
+with_lock() {
+  if [ "${held_lock:-}" = "$1" ]; then
+    "${@:2}"
+    return
+  fi
+  local held_lock=$1
+  mkdir -p "$tools_dir"
+  # A server that a package starts must not inherit the lock.
+  { flock 9; "${@:2}" 9>&-; } 9>"$tools_dir/$1.lock"
+}
+
 update_package_lists() {
-  as_root apt-get update -q >/dev/null || echo "apt-get update failed; trying with the existing package lists" >&2
+  with_lock apt as_root apt-get update -q >/dev/null || echo "apt-get update failed; trying with the existing package lists" >&2
 }
 
 # is_available PACKAGE: whether apt can install it.
@@ -27,14 +39,20 @@ is_installed() {
   dpkg-query -W -f '${db:Status-Status} ${Architecture}\n' "$1" 2>/dev/null | grep -Eqx "installed ($architecture|all)"
 }
 
+apt_install() {
+  with_lock apt as_root env DEBIAN_FRONTEND=noninteractive \
+    apt-get -o DPkg::Lock::Timeout=600 install -y -qq --no-install-recommends "$@" >/dev/null
+}
+
 # install_packages [PACKAGE …]
 install_packages() {
   [ $# -gt 0 ] || return 0
   if can_install; then
     echo "installing Debian packages: $*" >&2
+    # An update takes seconds, and the lists are often new enough.
+    apt_install "$@" 2>/dev/null && return
     update_package_lists
-    as_root env DEBIAN_FRONTEND=noninteractive \
-      apt-get -o DPkg::Lock::Timeout=600 install -y -qq --no-install-recommends "$@" >/dev/null && return
+    apt_install "$@" && return
   fi
   echo "missing: $* (Debian's package names). Install them, and try again." >&2
   return 64
@@ -91,7 +109,7 @@ try_conda_tool() {
   has micromamba || return
   echo "installing $1 $2 in $tools_dir" >&2
   mkdir -p "$tools_dir/bin"
-  micromamba create -y -q -p "$tools_dir/$1" -c conda-forge "$1>=$2" >/dev/null 2>&1 || return
+  with_lock conda micromamba create -y -q -p "$tools_dir/$1" -c conda-forge "$1>=$2" >/dev/null 2>&1 || return
   ln -sf "$tools_dir/$1/bin/$1" "$tools_dir/bin/"
 }
 
@@ -108,11 +126,12 @@ need_tool() {
 
 need_nextest() { need_tool cargo-nextest 0.9.132; }
 need_cargo_deny() { need_tool cargo-deny 0.19.0; }
-need_cargo_deb() { need_tool cargo-deb 3.8.0; }
 
 # need_server PACKAGE: installs a server that the tests start themselves. A temporary policy-rc.d keeps the package from
 # starting it on the default port. A second argument names the service, if the package does not.
-need_server() {
+need_server() { with_lock apt install_server "$@"; }
+
+install_server() {
   local policy=/usr/sbin/policy-rc.d mine='' result=0
   if can_install && [ ! -e "$policy" ]; then
     printf '#!/bin/sh\nexit 101\n' | as_root install -m 755 /dev/stdin "$policy" && mine=1
@@ -129,16 +148,3 @@ need_mosquitto() { has mosquitto || need_server mosquitto; }
 
 # need_postgres: Debian installs it in a versioned directory.
 need_postgres() { compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || need_server postgresql; }
-
-# quick_deb PROGRAM [OPTION OF cargo-deb …]: packages a program that is already built, for a test.
-quick_deb() {
-  local target
-  need_rust
-  need_cargo_deb
-  need dpkg-shlibdeps=dpkg-dev gzip=gzip
-  target=$(mktemp -d)
-  install -D "$1" "$target/release/tidegate"
-  CARGO_TARGET_DIR=$target cargo deb --quiet --locked --no-build --no-strip --fast --compress-type gzip --compress-system \
-    "${@:2}" >/dev/null
-  rm -rf "$target"
-}

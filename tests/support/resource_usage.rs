@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::fs;
 
-/// Clock ticks per second in /proc/<pid>/stat. Linux has reported 100 to user space on every platform for decades.
+/// Clock ticks per second in `/proc/PID/stat`. Linux has reported 100 to user space on every platform for decades.
 const TICKS: f64 = 100.0;
 
 /// Resource usage of a process so far.
