@@ -383,6 +383,8 @@ covers() {
 if [ "$(id -u)" = 0 ] && covers && ! id tidegate >/dev/null 2>&1; then
   cat >"$work/machine" <<'MACHINE'
 set -euo pipefail
+# This namespace has copies of the mounts of tests that run beside it. They would keep those disks open.
+findmnt -rn -o TARGET | grep -E '/\.tmp|/target/tmp/' | xargs -r umount --lazy 2>/dev/null || true
 mount -t tmpfs tmpfs "$1"
 for dir in /etc /usr/local /var/lib /var/log; do
   mkdir -p "$1$dir/upper" "$1$dir/work"

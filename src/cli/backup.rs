@@ -1,5 +1,7 @@
 //! `tidegate backup`: checks the backup that the running server makes, and creates its key.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

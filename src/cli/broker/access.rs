@@ -1,6 +1,8 @@
 //! `tidegate broker access`: grants and revokes a gateway's permissions in Pulsar, and creates tokens for the embedded
 //! broker.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! `tidegate broker promote`: moves the control plane to another cluster.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::path::PathBuf;
 
 use clap::Args;

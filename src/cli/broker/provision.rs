@@ -1,5 +1,7 @@
 //! `tidegate broker provision`: creates everything that Tidegate needs in Pulsar, on all clusters.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

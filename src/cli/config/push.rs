@@ -1,5 +1,7 @@
 //! `tidegate config push`: signs a document, uploads it to the cloud, and starts its rollout.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 

@@ -1,5 +1,7 @@
 //! `tidegate devices modbus read`: shows a device's registers as every type and in every byte order.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};

@@ -1,5 +1,7 @@
 //! `tidegate devices series`: lists and changes the cloud's `[[series]]` tables, one by one or from a file.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
