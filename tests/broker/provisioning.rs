@@ -195,7 +195,7 @@ fn provisioning_reports_auto_created_topic_and_leaves_it_unchanged() {
 #[ignore = "needs Pulsar"]
 fn provisioning_reports_wrong_address_with_remedy() {
     // Only Pulsar has a service port that can be mistaken for the admin port.
-    let broker = Broker::pulsar_with(Options { name: Some("shared"), ..Options::default() });
+    let broker = Broker::shared_pulsar();
     let mut config = config_for(&broker, "nobody");
     let mut expect = |admin: String, parts: &[&str], code: u8| {
         config.pulsar.admin = admin;

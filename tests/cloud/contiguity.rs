@@ -109,7 +109,7 @@ async fn until(broker: &Broker, lane: &str, wanted: impl Fn(&serde_json::Value) 
 #[ignore = "needs Pulsar"]
 async fn cloud_stores_in_order_messages_pulsar_skipped_when_switching_consumers() {
     // The embedded broker skips nothing.
-    let broker = Broker::pulsar();
+    let broker = Broker::shared_pulsar();
     for round in 0..ROUNDS {
         if takes_over(&broker, &format!("joint-{round}")).await {
             return;

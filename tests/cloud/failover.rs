@@ -1,8 +1,5 @@
 //! Tests cloud processes that share a lane, while they, the database and the broker are killed. Each accepted event must
 //! be in the database once.
-//!
-//! The long version is
-//! `TIDEGATE_TEST_SHARED_EVENTS=5000000 TIDEGATE_TEST_SHARED_FAULTS=30 scripts/test.sh --all four_cloud_processes`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -21,7 +18,7 @@ use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Running, Tidegate, run};
 use crate::support::random::Random;
-use crate::support::{eventually, setting, setup, size, wait_for_count};
+use crate::support::{eventually, setup, size, wait_for_count};
 use tidegate_pulsar::murmur;
 
 /// Events in one request.
@@ -120,8 +117,8 @@ fn disturb(kind: u64, cloud: &mut Cloud, broker: &Broker, database: &mut Postgre
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
-    let faults = setting("TIDEGATE_TEST_SHARED_FAULTS", size(5, 7));
-    let portion = setting("TIDEGATE_TEST_SHARED_EVENTS", size(60_000, 200_000)).div_ceil(4 * (faults + 1));
+    let faults = size(5, 30);
+    let portion = size(12_000_u64, 500_000).div_ceil(4 * (faults + 1));
     let (events, mut random, dir) =
         (4 * portion * (faults + 1), Random::from_environment(), tempfile::tempdir().unwrap());
     let (broker, mut database) = (Broker::start(), Postgres::start());

@@ -4,8 +4,7 @@
 //! [`truth`] what they did. After each step, the [`oracle`] compares that truth with the stored events and with all
 //! that Tidegate says.
 //!
-//! `TIDEGATE_TEST_SEED=1 TIDEGATE_TEST_SEEDS=200 TIDEGATE_TEST_DECKS=2 scripts/test.sh --all --profile campaign for_five_years`
-//! is the long version. A seed repeats the steps, but not their timing.
+//! A seed repeats the steps, but not their timing.
 //!
 //! These faults were planted in the server, and the scenario found them:
 //!
@@ -27,15 +26,13 @@ use std::time::Instant;
 
 use self::actions::Scenario;
 use self::schedule::{GatewayStep, Step};
-use crate::support::setting;
+use crate::support::{seeds, size};
 
 #[test]
 #[ignore = "needs mounts"]
 fn fleet_loses_nothing_and_tells_the_truth_for_five_years() {
-    let first = setting("TIDEGATE_TEST_SEED", 1);
-    let seeds = first..first + setting("TIDEGATE_TEST_SEEDS", 1);
-    let decks = setting("TIDEGATE_TEST_DECKS", 1);
-    let failed: Vec<u64> = seeds.filter(|seed| !passes(*seed, decks)).collect();
+    let decks = size(1, 2);
+    let failed: Vec<u64> = seeds(size(1, 3)).filter(|seed| !passes(*seed, decks)).collect();
     assert!(failed.is_empty(), "the seeds {failed:?} have failed");
 }
 
@@ -48,7 +45,7 @@ fn devices_are_stale_after_their_gateway_has_missed_a_restore() {
 
 /// Prints each step before it is taken, so a failure follows the steps that have led to it.
 fn passes(seed: u64, decks: u64) -> bool {
-    println!("TIDEGATE_TEST_SEED={seed} TIDEGATE_TEST_DECKS={decks} repeats these steps:");
+    println!("the steps of seed {seed}:");
     let begun = Instant::now();
     let mut scenario = Scenario::start();
     let outcome = catch_unwind(AssertUnwindSafe(|| {

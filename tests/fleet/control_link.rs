@@ -418,7 +418,7 @@ fn resident_kib() -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_concurrent_control_links_each_read_their_inbox_and_send_reports() {
-    let links = crate::support::setting("TIDEGATE_LINKS", 50);
+    let links = 50;
     let (broker, client) = shared_in(MANY).await;
     let names: Vec<String> = (0..links).map(|n| format!("many-{n}")).collect();
     for name in &names {

@@ -1,12 +1,12 @@
 //! Measures time, bytes and memory while many gateway processes fetch one model from one broker.
 //!
-//! `TIDEGATE_TEST_MODEL_FLEET=200 TIDEGATE_TEST_BINARY=target/release/tidegate
-//! cargo test --test end_to_end models::many_gateways -- --nocapture`
+//! To measure, set the long size, name an optimized program in `TIDEGATE_TEST_BINARY`, and use `--nocapture`.
 
 use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::support::{size};
 use crate::support::broker::Broker;
 use crate::support::fake_cloud::FakeCloud;
 use crate::support::gateway::Gateway;
@@ -50,7 +50,7 @@ fn start(names: &[String], rest: &str) -> Vec<Gateway> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
-    let count = crate::support::setting("TIDEGATE_TEST_MODEL_FLEET", 4) as usize;
+    let count: usize = size(4, 200);
     let broker = tokio::task::spawn_blocking(Broker::shared).await.unwrap();
     let names: Vec<String> = (0..count).map(|n| format!("gateway-{n}")).collect();
     let refs: Vec<&str> = names.iter().map(String::as_str).collect();

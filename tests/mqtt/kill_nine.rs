@@ -2,15 +2,11 @@
 //!
 //! Every acknowledged message must be in the topic, as seen by Pulsar's own client. QoS 2 messages must reach the topic
 //! and persistent subscribers exactly once.
-//!
-//! `TIDEGATE_TEST_KILL_ROUNDS=60 TIDEGATE_TEST_KILL_PAUSE_MS=4000 TIDEGATE_TEST_KILL_RATE=3000
-//! cargo test --test end_to_end mqtt::kill_nine -- --nocapture` is the long version.
-//! A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of faults.
 
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::binary;
+use crate::support::{binary, size};
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, split};
@@ -26,11 +22,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 const TOPIC: &str = "persistent://tidegate/telemetry/telemetry";
-const ROUNDS_IN_CI: u64 = 6;
-const PAUSE_MS_IN_CI: u64 = 1200;
-const RATE_IN_CI: u64 = 2000;
+const PAUSE_MS_MAX: u64 = 1200;
 
-/// Rounds between kills of the Pulsar broker (0: never). CI runs fewer rounds and leaves this to `kill_nine`.
+/// Rounds between kills of the Pulsar broker. CI runs fewer rounds and leaves this to `kill_nine`.
 ///
 /// A kill under full load occasionally leaves Pulsar 4.0.7 with a ledger that it cannot recover ("Error while
 /// recovering ledger error code: -10", seen once in a long run). The gateway then keeps its events, retries and reports
@@ -44,7 +38,7 @@ const LAG_MAX: u64 = 20_000;
 
 /// Every nth device sometimes requests a clean start. Must be even: those devices use MQTT 5.0, where the new session
 /// is persistent too.
-const FORGETFUL: u64 = 4;
+const FORGETFUL: usize = 4;
 
 /// Retained messages slow down journal compaction, so that kills hit it.
 const RETAINED: u32 = 1500;
@@ -87,7 +81,7 @@ impl Gateway {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
 async fn acknowledged_mqtt_messages_survive_kills_and_qos_2_arrives_once() {
-    let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
+    let rounds = size(6, 100);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     let broker = Broker::start();
@@ -97,13 +91,12 @@ async fn acknowledged_mqtt_messages_survive_kills_and_qos_2_arrives_once() {
     gateway.retain_something().await;
     let subscribers =
         [Subscriber::start(gateway.mqtt, "new", true).await, Subscriber::start(gateway.mqtt, "old", false).await];
-    let rate = crate::support::setting("TIDEGATE_TEST_KILL_RATE", RATE_IN_CI);
     let plan = Plan {
         address: gateway.mqtt,
         devices: 12,
         window: 16,
-        forgetful: crate::support::setting("TIDEGATE_TEST_KILL_FORGETFUL", FORGETFUL) as usize,
-        rate,
+        forgetful: FORGETFUL,
+        rate: size(600, 2000),
         seed: random.seed(),
         refusable: false,
     };
@@ -139,13 +132,11 @@ async fn acknowledged_mqtt_messages_survive_kills_and_qos_2_arrives_once() {
 
 /// Injects one fault and returns how often the gateway was killed.
 async fn disturb(edge: &mut Tidegate, broker: &Broker, round: u64, random: &mut Random) -> u64 {
-    let pause = crate::support::setting("TIDEGATE_TEST_KILL_PAUSE_MS", PAUSE_MS_IN_CI);
-    tokio::time::sleep(Duration::from_millis(random.below(pause))).await;
-    let every = crate::support::setting("TIDEGATE_TEST_KILL_BROKER_EVERY", BROKER_EVERY);
-    let broker_too = every > 0 && round % every == every - 1;
+    tokio::time::sleep(Duration::from_millis(random.below(PAUSE_MS_MAX))).await;
+    let broker_too = round % BROKER_EVERY == BROKER_EVERY - 1;
     if broker_too {
         tokio::task::block_in_place(|| broker.kill9());
-        tokio::time::sleep(Duration::from_millis(random.below(pause))).await;
+        tokio::time::sleep(Duration::from_millis(random.below(PAUSE_MS_MAX))).await;
     }
     let mut kills = 1;
     edge.kill9();
@@ -158,7 +149,7 @@ async fn disturb(edge: &mut Tidegate, broker: &Broker, round: u64, random: &mut 
     }
     edge.restart();
     if broker_too {
-        tokio::time::sleep(Duration::from_millis(random.below(pause))).await;
+        tokio::time::sleep(Duration::from_millis(random.below(PAUSE_MS_MAX))).await;
         tokio::task::block_in_place(|| broker.restart());
     }
     if random.below(2) == 0 {

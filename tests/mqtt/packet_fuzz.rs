@@ -1,12 +1,10 @@
 //! Fuzzes the MQTT decoder: it must not panic or hang, and may only accept packets that the standards allow.
-//!
-//! `TIDEGATE_TEST_FUZZ_CASES` sets the number of cases. A failure prints the seed and case number that reproduce it.
 
 use std::time::Instant;
 
 use crate::support::mqtt_mutator::{self, Case, case};
 use crate::support::random::Random;
-use crate::support::{setting, size};
+use crate::support::{size};
 use bytes::BytesMut;
 use mqtt_protocol_core::mqtt::Arc as CrateArc;
 use mqtt_protocol_core::mqtt::packet::{v3_1_1, v5_0};
@@ -36,7 +34,7 @@ impl Drop for CaseGuard {
         if std::thread::panicking() {
             let Self(seed, number) = self;
             eprintln!(
-                "case {number} of seed {seed}, alone: TIDEGATE_TEST_SEED={seed} TIDEGATE_TEST_FUZZ_FIRST={number} TIDEGATE_TEST_FUZZ_CASES=1"
+                "case {number} of seed {seed} has failed"
             );
         }
     }
@@ -45,11 +43,10 @@ impl Drop for CaseGuard {
 #[test]
 fn mqtt_parser_rejects_fuzzed_packets_or_decodes_them_to_valid_ones() {
     let seed = Random::from_environment().seed();
-    let (first, cases) =
-        (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", size(20_000, 200_000)));
+    let cases: u64 = size(20_000, 200_000);
     let begun = Instant::now();
     let (mut accepted, mut refused, mut reasons) = (0u64, 0u64, std::collections::BTreeMap::new());
-    for number in first..first + cases {
+    for number in 0.. cases {
         let named = CaseGuard(seed, number);
         let outcome = check(&case(seed, number), number);
         accepted += outcome.packets.len() as u64;
@@ -65,8 +62,8 @@ fn mqtt_parser_rejects_fuzzed_packets_or_decodes_them_to_valid_ones() {
     for ((reason, what), count) in &reasons {
         println!("{reason:#04x} {count:>9} {what}");
     }
-    assert!(cases < 20_000 || reasons.len() >= RULES, "the mutator reaches only {} rules", reasons.len());
-    assert!(cases < 10_000 || (accepted > cases / 2 && refused > cases / 2), "the mutator misses its aim");
+    assert!(reasons.len() >= RULES, "the mutator reaches only {} rules", reasons.len());
+    assert!(accepted > cases / 2 && refused > cases / 2, "the mutator misses its aim");
 }
 
 /// Ensures that mutations start from valid packets.

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_fleet::artifact::Sha256Digest;
 
-use crate::support::binary;
+use crate::support::{binary};
 use crate::support::ports::{address_in_network, free_port};
 use crate::support::process::{Tidegate, run};
 
@@ -273,7 +273,7 @@ fn support_bundle_includes_protected_cloud_status_but_not_its_token() {
         let cloud = Server::cloud(&format!("anonymous_view = false\n{more}"));
         let (out, token_file) = (cloud.dir.path().join("bundle.tar.gz"), cloud.dir.path().join("wall.token"));
         fs::write(&token_file, "wall\n").unwrap();
-        let program = std::env::var_os("TIDEGATE_TEST_BINARY").unwrap_or_else(|| binary().into());
+        let program = crate::support::process::program(binary());
         let mut command = Command::new(program);
         command.args(["doctor", "support-bundle", "--config", cloud.process.config(), "--out"]).arg(&out);
         assert!(command.env("TIDEGATE_CLOUD_TOKEN_FILE", &token_file).output().unwrap().status.success());

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prost::encoding::{bytes as message, string, uint64};
 use pulsar::message::proto::{BaseCommand, CommandConnected, base_command::Type};
 
-use crate::support::binary;
+use crate::support::{binary};
 use crate::support::broker::Broker;
 use crate::support::eventually;
 use crate::support::fake_cloud::{FakeCloud, versioned};
@@ -68,7 +68,7 @@ impl Server {
 
 /// Runs a command with environment variables. Returns its exit code and standard error.
 fn run_with(variables: &[(&str, &str)], args: &[&str]) -> (Option<i32>, String) {
-    let program = std::env::var_os("TIDEGATE_TEST_BINARY").unwrap_or_else(|| binary().into());
+    let program = crate::support::process::program(binary());
     let mut command = Command::new(program);
     command.args(args).env_remove("NO_PROXY").env_remove("no_proxy").envs(variables.iter().copied());
     let output = command.output().unwrap();

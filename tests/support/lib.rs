@@ -60,9 +60,12 @@ pub mod trial;
 pub mod uplink;
 pub mod witness;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
+
+use tidegate_common::testing;
 
 /// Returns the program under test, which Cargo has built together with the calling test, benchmark or demo.
 pub fn binary() -> &'static Path {
@@ -126,22 +129,22 @@ pub fn wait_for_count(what: &str, enough: u64, count: impl Fn() -> u64) {
     }
 }
 
-/// Reads a number from the environment, for the long versions of tests.
-pub fn setting(name: &str, default: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")),
-        Err(_) => default,
-    }
+/// Returns `long` if `TIDEGATE_TEST_SIZE` says so, and otherwise `full`. End-to-end tests have no quick size.
+pub fn size<T>(full: T, long: T) -> T {
+    let is_long = testing::size(false, false, true);
+    if is_long { long } else { full }
 }
 
-/// Returns `short`, or `full` if `TIDEGATE_TEST_FULL_SIZES=1` is set, as it is in the nightly workflow.
-pub fn size<T>(short: T, full: T) -> T {
-    if setting("TIDEGATE_TEST_FULL_SIZES", 0) == 0 { short } else { full }
+/// Returns the seeds of `count` histories. They begin at 1, so that each run of CI covers the same steps. At the long
+/// size, they begin at the seed of the run.
+pub fn seeds(count: u64) -> Range<u64> {
+    let first = size(1, testing::seed());
+    first..first + count
 }
 
-/// Returns the path in the environment variable `name`, or `default` in the repository. Panics if it does not exist.
-fn installed(name: &str, default: &str) -> PathBuf {
-    let path = std::env::var_os(name).map_or_else(|| repository().join(default), Into::into);
+/// Returns the path of a tool that `scripts/test.sh` installs in `.work`. Panics if it does not exist.
+fn installed(tool: &str) -> PathBuf {
+    let path = repository().join(".work").join(tool);
     assert!(path.exists(), "{} is missing; run scripts/test.sh --install", path.display());
     path
 }

@@ -2,16 +2,17 @@
 
 use std::process::Command;
 
+use tidegate_common::testing::{CHILD_VARIABLE, child_argument};
+
 /// Returns `true` in a network namespace whose only interface has the packet size of a cellular link. Anywhere else,
 /// runs the current test in such a namespace and returns `false`.
 pub fn is_in_namespace() -> bool {
-    const INSIDE: &str = "TIDEGATE_TEST_IN_NAMESPACE";
-    if std::env::var_os(INSIDE).is_some() {
+    if child_argument().is_some() {
         return true;
     }
     let mut command = Command::new("unshare");
     command.args(["--net", "sh", "-c", "ip link set lo mtu 1430 gso_max_segs 1 up && exec \"$@\"", "sh"]);
-    command.arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
+    command.arg(std::env::current_exe().unwrap()).env(CHILD_VARIABLE, "namespace");
     // The test harness names the thread after the test.
     command.args([std::thread::current().name().unwrap(), "--exact", "--ignored", "--nocapture"]);
     let done = command.output().unwrap();

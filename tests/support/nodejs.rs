@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// Returns the directory that has the packages in its node_modules: `TIDEGATE_TEST_NODE`, or that of scripts/lib/node.sh.
+/// Returns the directory that has the packages in its node_modules. scripts/lib/node.sh installs them.
 pub fn modules() -> PathBuf {
-    super::installed("TIDEGATE_TEST_NODE", ".work/node")
+    super::installed("node")
 }

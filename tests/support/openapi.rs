@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::python::python;
-use super::setting;
+use super::size;
 
 /// Schemathesis checks: no 5xx, and no undocumented status, media type, field or method.
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,\
@@ -21,7 +21,7 @@ def ndjson(context, value):
 /// holds schemathesis options that exclude endless streams.
 pub fn check(url: &str, left_out: &[&str]) {
     let url = format!("{url}/openapi.json");
-    let examples = setting("TIDEGATE_TEST_EXAMPLES", 5).to_string();
+    let examples = size(5, 50).to_string();
     // One worker: in CPython 3.11.7 `ast.parse`, which schemathesis' strategies use, fails now and then ("recursion depth mismatch")
     // when two threads are in it.
     let run =

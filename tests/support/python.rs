@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-/// Returns `TIDEGATE_TEST_PYTHON`, or the interpreter that scripts/lib/python.sh installs.
+/// Returns the interpreter that scripts/lib/python.sh installs.
 pub fn python() -> PathBuf {
-    super::installed("TIDEGATE_TEST_PYTHON", ".work/python/bin/python")
+    super::installed("python/bin/python")
 }

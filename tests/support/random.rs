@@ -9,9 +9,7 @@ pub struct Random {
 impl Random {
     /// The seed is `TIDEGATE_TEST_SEED`, or new at every run and printed.
     pub fn from_environment() -> Self {
-        let fresh = u64::from(std::process::id()) ^ (&raw const *Box::new(0u8)).addr() as u64;
-        let seed = super::setting("TIDEGATE_TEST_SEED", fresh).max(1);
-        println!("seed {seed}: TIDEGATE_TEST_SEED={seed} repeats this schedule");
+        let seed = tidegate_common::testing::seed().max(1);
         Self { seed, state: seed }
     }
 

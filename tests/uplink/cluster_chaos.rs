@@ -1,7 +1,5 @@
 //! Tests repeated failures of the first of two replicating clusters while devices post and the gateway is killed. A
 //! cloud at the second cluster must store every acknowledged event once.
-//!
-//! `TIDEGATE_TEST_FAIL_OVERS=30 scripts/test.sh --all cluster_chaos::` is the long version.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +14,7 @@ use crate::support::oracle::{Arrival, judge};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::wait_for_count;
-use crate::support::{setting, setup, size};
+use crate::support::{setup, size};
 
 /// Partition count of both clusters' topics; matches the cloud's configuration.
 const PARTITIONS: u32 = crate::support::lane_producer::PARTITIONS;
@@ -84,7 +82,7 @@ fn arrives_at(edge: &mut Tidegate, cluster: &str) -> Duration {
 #[test]
 #[ignore = "needs Pulsar"]
 fn each_event_is_stored_once_while_primary_cluster_flaps() {
-    let rounds = setting("TIDEGATE_TEST_FAIL_OVERS", size(1, LOSSES.len() as u64));
+    let rounds = size(1, LOSSES.len() as u64);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     // Replication from the second cluster also goes through the first one's proxy.

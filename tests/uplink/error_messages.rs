@@ -67,7 +67,7 @@ async fn uplink_suggests_provisioning_for_missing_topic_and_recovers() {
 #[ignore = "needs Pulsar"]
 async fn uplink_reports_unusable_pulsar_address_and_delivers_through_the_next() {
     // Only Pulsar has an admin port that can be mistaken for the service port.
-    let broker = Broker::pulsar();
+    let broker = Broker::shared_pulsar();
     broker.create_namespace("address/telemetry");
     broker.create_partitioned_topic("address/telemetry/telemetry", 1);
     let [nobody] = crate::support::ports::free_ports();

@@ -1,9 +1,7 @@
 //! kill -9 of the edge at random moments under load, with a broker restart in every tenth round: every
 //! acknowledged event is in the topic once and in order, as Pulsar's own client counts it.
 //!
-//! `TIDEGATE_TEST_KILL_ROUNDS=200 scripts/test.sh --all acknowledged_events_survive` is the long version.
 //! The test `both_are_killed` kills the embedded broker in every round, and the edge in three of four.
-//! A failing run prints its seed; `TIDEGATE_TEST_SEED=… ` repeats the schedule of faults.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,9 +13,8 @@ use crate::support::oracle::judge;
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
-use crate::support::{setting, setup, size, wait_for_count};
+use crate::support::{setup, size, wait_for_count};
 
-const EMBEDDED_ROUNDS_IN_CI: u64 = 4;
 const DEVICES: usize = 16;
 /// Events per second. Without a limit, the devices would leave a restarting Pulsar too little of the processors.
 const RATE: u64 = 300;
@@ -25,14 +22,14 @@ const RATE: u64 = 300;
 #[test]
 #[ignore = "needs Python"]
 fn acknowledged_events_survive_kills_of_gateway_and_broker() {
-    let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS", size(6, 20));
+    let rounds = size(6, 100);
     campaign(&Broker::start(), rounds, |round, _| (true, round % 10 == 4));
 }
 
 #[test]
 #[ignore = "needs Python"]
 fn gateway_and_embedded_broker_lose_nothing_when_both_are_killed() {
-    let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS", EMBEDDED_ROUNDS_IN_CI);
+    let rounds = size(4, 100);
     campaign(&Broker::embedded(), rounds, |_, random| (random.below(4) > 0, true));
 }
 

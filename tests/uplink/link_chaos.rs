@@ -1,9 +1,7 @@
 //! Injects random faults into a gateway, its link and its broker while devices post. Every acknowledged event must be
 //! in the topic once and in order, as counted by Pulsar's own client.
 //!
-//! `TIDEGATE_TEST_LINK_FAULTS=300 scripts/test.sh --all link_chaos::` is the long version, with faults of up
-//! to a minute (`TIDEGATE_TEST_LINK_LONGEST_S`). A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the
-//! schedule of faults.
+//! At the long size, a fault lasts up to a minute.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,7 +19,7 @@ use crate::support::random::Random;
 use crate::support::tokens::{authentication, token};
 use crate::support::wait_for_count;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
-use crate::support::{setting, setup, size};
+use crate::support::{setup, size};
 
 /// Token lifetime in seconds, longer than any run.
 const A_DAY: u32 = 86_400;
@@ -184,7 +182,7 @@ impl FaultInjector {
 #[ignore = "needs Python"]
 fn events_arrive_once_and_in_order_despite_link_faults() {
     let all = ALL.len() as u64;
-    let faults = setting("TIDEGATE_TEST_LINK_FAULTS", size(all, 2 * all));
+    let faults = size(all, 40);
     let random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     let admin = token("admin", A_DAY);
@@ -204,7 +202,7 @@ fn events_arrive_once_and_in_order_despite_link_faults() {
         data: Arc::new(simulated),
         prefix: "device".into(),
     });
-    let longest = 1000 * setting("TIDEGATE_TEST_LINK_LONGEST_S", if faults > 2 * all { 60 } else { 3 });
+    let longest = size(3000, 60_000);
     let mut injector = FaultInjector { broker, edge, random, longest, cloud: dir.path().join("provision.toml") };
     injector.access("grant");
     let mut slowest: BTreeMap<Fault, Duration> = BTreeMap::new();

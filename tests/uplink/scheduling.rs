@@ -10,7 +10,7 @@ use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::process::Tidegate;
 use crate::support::uplink::{InProcessUplink, config, event};
-use crate::support::{setting, setup};
+use crate::support::{setup};
 use tidegate_common::event::Event;
 use tidegate_config::edge::{Compression, Lane};
 
@@ -82,7 +82,7 @@ async fn uplink_sends_alarms_ahead_of_backlog_on_bandwidth_limited_connection() 
     config.uplink.compression = Compression::None;
     let url = std::mem::take(&mut config.uplink.pulsar);
     let mut edge = InProcessUplink::start(config.clone());
-    edge.append(setting("TIDEGATE_BACKLOG_EVENTS", 50_000), 50, 200).await;
+    edge.append(50_000, 50, 200).await;
     config.uplink.pulsar = url;
 
     // On a link that is fast, with a limit that is set and changed while events flow.
@@ -110,7 +110,7 @@ async fn uplink_sends_alarms_ahead_of_backlog_on_bandwidth_limited_connection() 
     broker.proxy().share_line(LINK, QUEUE);
     edge.connect(&config);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let seconds = setting("TIDEGATE_SLOW_LINK_SECONDS", 8);
+    let seconds = 8;
     in_some_window("alarms are fast and the backlog has the rest of the link", async || {
         let before = sent(&edge, "telemetry");
         let took = alarms(&edge, 1, Duration::from_millis(100), Duration::from_secs(seconds)).await;

@@ -17,7 +17,7 @@ pub const PREFIX: &str = tidegate_common::sys::command::ENV_PREFIX;
 pub const PASSPHRASE_VARIABLE: &str = "TIDEGATE_PASSPHRASE";
 
 /// Variables used by the CLI, the build and scripts, which do not correspond to configuration keys.
-const NOT_CONFIGURATION: [&str; 12] = [
+const NOT_CONFIGURATION: [&str; 11] = [
     "TIDEGATE_CLOUD",
     "TIDEGATE_CLOUD_CA_FILE",
     "TIDEGATE_CLOUD_CERTIFICATE_FILE",
@@ -29,7 +29,6 @@ const NOT_CONFIGURATION: [&str; 12] = [
     PASSPHRASE_VARIABLE,
     "TIDEGATE_REWRITE_CONFIG",
     "TIDEGATE_PULSAR_CACHE", // deploy/pulsar/pulsar.sh
-    "TIDEGATE_PULSAR_SH",    // tests that start a broker
 ];
 
 /// Prefixes of variables for tests and benchmarks, which the configuration ignores.

@@ -3,8 +3,7 @@
 //! A model follows which events each directory is certain to hold. At the end, the [oracle](super::oracle) requires
 //! these to be stored, and an explanation for all others.
 //!
-//! `TIDEGATE_TEST_COPY_RUNS=200 TIDEGATE_TEST_SEED=1 scripts/test.sh --all random_copies` is the long version. Each run takes
-//! the next seed and prints it. A seed repeats the steps, but not their timing.
+//! Each run prints its seed. A seed repeats the steps, but not their timing.
 
 use std::path::PathBuf;
 
@@ -12,17 +11,15 @@ use super::oracle::{Events, Expectation, Fates, judge};
 use super::site::{AuditedSite, waiting_in};
 use super::{require, wait_until};
 use crate::support::random::Random;
-use crate::support::setting;
+use crate::support::{seeds, size};
 
-const RUNS_IN_CI: u64 = 3;
 const STEPS: usize = 20;
 const GATEWAYS_MAX: usize = 3;
 
 #[test]
 fn real_processes_lose_no_event_silently_under_random_clones_and_restores() {
-    let first = setting("TIDEGATE_TEST_SEED", 1);
-    for seed in (first..).take(usize::try_from(setting("TIDEGATE_TEST_COPY_RUNS", RUNS_IN_CI)).unwrap()) {
-        println!("TIDEGATE_TEST_SEED={seed} TIDEGATE_TEST_COPY_RUNS=1 repeats this run");
+    for seed in seeds(size(3, 60)) {
+        println!("the steps of seed {seed}:");
         let mut world = World::start(Random::seeded(seed));
         for _ in 0..STEPS {
             let step = world.choose();

@@ -1,8 +1,8 @@
-//! A gateway restarts as often as on a site with daily power cuts. `TIDEGATE_TEST_RESTARTS` sets how often.
+//! A gateway restarts as often as on a site with daily power cuts.
 
 use super::site::AuditedSite;
 use super::{require, wait_until};
-use crate::support::{setting, size};
+use crate::support::{size};
 
 /// Accepts an event and kills the gateway, `count` times.
 fn restart_often(site: &mut AuditedSite, count: u64) {
@@ -29,8 +29,8 @@ fn wait_exact(site: &mut AuditedSite, restarts: u64) {
 
 #[test]
 fn audit_stays_exact_through_many_gateway_restarts() {
-    // Even the short size is beyond the 32 runs that a report and the audit keep in detail.
-    let restarts = setting("TIDEGATE_TEST_RESTARTS", size(50, 300));
+    // Even the smaller size is beyond the 32 runs that a report and the audit keep in detail.
+    let restarts = size(50, 2000);
     let mut site = AuditedSite::start();
     site.add_machine("press", None);
     site.post(0, 5);

@@ -1,13 +1,13 @@
 //! Model-based test of copied and restored directories, on the state machines of outbox, uplink and audit.
 //!
 //! Disks, broker and sink are values, so a backup is a clone. The broker deduplicates by Pulsar's rule. `tests/cloud/backups`
-//! takes the same kinds of steps with real processes. `TIDEGATE_TEST_MODEL_RUNS` sets the number of runs.
+//! takes the same kinds of steps with real processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::support::random::Random;
-use crate::support::{setting, size};
+use crate::support::{size};
 use tidegate_audit::{EventArrival, LaneAudit, Summary, Verdict};
 use tidegate_fleet::report::{LaneProgress, RunProgress};
 use tidegate_pulsar::names::RunStart;
@@ -377,7 +377,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(usize, usize), String> {
 
 #[test]
 fn simulated_clones_and_backup_restores_never_lose_an_event_silently() {
-    let runs = setting("TIDEGATE_TEST_MODEL_RUNS", size(1000, 10_000));
+    let runs = size(1000, 10_000);
     let outcomes = (0..runs).map(|seed| run(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
     let (events, gone) = outcomes.fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
     println!("{runs} runs, {events} events, {gone} of them destroyed by the steps");

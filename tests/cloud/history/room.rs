@@ -82,7 +82,7 @@ fn doctor_says_how_long_disk_broker_and_history_last() {
 #[test]
 #[ignore = "needs Pulsar"]
 fn forecast_measures_the_ledgers_of_pulsar() {
-    check_forecast(Site::with_cloud(Broker::pulsar(), "room-pulsar", CloudOptions::default()));
+    check_forecast(Site::with_cloud(Broker::shared_pulsar(), "room-pulsar", CloudOptions::default()));
 }
 
 fn check_forecast(mut site: Site) {

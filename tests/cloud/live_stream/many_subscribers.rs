@@ -1,7 +1,6 @@
 //! Measures memory per subscriber and fan-out time with thousands of subscribers on one process.
 //!
-//! `TIDEGATE_TEST_LISTENERS=100000` needs 101,000 open files (`ulimit -n`) in both this process and the cloud. Use
-//! `--nocapture` to see the results. An emulated machine needs a longer timeout (`TIDEGATE_TEST_HEARD_WITHIN_S`).
+//! Use `--nocapture` to see the results.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +9,7 @@ use futures_util::future::join_all;
 use super::client::Listener;
 use super::subscribers::{site, stream_of};
 use crate::support::broker::Broker;
-use crate::support::setting;
+use crate::support::{size};
 
 /// Concurrent connection attempts; more would only wait in the kernel's queue.
 const CONNECTING_MAX: usize = 64;
@@ -23,7 +22,7 @@ const EVENTS: u64 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_cloud_process_serves_thousands_of_live_subscribers() {
-    let count = usize::try_from(setting("TIDEGATE_TEST_LISTENERS", 10_000)).unwrap();
+    let count: usize = size(2000, 10_000);
     tidegate_common::sys::limits::raise_open_files(count as u64 + 500).unwrap();
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, mut gateway) = site(&broker, "crowd", dir.path(), "").await;
@@ -40,7 +39,7 @@ async fn one_cloud_process_serves_thousands_of_live_subscribers() {
     println!("{count} listeners in {:.1} s, {each} bytes of memory each", begun.elapsed().as_secs_f64());
     assert_eq!(cloud.get("/v1/status").unwrap()["listeners"], count);
 
-    let within = Duration::from_secs(setting("TIDEGATE_TEST_HEARD_WITHIN_S", 60));
+    let within = Duration::from_secs(60);
     for seq in 1..=EVENTS {
         let heard = listeners.iter_mut().map(|listener| async move {
             let event = listener.event().await;

@@ -1,4 +1,4 @@
-//! Kills a gateway under load at random moments of upgrades. `TIDEGATE_TEST_UPGRADE_KILLS` sets how often.
+//! Kills a gateway under load at random moments of upgrades.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -10,7 +10,7 @@ use super::{PATIENCE, Site, post};
 use crate::support::gateway::Gateway;
 use crate::support::models::noise;
 use crate::support::random::Random;
-use crate::support::{setting, size};
+use crate::support::{size};
 
 /// Upgrades `gw-0` again and again while `interrupt` stops it, and then checks that it has lost nothing.
 fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) {
@@ -31,7 +31,7 @@ fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) 
             (0..).take_while(|_| !is_done.load(Ordering::Relaxed)).filter(is_acknowledged).collect::<BTreeSet<u64>>()
         });
         let _stop = StopOnDrop(&is_done);
-        for _ in 0..setting("TIDEGATE_TEST_UPGRADE_KILLS", size(3, 10)) {
+        for _ in 0..size(3, 50) {
             if site.server.get("/v1/gateways/gw-0").unwrap()["rollout"].is_null() {
                 upgrade(&site, "");
             }

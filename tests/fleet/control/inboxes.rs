@@ -23,7 +23,6 @@ use tokio_util::codec::Decoder as _;
 
 use super::topics::{message, reader, ready, take, texts};
 use crate::support::broker::{Broker, Options};
-use crate::support::setting;
 
 /// Concurrent writes, the same number as in the controller.
 const WINDOW: usize = 256;
@@ -40,7 +39,7 @@ async fn send_all(inboxes: &FanoutWriter, messages: Vec<(String, OutgoingMessage
 async fn terminated_inbox_topic_does_not_block_cloud_messages_to_other_gateways() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "many");
-    let gateways = usize::try_from(setting("TIDEGATE_TEST_INBOXES", 300)).unwrap();
+    let gateways: usize = 300;
     let tasks = Tasks::new();
     let inboxes = FanoutWriter::new(&tasks, cluster.clone(), Clock::system());
     let messages = |round: usize| {

@@ -8,7 +8,7 @@ use super::fake_gateways::{FakeGateway, key_of, report};
 use super::site::{document, plan, start_site};
 use crate::support::broker::Broker;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
-use crate::support::{eventually, setting};
+use crate::support::{eventually, size};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, ReportBody, RunProgress};
@@ -18,10 +18,9 @@ use tidegate_topics::{OutgoingMessage, Writer};
 /// Number of concurrent writers, each of which waits for its receipt.
 const WRITERS: usize = 64;
 
-/// To measure, run `TIDEGATE_TEST_LOG=150000 cargo test --test end_to_end fleet::control::startup -- --nocapture`.
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_history() {
-    let entries = usize::try_from(setting("TIDEGATE_TEST_LOG", 2_000)).unwrap();
+    let entries: usize = size(2000, 20_000);
     let mut site = start_site("startup", 1, "");
     site.wait_ready(0);
     site.leader();
@@ -134,7 +133,7 @@ async fn expiry_of_all_reports_keeps_the_state() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Pulsar"]
 async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
-    let mut site = Site::with_cloud(Broker::pulsar(), "trimmed", CloudOptions::default());
+    let mut site = Site::with_cloud(Broker::shared_pulsar(), "trimmed", CloudOptions::default());
     site.leader();
     let gateways = Vec::from_iter((0..200).map(|n| format!("{n:064}")));
     let first = site.store(0, &document(1, "max_batch = 11"));

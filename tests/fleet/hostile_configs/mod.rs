@@ -1,13 +1,8 @@
 //! Pushes hostile configurations to real gateways under load and kill -9. No gateway may be stranded, each outcome must
 //! be reported with its reason, and no acknowledged event may be lost or duplicated.
 //!
-//! By default each entry gets one kill at a random moment.
-//! `TIDEGATE_TEST_HOSTILE=1 cargo test --test end_to_end fleet::hostile_configs -- --nocapture`
-//! runs the full campaign: a kill at each change of the trial's files, at two random
-//! moments, after the report, and no kill. A higher value repeats the campaign.
-//!
-//! `TIDEGATE_TEST_HOSTILE_GATEWAYS` sets the number of concurrent gateways, and `TIDEGATE_TEST_HOSTILE_ONLY=lane`
-//! filters entries by name. A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
+//! Each entry gets one kill at a random moment. At the long size, it gets a kill at each change of the trial's files, at
+//! two random moments, after the report, and no kill.
 
 mod campaign;
 mod devices;
@@ -23,11 +18,12 @@ use tokio::sync::Semaphore;
 
 use crate::support::fake_cloud::FakeCloud;
 use crate::support::random::Random;
-use crate::support::setting;
+use crate::support::{size};
 use campaign::{Campaign, Figures, Kills, name_of};
 use endpoints::Endpoints;
 
 const TENANT: &str = "hostile";
+const GATEWAYS: usize = 12;
 
 /// A kill late in a trial leaves a quarter of this. A debug build needs about two seconds to connect and pass its checks.
 const TRIAL_MS: u64 = 10_000;
@@ -46,11 +42,9 @@ fn hostile_configuration_fixtures_have_at_least_80_uniquely_named_entries() {
 #[ignore = "needs Python"]
 async fn no_hostile_configuration_strands_a_gateway_or_loses_an_event() {
     let mut random = Random::from_environment();
-    let times = setting("TIDEGATE_TEST_HOSTILE", 0);
-    let gateways = usize::try_from(setting("TIDEGATE_TEST_HOSTILE_GATEWAYS", 12)).unwrap().max(2);
     let begun = Instant::now();
     let endpoints = Endpoints::start(TENANT).await;
-    let names: Vec<String> = (0..gateways).map(name_of).collect();
+    let names: Vec<String> = (0..GATEWAYS).map(name_of).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let fake_cloud = FakeCloud::start(&endpoints.broker, TENANT, &names).await;
     println!("brokers are up after {:?}", begun.elapsed());
@@ -58,14 +52,12 @@ async fn no_hostile_configuration_strands_a_gateway_or_loses_an_event() {
         endpoints,
         fake_cloud,
         tenant: TENANT.to_owned(),
-        confirm: Duration::from_millis(setting("TIDEGATE_TEST_HOSTILE_CONFIRM_MS", TRIAL_MS)),
+        confirm: Duration::from_millis(TRIAL_MS),
         starting: Semaphore::new(STARTING_MAX),
         figures: Mutex::new(Figures::default()),
     });
-    let only = std::env::var("TIDEGATE_TEST_HOSTILE_ONLY").unwrap_or_default();
-    let entries = (0..times.max(1)).flat_map(|_| library::all()).filter(|entry| entry.name.contains(&only));
-    let work = entries.map(|entry| (entry, if times > 0 { Kills::Every } else { Kills::Random })).collect();
-    campaign.run(work, gateways, &mut random).await;
+    let work = library::all().into_iter().map(|entry| (entry, size(Kills::Random, Kills::Every))).collect();
+    campaign.run(work, GATEWAYS, &mut random).await;
     let figures = campaign.figures.lock();
     println!("{figures:#?}\nin {:?}", begun.elapsed());
     assert!(figures.stranded.is_empty(), "stranded, seed {}: {:#?}", random.seed(), figures.stranded);

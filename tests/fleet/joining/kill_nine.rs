@@ -1,7 +1,7 @@
 //! Starts many gateways from one image and one token, while they and the cloud are killed.
 //!
-//! `TIDEGATE_TEST_JOINS` sets the number of gateways. Half of them start one after the other, and each is killed, or
-//! sees the cloud killed, right after one step of joining. The other half start together, with kills at random times.
+//! Half of the gateways start one after the other, and each is killed, or sees the cloud killed, right after one step
+//! of joining. The other half start together, with kills at random times.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use super::post;
 use crate::support::gateway::Gateway;
 use crate::support::random::Random;
 use crate::support::server::Server;
-use crate::support::{setting, size};
+use crate::support::{size};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -47,7 +47,8 @@ fn registrations(server: &Server) -> usize {
 
 #[test]
 fn gateways_from_one_image_join_once_each_despite_kills() {
-    let (count, mut random) = (setting("TIDEGATE_TEST_JOINS", 16) as usize, Random::from_environment());
+    let count: usize = size(16, 200);
+    let mut random = Random::from_environment();
     let mut server = Server::init();
     // A second registration of any gateway would use up the token, and leave another one out.
     let token = server.join_token(&["--uses", &count.to_string()]);

@@ -4,8 +4,8 @@
 //! and must still have its model, sessions and retained messages. At the end of a history, the server must have exactly
 //! the events, results, episodes and summaries that follow from what the gateway has acknowledged.
 //!
-//! `TIDEGATE_TEST_GATEWAY_CUTS` sets the number of cuts. `TIDEGATE_TEST_GATEWAY_PROGRAM` names another program for the
-//! gateway: an optimized one is much faster under emulation.
+//! `TIDEGATE_TEST_GATEWAY_PROGRAM` names another program for the gateway: an optimized one is much faster under
+//! emulation.
 //!
 //! Unlike a real cut, this one closes the server's connections, so the gateway need not wait for their timeout.
 
@@ -29,7 +29,7 @@ use crate::alerts::crashes::oracle::RULES;
 use crate::summaries::crashes::oracle::SERIES_TABLES;
 use crate::support::ports::free_ports;
 use crate::support::random::Random;
-use crate::support::{binary, setting, size};
+use crate::support::{binary, size};
 use tidegate_storage::testing::VirtualMachine;
 
 const GATEWAY: &str = "site";
@@ -287,7 +287,7 @@ async fn cut_with_ignored_flushes(seed: u64) {
 #[ignore = "needs QEMU"]
 async fn whole_gateway_keeps_its_promises_through_power_cuts() {
     let mut random = Random::from_environment();
-    let mut cuts_left = setting("TIDEGATE_TEST_GATEWAY_CUTS", size(2, 10));
+    let mut cuts_left: u64 = size(2, 30);
     while cuts_left > 0 {
         let cuts = cuts_left.min(HISTORY_CUTS_MAX);
         let faults = cut_one_history(random.below(1 << 32), cuts).await;

@@ -1,18 +1,17 @@
 //! Pushes configuration to a fleet of simulated gateways with the real downlink code, a real broker and a real cloud.
 //!
 //! Prints the time and resource usage of each stage (see docs/reference/rollouts.md), but asserts no timings.
-//! `TIDEGATE_TEST_FLEET` sets the number of gateways, and `TIDEGATE_TEST_FLEET_CONFIRM` the trial timeout in seconds.
-//! 2,000 gateways need an optimized build: `CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet::scale --
-//! --nocapture`
 
 mod simulated_fleet;
 
 use std::time::Duration;
 
 use crate::support::simulated_gateway::BAD;
-use crate::support::{setting, size};
+use crate::support::{size};
 use serde_json::json;
 use simulated_fleet::{SimulatedFleet, plan};
+
+const TRIAL_TIMEOUT_S: u64 = 10;
 
 /// Whole percents of the fleet, rounded up.
 fn share(percent: usize, of: usize) -> usize {
@@ -21,9 +20,8 @@ fn share(percent: usize, of: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn good_push_reaches_whole_fleet_and_bad_push_stops_early() {
-    let count = usize::try_from(setting("TIDEGATE_TEST_FLEET", size(20, 50))).unwrap();
-    let confirm = setting("TIDEGATE_TEST_FLEET_CONFIRM", 10);
-    let mut fleet = SimulatedFleet::start(count, confirm);
+    let count = size(20, 50);
+    let mut fleet = SimulatedFleet::start(count, TRIAL_TIMEOUT_S);
 
     let stage = fleet.begin("start");
     fleet.start_gateways(0..count);

@@ -408,7 +408,7 @@ impl Drop for History {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.log.join("\n"));
-            eprintln!("TIDEGATE_TEST_SEED={} TIDEGATE_TEST_HISTORIES=1 repeats this history", self.seed);
+            eprintln!("TIDEGATE_TEST_SIZE=long TIDEGATE_TEST_SEED={} begins with this history", self.seed);
         }
     }
 }

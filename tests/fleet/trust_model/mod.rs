@@ -22,9 +22,9 @@ use tidegate_fleet::artifact::{CaCertificate, SecretKey};
 
 use self::history::{History, STEPS};
 use crate::support::random::Random;
-use crate::support::setting;
+use crate::support::{seeds, size};
 
-/// The default number of histories. Fewer may lack a kind of step.
+/// The number of histories in CI. Fewer may lack a kind of step.
 const HISTORIES: u64 = 100;
 
 /// What the histories must have led to, besides each kind of step.
@@ -42,14 +42,10 @@ type Key = Rc<SecretKey>;
 
 #[test]
 fn owner_gets_every_gateway_back_without_a_visit() {
-    let first = setting("TIDEGATE_TEST_SEED", 1);
-    let count = setting("TIDEGATE_TEST_HISTORIES", HISTORIES);
-    let seen: BTreeSet<String> = (first..first + count).flat_map(History::run).collect();
-    if count >= HISTORIES {
+    let seen: BTreeSet<String> = seeds(size(HISTORIES, 3000)).flat_map(History::run).collect();
         let steps = STEPS.iter().map(|(step, _)| format!("{step:?}"));
         let missing: Vec<_> = steps.chain(SITUATIONS.map(str::to_owned)).filter(|what| !seen.contains(what)).collect();
         assert!(missing.is_empty(), "no history has: {missing:?}");
-    }
 }
 
 fn bytes(random: &mut Random) -> [u8; 32] {

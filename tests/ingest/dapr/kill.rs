@@ -1,8 +1,5 @@
 //! Kills the gateway at random moments while programs save state. Writes answered with 204 must survive, and
 //! overwritten values must not return.
-//!
-//! `TIDEGATE_TEST_KILL_ROUNDS=200 cargo test --test end_to_end ingest::dapr::kill -- --nocapture` is the long version. A
-//! failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,9 +11,8 @@ use serde_json::{Value, json};
 use super::{SOON, binary};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
-use crate::support::wait_for_count;
+use crate::support::{size, wait_for_count};
 
-const ROUNDS_IN_CI: u64 = 8;
 
 /// Number of concurrent programs, each of which saves its keys in turn.
 const PROGRAMS: u64 = 8;
@@ -63,7 +59,7 @@ fn number(edge: &Tidegate, key: &str) -> u64 {
 
 #[test]
 fn acknowledged_dapr_state_survives_kill() {
-    let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
+    let rounds = size(8, 100);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     // A small limit, so that kills also hit journal compaction.

@@ -8,7 +8,7 @@ use super::{binary, data, mark, read_command, wait_for_reads};
 use crate::support::gateway::Gateway;
 use crate::support::modbus::ModbusDevice;
 use crate::support::process::run;
-use crate::support::setting;
+use crate::support::{size};
 
 /// One read of eight registers.
 const LONG_READ: &str = r#"
@@ -36,7 +36,7 @@ async fn reply_that_a_bridge_hands_to_the_next_connection_gives_no_wrong_value()
     assert!(polls.iter().any(|poll| !poll.contains_key("volts")), "no reply was late");
 }
 
-/// `TIDEGATE_TEST_POLLS` sets the number of good polls of each unit. The second master's line has two units.
+/// The second master's line has two units.
 #[tokio::test]
 #[ignore = "needs pymodbus"]
 async fn surplus_rtu_reply_gives_no_wrong_value_and_is_named() {
@@ -47,7 +47,7 @@ async fn surplus_rtu_reply_gives_no_wrong_value_and_is_named() {
     let mut tables: String = quirks.iter().zip(&converters).map(|(name, device)| device.table(name, keys)).collect();
     tables += &converters[1].table("neighbor", &format!("{keys}\nunit = 2"));
     let mut gateway = Gateway::builder().sections(&tables).start();
-    for polls in 1..=setting("TIDEGATE_TEST_POLLS", 4) {
+    for polls in 1..=size(4, 100) {
         for name in quirks {
             wait_for_reads(&mut gateway, name, polls);
         }
@@ -63,7 +63,6 @@ async fn surplus_rtu_reply_gives_no_wrong_value_and_is_named() {
     }
 }
 
-/// `TIDEGATE_TEST_POLLS` sets the number of polls of each live unit.
 #[tokio::test]
 #[ignore = "needs pymodbus"]
 async fn dead_unit_behind_a_converter_does_not_starve_the_others() {
@@ -72,7 +71,7 @@ async fn dead_unit_behind_a_converter_does_not_starve_the_others() {
     let tables = [4, 1, 2, 3].map(|unit| converter.table(&format!("u{unit}"), &format!("unit = {unit}\n{values}")));
     let mut gateway = Gateway::builder().sections(&tables.concat()).start();
     let count = |metric: &str, unit: u8, gateway: &Gateway| gateway.metric(&format!("{metric}{{device=\"u{unit}\"}}"));
-    for polls in 1..=setting("TIDEGATE_TEST_POLLS", 10) {
+    for polls in 1..=size(10, 100) {
         wait_for_reads(&mut gateway, "u3", polls);
     }
     let sum = |metric| (1..=3).map(|unit| count(metric, unit, &gateway)).sum::<f64>();

@@ -3,18 +3,16 @@
 use std::time::{Duration, Instant};
 
 use super::site::{signed, start_site, weights};
-use crate::support::setting;
+use crate::support::{size};
 use crate::support::site::PATIENCE;
 use crate::support::site::Site;
 use crate::support::site::operator_request;
 
-/// Environment variable with the number of kills.
-const KILLS: &str = "TIDEGATE_TEST_KILLS";
 
 #[test]
 fn model_publication_interrupted_by_cloud_kill_resumes_when_retried() {
     let mut site = start_site("models-killing", "");
-    let kills = setting(KILLS, 2);
+    let kills = size(2, 10);
     let (mut resumed, mut version) = (0, 0);
     while resumed < kills {
         version += 1;

@@ -3,16 +3,14 @@
 use std::time::Instant;
 
 use super::site::{signed, start_site, weights};
-use crate::support::setting;
+use crate::support::{size};
 use crate::support::site::Site;
 
-/// Environment variable with the model size in MB; the documented target is about 50.
-const SIZE: &str = "TIDEGATE_TEST_MODEL_MB";
 
 #[test]
 fn publishing_a_new_model_version_sends_only_changed_parts_to_pulsar() {
     let mut site = start_site("models-publishing", "");
-    let bytes = usize::try_from(setting(SIZE, 4)).unwrap() * 1_000_000;
+    let bytes: usize = size(4, 50) * 1_000_000;
     let first = weights(bytes, 1);
     let file = site.file("model.bin", &first);
     let (file, key) = (file.to_str().unwrap().to_owned(), site.path("anna.key"));

@@ -11,12 +11,11 @@ use super::site::{MIB, SOON, active, start_site};
 use crate::support::gateway::Gateway;
 use crate::support::models::{Version, messages_out, noise, readers};
 use crate::support::random::Random;
-use crate::support::setting;
 use crate::support::{eventually, size};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_model_download_resumes_where_it_stopped() {
-    let kills = setting("TIDEGATE_TEST_MODEL_KILLS", size(3, 6));
+    let kills: u64 = size(3, 6);
     let mut random = Random::from_environment();
     let mut site = start_site("models-killed", "").await;
     let (mut killed, mut n, mut versions) = (0, 0, Vec::<Version>::new());
@@ -69,7 +68,7 @@ async fn killed_model_download_resumes_where_it_stopped() {
 
     // A fast link prefetches more, but still fetches nothing twice.
     site.broker.proxy().slow(0);
-    let megabytes = setting("TIDEGATE_TEST_MODEL_MB", size(4, 8));
+    let megabytes: u64 = size(4, 8);
     let fast = site.version("fast", 1000, noise(99, megabytes as usize * 1_000_000), &[]);
     site.publish(&fast).await;
     let (number, begun) = (site.assign(vec![fast.assigned(Mode::Active)]).await, Instant::now());

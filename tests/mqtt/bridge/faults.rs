@@ -1,6 +1,4 @@
 //! Kill -9 of the gateway, cut connections and restarts of mosquitto while messages are published: none is missing.
-//!
-//! `TIDEGATE_TEST_BRIDGE_ROUNDS=100 scripts/test.sh --all bridge::faults::` is the long version. A failing run prints its seed.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;
@@ -18,7 +16,7 @@ use crate::support::mosquitto::{self, Mosquitto};
 use crate::support::ports::free_port;
 use crate::support::proxy::Proxy;
 use crate::support::random::Random;
-use crate::support::{setting, size};
+use crate::support::{size};
 
 const DEVICES: u64 = 4;
 const BURST: u64 = 200;
@@ -145,7 +143,7 @@ impl Fault {
 }
 
 async fn campaign(keys: &str, qos: u8, kill: bool) {
-    let rounds = setting("TIDEGATE_TEST_BRIDGE_ROUNDS", size(4, 12));
+    let rounds = size(4, 12);
     let mut random = Random::from_environment();
     let mut broker = Mosquitto::start();
     let proxy = Proxy::start(free_port(), broker.port());

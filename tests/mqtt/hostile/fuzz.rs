@@ -1,6 +1,4 @@
 //! Fuzzes the whole MQTT ingest path in-process: sockets, connections, broker, journal and outbox.
-//!
-//! `TIDEGATE_TEST_FUZZ_CASES` sets the number of cases. A failure prints the seed and case range that reproduce it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,9 +17,8 @@ use super::bystander::Bystander;
 use crate::mqtt::listener::harness::MqttServer;
 use crate::support::mqtt_mutator::{case, websocket};
 use crate::support::random::Random;
-use crate::support::{eventually, setting, size};
+use crate::support::{eventually, size};
 
-const CASES_IN_CI: u64 = 6000;
 
 /// Largest number of cases between checks of the gateway.
 const BATCH_MAX: u64 = 20_000;
@@ -51,8 +48,7 @@ fn small(config: &mut EdgeConfig) {
 #[tokio::test(flavor = "multi_thread")]
 async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
     let seed = Random::from_environment().seed();
-    let (first, cases) =
-        (setting("TIDEGATE_TEST_FUZZ_FIRST", 0), setting("TIDEGATE_TEST_FUZZ_CASES", size(CASES_IN_CI, 40_000)));
+    let cases: u64 = size(6000, 40_000);
     let panics = count_panics();
     let server = MqttServer::start(small);
     let lane = server.outbox.status()[0].lane.clone();
@@ -61,8 +57,8 @@ async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
     let (begun, mut memory) = (Instant::now(), None);
     // Memory is compared with that after the first batch, so there are at least two.
     let batch_cases = cases.div_ceil(2).min(BATCH_MAX);
-    for batch in (first..first + cases).step_by(batch_cases as usize) {
-        let end = (batch + batch_cases).min(first + cases);
+    for batch in (0.. cases).step_by(batch_cases as usize) {
+        let end = (batch + batch_cases).min(cases);
         let clients: JoinSet<()> = (0..CLIENTS)
             .map(|lane| async move {
                 for number in (batch + lane..end).step_by(CLIENTS as usize) {
@@ -86,11 +82,10 @@ async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
             now < before + GROWTH_BYTES_MAX,
             "{now} bytes resident after case {end}, {before} after the first batch"
         );
-        if end % 100_000 == 0 || end == first + cases {
-            let rate = (end - first) as f64 / begun.elapsed().as_secs_f64();
+        if end % 100_000 == 0 || end == cases {
+            let rate = end as f64 / begun.elapsed().as_secs_f64();
             println!(
-                "{} cases, {rate:.0}/s, {} MiB, honest client at most {:?}",
-                end - first,
+                "{end} cases, {rate:.0}/s, {} MiB, honest client at most {:?}",
                 now >> 20,
                 honest.longest
             );
@@ -101,7 +96,7 @@ async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
     for (packet, share) in [("connect", 3), ("publish", 20), ("subscribe", 100), ("pubrel", 500)] {
         let n = server.metric(&format!("tidegate_mqtt_packets_received_total{{type=\"{packet}\"}}"));
         println!("{n} {packet} packets were understood");
-        assert!(n >= (cases / share) as f64 || cases < CASES_IN_CI, "only {n} {packet} packets reached the broker");
+        assert!(n >= (cases / share) as f64, "only {n} {packet} packets reached the broker");
     }
 }
 
@@ -133,8 +128,7 @@ async fn hostile(tcp: SocketAddr, ws: SocketAddr, seed: u64, number: u64) {
 
 /// Asserts that nothing panicked and that the batch left no state behind.
 async fn look(server: &MqttServer, panics: &AtomicU64, seed: u64, first: u64, end: u64) {
-    let replay =
-        format!("TIDEGATE_TEST_SEED={seed} TIDEGATE_TEST_FUZZ_FIRST={first} TIDEGATE_TEST_FUZZ_CASES={}", end - first);
+    let replay = format!("cases {first} to {end} of seed {seed}");
     assert_eq!(panics.load(Ordering::Relaxed), 0, "something panicked: {replay}");
     let connections = || server.hub.counts().connections;
     eventually(&format!("only the honest client is left: {replay}"), END_MAX, connections, |n| *n == 1).await;

@@ -199,7 +199,7 @@ const BYTES_PER_CONNECTION_MAX: u64 = 11 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_mqtt_connection_uses_little_memory() {
-    let count = crate::support::setting("TIDEGATE_TEST_CONNECTIONS", 2000);
+    let count: u64 = 2000;
     tidegate_common::sys::limits::raise_open_files(count + 100).unwrap();
     let edge = super::kill::start();
     // Exclude one-time costs: threads, their buffers and the first commit.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Options, PATIENCE, Reply, duplicate};
-use crate::support::setting;
+use crate::support::{size};
 
 pub fn start() -> Gateway {
     let local = "[[mapping]]\ntopic = \"site/#\"\nupstream = false\n";
@@ -14,7 +14,7 @@ pub fn start() -> Gateway {
 #[tokio::test(flavor = "multi_thread")]
 async fn qos_2_message_is_stored_once_across_kill_at_any_step() {
     let mut edge = start();
-    let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS", 6);
+    let rounds = size(6, 100);
     for round in 1..=rounds {
         let mut client = edge.client(Options::new("a").stays()).await;
         let publish = client.publish_bytes("devices/d/r", b"1", 2, 9);

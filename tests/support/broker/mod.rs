@@ -99,11 +99,12 @@ impl Broker {
         Self::launch(selected(), options)
     }
 
-    /// Returns a broker that other tests may use too: the Pulsar that scripts/test.sh has started, or one for the tests
-    /// of this process. Use your own topics or tenants.
+    /// Returns a broker of the selected kind that other tests may use too. Use your own topics or tenants.
     pub fn shared() -> Arc<Self> {
-        if let Ok(port) = std::env::var("TIDEGATE_TEST_SHARED_PULSAR") {
-            return Arc::new(Self::attach(port.parse().unwrap()));
+        if selected() == Kind::Pulsar
+            && let Some(pulsar) = Self::attach()
+        {
+            return Arc::new(pulsar);
         }
         let mut shared = SHARED.lock();
         shared.upgrade().unwrap_or_else(|| {
@@ -111,6 +112,11 @@ impl Broker {
             *shared = Arc::downgrade(&broker);
             broker
         })
+    }
+
+    /// Like [`Self::shared`], but always a real Pulsar. Starts one only if scripts/test.sh has not.
+    pub fn shared_pulsar() -> Self {
+        Self::attach().unwrap_or_else(|| Self::pulsar_with(Options { name: Some("shared"), ..Options::default() }))
     }
 
     /// Starts a real Pulsar, which takes 3 to 15 s. Only for tests of what the embedded broker is not meant to do;
@@ -132,11 +138,12 @@ impl Broker {
         Self::launch(Kind::Embedded, options)
     }
 
-    /// Uses a running Pulsar, whose admin API is on the port after `service`.
-    fn attach(service: u16) -> Self {
+    /// Uses the running Pulsar whose port is in `TIDEGATE_TEST_SHARED_PULSAR`. Its admin API is on the next port.
+    fn attach() -> Option<Self> {
+        let service: u16 = std::env::var("TIDEGATE_TEST_SHARED_PULSAR").ok()?.parse().unwrap();
         let ports = Ports { service, admin: service + 1, tls_service: 0, tls_admin: 0, advertised: None };
         let dir = tempfile::tempdir().unwrap();
-        Self { server: None, name: "shared".to_owned(), ports, has_tls: false, dir, admin_token: None, proxy: None }
+        Some(Self { server: None, name: "shared".to_owned(), ports, has_tls: false, dir, admin_token: None, proxy: None })
     }
 
     fn server(&self) -> &dyn Server {

@@ -66,8 +66,7 @@ impl Pulsar {
     }
 
     fn command(&self, command: &str, arguments: &[String]) -> std::io::Result<Output> {
-        let script = std::env::var("TIDEGATE_PULSAR_SH")
-            .unwrap_or_else(|_| concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/pulsar/pulsar.sh").to_owned());
+        let script = crate::repository().join("deploy/pulsar/pulsar.sh");
         Command::new(script).arg(command).args(["--name", &self.name, "--dir"]).arg(&self.dir).args(arguments).output()
     }
 }
