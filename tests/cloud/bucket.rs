@@ -34,8 +34,9 @@ async fn bucket_stores_each_event_once_across_cloud_and_server_kills() {
     let mut cloud = Cloud::start_with(&broker, "bucket", &["telemetry"], dir.path(), &keys);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
     let mut gateway = LaneProducer::connect(&broker, "bucket", "telemetry").await;
+    let rounds = size(2, ROUNDS);
     let events = events_per_round();
-    for round in 0..ROUNDS {
+    for round in 0..rounds {
         for seq in round * events + 1..=(round + 1) * events {
             gateway.send("press-1.00ff00ff00ff00ff.telemetry", seq).await;
         }
@@ -52,14 +53,14 @@ async fn bucket_stores_each_event_once_across_cloud_and_server_kills() {
             cloud.restart();
         }
     }
-    cloud.wait_delivered((ROUNDS * events) as usize);
+    cloud.wait_delivered((rounds * events) as usize);
     let left = || (read_events(&cloud.events).unwrap().len(), cloud.get("/v1/status"));
     eventually("everything to be in the bucket", Duration::from_secs(60), left, |(left, _)| *left == 0).await;
     cloud.stop();
 
     let stored = read_events(&server.objects()).unwrap();
     let ids: HashSet<_> = stored.iter().map(|event| &event.id).collect();
-    assert_eq!((stored.len() as u64, ids.len() as u64), (ROUNDS * events, ROUNDS * events));
+    assert_eq!((stored.len() as u64, ids.len() as u64), (rounds * events, rounds * events));
     // Other programs read every object, so no event may be in two of them.
     assert_eq!(read_parquet_lines(&server.objects()).unwrap().len(), stored.len());
     let day = server.objects().join("plant-7/telemetry/date=2026-01-31");

@@ -6,12 +6,12 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::{size};
 use crate::support::broker::Broker;
 use crate::support::fake_cloud::FakeCloud;
 use crate::support::gateway::Gateway;
 use crate::support::models::{Version, messages_out, noise};
 use crate::support::pulsar_client::client;
+use crate::support::size;
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 

@@ -6,7 +6,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::{binary, size};
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, split};
@@ -18,6 +17,7 @@ use crate::support::random::Random;
 use crate::support::setup;
 use crate::support::wait_for_count;
 use crate::support::witness::Witness;
+use crate::support::{binary, size};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::support::mqtt_mutator::{self, Case, case};
 use crate::support::random::Random;
-use crate::support::{size};
+use crate::support::size;
 use bytes::BytesMut;
 use mqtt_protocol_core::mqtt::Arc as CrateArc;
 use mqtt_protocol_core::mqtt::packet::{v3_1_1, v5_0};
@@ -33,9 +33,7 @@ impl Drop for CaseGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let Self(seed, number) = self;
-            eprintln!(
-                "case {number} of seed {seed} has failed"
-            );
+            eprintln!("case {number} of seed {seed} has failed");
         }
     }
 }
@@ -46,7 +44,7 @@ fn mqtt_parser_rejects_fuzzed_packets_or_decodes_them_to_valid_ones() {
     let cases: u64 = size(20_000, 200_000);
     let begun = Instant::now();
     let (mut accepted, mut refused, mut reasons) = (0u64, 0u64, std::collections::BTreeMap::new());
-    for number in 0.. cases {
+    for number in 0..cases {
         let named = CaseGuard(seed, number);
         let outcome = check(&case(seed, number), number);
         accepted += outcome.packets.len() as u64;

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_fleet::artifact::Sha256Digest;
 
-use crate::support::{binary};
+use crate::support::binary;
 use crate::support::ports::{address_in_network, free_port};
 use crate::support::process::{Tidegate, run};
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prost::encoding::{bytes as message, string, uint64};
 use pulsar::message::proto::{BaseCommand, CommandConnected, base_command::Type};
 
-use crate::support::{binary};
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::eventually;
 use crate::support::fake_cloud::{FakeCloud, versioned};

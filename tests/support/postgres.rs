@@ -77,7 +77,11 @@ impl Postgres {
 
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.join(program));
-        command.current_dir(self.dir.path()).env("PGPASSWORD", PASSWORD).stdin(Stdio::null());
+        command
+            .current_dir(self.dir.path())
+            .env("PGPASSWORD", PASSWORD)
+            .env("PGSSLMODE", "disable")
+            .stdin(Stdio::null());
         if let Some((uid, gid)) = self.user {
             command.uid(uid).gid(gid);
         }

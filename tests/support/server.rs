@@ -60,7 +60,11 @@ impl SecuredPulsar {
     pub fn pair(names: [&'static str; 2]) -> [Self; 2] {
         let dir = Arc::new(tempfile::tempdir().unwrap());
         let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
-        names.map(|name| Self::launch(Some(name), dir.clone(), tls.clone()))
+        let launch = |name| Self::launch(Some(name), dir.clone(), tls.clone());
+        std::thread::scope(|scope| {
+            let second = scope.spawn(|| launch(names[1]));
+            [launch(names[0]), second.join().unwrap()]
+        })
     }
 
     /// Kills the cluster, and deletes all its data. A restart then gives a new cluster of the same name.

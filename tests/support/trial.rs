@@ -144,7 +144,7 @@ impl Device {
                     }
                     std::thread::sleep(Duration::from_millis(20));
                 }
-                std::thread::sleep(Duration::from_millis(5));
+                std::thread::sleep(Duration::from_millis(25));
             }
         });
         Self { stop, accepted, thread: Some(thread.unwrap()) }

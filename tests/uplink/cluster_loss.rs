@@ -19,8 +19,10 @@ const WITHIN: Duration = Duration::from_secs(90);
 #[ignore = "needs PostgreSQL and Pulsar"]
 async fn failover_resends_unreplicated_events_so_database_stores_each_once() {
     let dir = tempfile::tempdir().unwrap();
+    let east = std::thread::spawn(Broker::pulsar);
     // Replication comes through the proxy as well.
-    let (east, west) = (Broker::pulsar(), Broker::pulsar_with(Options { proxied: true, ..Options::default() }));
+    let west = Broker::pulsar_with(Options { proxied: true, ..Options::default() });
+    let east = east.join().unwrap();
     setup::provision_replicated(binary(), dir.path(), [&east, &west], 2);
     let database = Postgres::start();
     let service = format!("service = \"{}\"", west.service_url());
@@ -33,7 +35,8 @@ async fn failover_resends_unreplicated_events_so_database_stores_each_once() {
     let mut edge = InProcessUplink::start(config);
     edge.append(3000, 10, 100).await;
     eventually("all is at the first", WITHIN, || edge.confirmed(), |confirmed| *confirmed == 3000).await;
-    cloud.wait_delivered(3000);
+    let replicated = cloud.wait_delivered(3000);
+    assert_eq!(replicated["totals"]["duplicates_removed"], 0, "{replicated:#}");
 
     west.proxy().close();
     edge.append(2000, 10, 100).await;

@@ -5,16 +5,17 @@ use std::time::{Duration, Instant};
 
 use crate::support::broker::{Broker, Options};
 use crate::support::count::count;
-use crate::support::eventually;
 use crate::support::uplink::{InProcessUplink, config};
+use crate::support::{eventually, size};
 
 const TOPIC: &str = "telemetry/telemetry";
-const EVENTS: u64 = 200_000;
-const CUTS: u64 = 25;
+const EVENTS_PER_CUT: u64 = 4000;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
 async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
+    let cuts_max: u64 = size(12, 50);
+    let events = cuts_max * EVENTS_PER_CUT;
     let broker = Broker::start_with(Options { proxied: true, ..Options::default() });
     let proxy = broker.proxy();
     broker.create_namespace("faults/telemetry");
@@ -26,18 +27,18 @@ async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
     let (mut cuts, mut killed) = (0, false);
     let mut cut_after = 0;
     let begun = Instant::now();
-    while edge.confirmed() < EVENTS {
+    while edge.confirmed() < events {
         // A backlog that keeps the window full, and is not gone between two cuts.
-        if edge.appended < EVENTS && edge.appended < edge.confirmed() + 3 * EVENTS / CUTS {
+        if edge.appended < events && edge.appended < edge.confirmed() + 3 * EVENTS_PER_CUT {
             edge.append(1_000, 50, 200).await;
         }
         // Cut by progress rather than time, so that each cut hits a working connection even on a slow machine.
-        if cuts < CUTS && edge.confirmed() >= cut_after && edge.counter("connects") > cuts {
+        if cuts < cuts_max && edge.confirmed() >= cut_after && edge.counter("connects") > cuts {
             proxy.cut();
             cuts += 1;
-            cut_after = edge.confirmed() + EVENTS / CUTS / 2;
+            cut_after = edge.confirmed() + EVENTS_PER_CUT / 2;
         }
-        if !killed && edge.confirmed() > EVENTS / 2 {
+        if !killed && edge.confirmed() > events / 2 {
             broker.kill9();
             broker.restart();
             killed = true;
@@ -50,9 +51,12 @@ async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
     println!("{cuts} cuts, {connects} connects, {resumed} sent alone, {recognised} of them recognised as stored");
     edge.disconnect().await;
     let counted = count(&broker.service_url(), &format!("persistent://faults/{TOPIC}"));
-    assert_eq!((counted.messages, counted.distinct, counted.missing), (EVENTS, EVENTS, 0), "{counted:?}");
-    assert_eq!((counted.out_of_order, counted.altered, counted.highest), (0, 0, EVENTS), "{counted:?}");
-    assert!(killed && cuts > CUTS / 2 && connects > cuts, "too few faults happened: {cuts} cuts, {connects} connects");
+    assert_eq!((counted.messages, counted.distinct, counted.missing), (events, events, 0), "{counted:?}");
+    assert_eq!((counted.out_of_order, counted.altered, counted.highest), (0, 0, events), "{counted:?}");
+    assert!(
+        killed && cuts > cuts_max / 2 && connects > cuts,
+        "too few faults happened: {cuts} cuts, {connects} connects"
+    );
     assert!(recognised > 0, "no event was ever repeated: the resume rule was not exercised");
 }
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::process::Tidegate;
+use crate::support::setup;
 use crate::support::uplink::{InProcessUplink, config, event};
-use crate::support::{setup};
 use tidegate_common::event::Event;
 use tidegate_config::edge::{Compression, Lane};
 

@@ -2,7 +2,7 @@
 
 use super::site::AuditedSite;
 use super::{require, wait_until};
-use crate::support::{size};
+use crate::support::size;
 
 /// Accepts an event and kills the gateway, `count` times.
 fn restart_often(site: &mut AuditedSite, count: u64) {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::support::random::Random;
-use crate::support::{size};
+use crate::support::size;
 use tidegate_audit::{EventArrival, LaneAudit, Summary, Verdict};
 use tidegate_fleet::report::{LaneProgress, RunProgress};
 use tidegate_pulsar::names::RunStart;

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use super::client::Listener;
 use super::subscribers::{site, stream_of};
 use crate::support::broker::Broker;
-use crate::support::{size};
+use crate::support::size;
 
 /// Concurrent connection attempts; more would only wait in the kernel's queue.
 const CONNECTING_MAX: usize = 64;

@@ -10,7 +10,7 @@ use super::{PATIENCE, Site, post};
 use crate::support::gateway::Gateway;
 use crate::support::models::noise;
 use crate::support::random::Random;
-use crate::support::{size};
+use crate::support::size;
 
 /// Upgrades `gw-0` again and again while `interrupt` stops it, and then checks that it has lost nothing.
 fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) {

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 
 use crate::support::fake_cloud::FakeCloud;
 use crate::support::random::Random;
-use crate::support::{size};
+use crate::support::size;
 use campaign::{Campaign, Figures, Kills, name_of};
 use endpoints::Endpoints;
 

@@ -10,7 +10,7 @@ use super::post;
 use crate::support::gateway::Gateway;
 use crate::support::random::Random;
 use crate::support::server::Server;
-use crate::support::{size};
+use crate::support::size;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 

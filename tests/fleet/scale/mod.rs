@@ -7,7 +7,7 @@ mod simulated_fleet;
 use std::time::Duration;
 
 use crate::support::simulated_gateway::BAD;
-use crate::support::{size};
+use crate::support::size;
 use serde_json::json;
 use simulated_fleet::{SimulatedFleet, plan};
 

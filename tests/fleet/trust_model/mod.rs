@@ -43,9 +43,9 @@ type Key = Rc<SecretKey>;
 #[test]
 fn owner_gets_every_gateway_back_without_a_visit() {
     let seen: BTreeSet<String> = seeds(size(HISTORIES, 3000)).flat_map(History::run).collect();
-        let steps = STEPS.iter().map(|(step, _)| format!("{step:?}"));
-        let missing: Vec<_> = steps.chain(SITUATIONS.map(str::to_owned)).filter(|what| !seen.contains(what)).collect();
-        assert!(missing.is_empty(), "no history has: {missing:?}");
+    let steps = STEPS.iter().map(|(step, _)| format!("{step:?}"));
+    let missing: Vec<_> = steps.chain(SITUATIONS.map(str::to_owned)).filter(|what| !seen.contains(what)).collect();
+    assert!(missing.is_empty(), "no history has: {missing:?}");
 }
 
 fn bytes(random: &mut Random) -> [u8; 32] {

@@ -13,7 +13,6 @@ use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::{size, wait_for_count};
 
-
 /// Number of concurrent programs, each of which saves its keys in turn.
 const PROGRAMS: u64 = 8;
 const KEYS: u64 = 20;

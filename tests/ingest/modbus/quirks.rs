@@ -8,7 +8,7 @@ use super::{binary, data, mark, read_command, wait_for_reads};
 use crate::support::gateway::Gateway;
 use crate::support::modbus::ModbusDevice;
 use crate::support::process::run;
-use crate::support::{size};
+use crate::support::size;
 
 /// One read of eight registers.
 const LONG_READ: &str = r#"

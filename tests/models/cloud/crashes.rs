@@ -3,11 +3,10 @@
 use std::time::{Duration, Instant};
 
 use super::site::{signed, start_site, weights};
-use crate::support::{size};
 use crate::support::site::PATIENCE;
 use crate::support::site::Site;
 use crate::support::site::operator_request;
-
+use crate::support::size;
 
 #[test]
 fn model_publication_interrupted_by_cloud_kill_resumes_when_retried() {

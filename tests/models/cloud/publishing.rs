@@ -3,9 +3,8 @@
 use std::time::Instant;
 
 use super::site::{signed, start_site, weights};
-use crate::support::{size};
 use crate::support::site::Site;
-
+use crate::support::size;
 
 #[test]
 fn publishing_a_new_model_version_sends_only_changed_parts_to_pulsar() {

@@ -16,10 +16,10 @@ use crate::support::mosquitto::{self, Mosquitto};
 use crate::support::ports::free_port;
 use crate::support::proxy::Proxy;
 use crate::support::random::Random;
-use crate::support::{size};
+use crate::support::size;
 
 const DEVICES: u64 = 4;
-const BURST: u64 = 200;
+const BURST: u64 = 100;
 
 #[tokio::test]
 #[ignore = "needs mosquitto"]

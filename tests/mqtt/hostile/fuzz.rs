@@ -19,7 +19,6 @@ use crate::support::mqtt_mutator::{case, websocket};
 use crate::support::random::Random;
 use crate::support::{eventually, size};
 
-
 /// Largest number of cases between checks of the gateway.
 const BATCH_MAX: u64 = 20_000;
 
@@ -57,7 +56,7 @@ async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
     let (begun, mut memory) = (Instant::now(), None);
     // Memory is compared with that after the first batch, so there are at least two.
     let batch_cases = cases.div_ceil(2).min(BATCH_MAX);
-    for batch in (0.. cases).step_by(batch_cases as usize) {
+    for batch in (0..cases).step_by(batch_cases as usize) {
         let end = (batch + batch_cases).min(cases);
         let clients: JoinSet<()> = (0..CLIENTS)
             .map(|lane| async move {
@@ -84,11 +83,7 @@ async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
         );
         if end % 100_000 == 0 || end == cases {
             let rate = end as f64 / begun.elapsed().as_secs_f64();
-            println!(
-                "{end} cases, {rate:.0}/s, {} MiB, honest client at most {:?}",
-                now >> 20,
-                honest.longest
-            );
+            println!("{end} cases, {rate:.0}/s, {} MiB, honest client at most {:?}", now >> 20, honest.longest);
         }
     }
     assert!(server.tasks.failure().is_none());

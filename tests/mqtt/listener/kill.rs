@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Options, PATIENCE, Reply, duplicate};
-use crate::support::{size};
+use crate::support::size;
 
 pub fn start() -> Gateway {
     let local = "[[mapping]]\ntopic = \"site/#\"\nupstream = false\n";

@@ -143,7 +143,15 @@ impl Broker {
         let service: u16 = std::env::var("TIDEGATE_TEST_SHARED_PULSAR").ok()?.parse().unwrap();
         let ports = Ports { service, admin: service + 1, tls_service: 0, tls_admin: 0, advertised: None };
         let dir = tempfile::tempdir().unwrap();
-        Some(Self { server: None, name: "shared".to_owned(), ports, has_tls: false, dir, admin_token: None, proxy: None })
+        Some(Self {
+            server: None,
+            name: "shared".to_owned(),
+            ports,
+            has_tls: false,
+            dir,
+            admin_token: None,
+            proxy: None,
+        })
     }
 
     fn server(&self) -> &dyn Server {

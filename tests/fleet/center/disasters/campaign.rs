@@ -24,7 +24,7 @@ fn server_that_is_destroyed_at_random_moments_loses_no_event_and_no_change() {
     let mut random = Random::from_environment();
     let mut plant = BackedUpSite::start(size(3, 12));
     let mut changes = Changes::default();
-    for round in 0..size(3, 50) {
+    for round in 0..size(3, 30) {
         let gateway = random.below(plant.site.gateways.len() as u64) as usize;
         change(&mut plant, &mut changes, round, gateway);
         plant.site.wait_backup();

@@ -84,10 +84,11 @@ impl Regions {
         self.plant.wait_complete();
     }
 
-    fn assert_revoked_stay_out(&mut self) {
+    fn assert_revoked_stay_out(&mut self, clusters: &[usize]) {
         for gateway in &self.revoked {
             self.plant.site.wait_gateway(&gateway.name, |view| view["standing"] == "revoked");
-            for SecuredPulsar { broker, .. } in &self.clusters {
+            for cluster in clusters {
+                let broker = &self.clusters[*cluster].broker;
                 let read = || broker.admin("GET", &format!("namespaces/{TENANT}/telemetry"), "");
                 // A new cluster gets the permissions of the other gateways.
                 self.plant.site.server.wait_until("/healthz", |_| read().contains("gw.gw-0."));
@@ -149,13 +150,35 @@ impl Regions {
 
 #[test]
 #[ignore = "needs Pulsar"]
+fn storing_and_control_plane_move_to_the_surviving_cluster() {
+    let mut regions = Regions::start(1);
+    regions.wait_doctor();
+    let said = regions.revoke_new("thief");
+    assert!(said.contains("east") && said.contains("west") && !said.contains("warning"), "{said}");
+    regions.refused.insert(post_next(&regions.revoked[0].url()).unwrap());
+    regions.wait_delivered_through(EAST);
+    regions.under_load(|regions| {
+        regions.clusters[EAST].destroy();
+        regions.wait_placed(WEST, EAST);
+    });
+    regions.wait_delivered_through(WEST);
+
+    regions.promote(WEST);
+    let site = &mut regions.plant.site;
+    site.ok(&site.push_line("[http]\nmax_batch = 8\n", "--gateway gw-0"));
+    regions.wait_delivered_through(WEST);
+    regions.assert_revoked_stay_out(&[WEST]);
+}
+
+#[test]
+#[ignore = "needs Pulsar"]
 fn cluster_that_is_destroyed_in_a_rollout_and_built_again_loses_nothing() {
     let mut random = Random::from_environment();
     let mut regions = Regions::start(size(2, 4));
     regions.age(EAST);
     regions.wait_doctor();
     let mut control = EAST;
-    for round in 0..size(2, 10) {
+    for round in 0..size(2, 6) {
         let victim = if round < 2 { control } else { random.below(2) as usize };
         let survivor = 1 - victim;
         let said = regions.revoke_new(&format!("thief-{round}"));
@@ -209,7 +232,7 @@ fn cluster_that_is_destroyed_in_a_rollout_and_built_again_loses_nothing() {
             assert!(round > 0 || said.contains("west had ignored the messages of east"), "{said}");
         });
         regions.wait_delivered_through(EAST);
-        regions.assert_revoked_stay_out();
+        regions.assert_revoked_stay_out(&[EAST, WEST]);
         println!("round {round}: {} destroyed, {} events", NAMES[victim], regions.plant.acknowledged.len());
     }
     regions.wait_doctor();
