@@ -29,10 +29,6 @@ servers contains {"key": "bridge.url", "url": bridge.url, "tls": "mqtts://"} if 
 	some bridge in input.bridge
 }
 
-servers contains {"key": "trace.otlp", "url": url, "tls": "https://"} if {
-	url := input.trace.otlp
-}
-
 deny contains sprintf("%s: %s has no TLS; write %s", [server.key, server.url, server.tls]) if {
 	some server in servers
 	not startswith(server.url, server.tls)

@@ -13,7 +13,6 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/common/event", &["crate::observe", "crate::security", "crate::websocket"]),
     ("src/common/observe", &["crate::security", "crate::websocket"]),
     ("src/common/security", &["crate::websocket"]),
-    ("src/config/cloud", &["crate::edge"]),
     ("src/storage/outbox", &["crate::journal", "crate::state"]),
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),
@@ -45,8 +44,8 @@ const CLOUD: House = House {
 
 const CONFIG: House = House {
     folder: "src/config",
-    rooms: &["syntax", "shared", "edge", "cloud", "load", "documents", "mode", "generate", "descriptions", "tests"],
-    single_files: &["load", "mode", "generate", "descriptions"],
+    rooms: &["syntax", "shared", "edge", "load", "documents", "mode", "generate", "descriptions", "testing", "tests"],
+    single_files: &["load", "mode", "generate", "descriptions", "testing"],
     has_top_code: true,
 };
 

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # Source this to set up Python for the tests: the official Pulsar client (for independent verification), Eclipse Paho (MQTT),
-# the OpenTelemetry messages, schemathesis (HTTP API fuzzing), the ClickHouse engine, four readers of exports, pymodbus, pysunspec2 and an SMTP server.
+# schemathesis (HTTP API fuzzing), the ClickHouse engine, four readers of exports, pymodbus, pysunspec2 and an SMTP server.
 # Sets TIDEGATE_TEST_PYTHON.
 venv="$PWD/.work/python"
-if ! "$venv/bin/python" -c 'import pulsar, paho.mqtt.client, opentelemetry.proto, schemathesis, chdb, duckdb, polars, pandas, datafusion, pymodbus, serial, sunspec2, aiosmtpd' >/dev/null 2>&1; then
+if ! "$venv/bin/python" -c 'import pulsar, paho.mqtt.client, schemathesis, chdb, duckdb, polars, pandas, datafusion, pymodbus, serial, sunspec2, aiosmtpd' >/dev/null 2>&1; then
   if ! python3 -c 'import venv, ensurepip' >/dev/null 2>&1; then
     need_package python3-venv
   fi
   rm -rf "$venv"
   python3 -m venv "$venv"
-  "$venv/bin/pip" install -q 'pulsar-client>=3.5,<4' 'paho-mqtt>=2.1,<3' 'opentelemetry-proto>=1.30,<2' \
+  "$venv/bin/pip" install -q 'pulsar-client>=3.5,<4' 'paho-mqtt>=2.1,<3' \
     'schemathesis>=4,<5' 'chdb-core-lite>=26,<27' 'pyarrow>=17' 'duckdb>=2,<3' 'polars>=2,<3' 'pandas>=3,<4' \
     'datafusion>=55,<56' 'pymodbus==3.16.3' 'pyserial>=3.5,<4' 'pysunspec2==1.3.7' 'aiosmtpd>=1.4,<2'
 fi

@@ -9,7 +9,6 @@ use serde::Deserialize;
 use crate::refusal::Refusal;
 use tidegate_common::security::jwt::{Algorithm, VerifyingKey};
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::cloud;
 use tidegate_pulsar::token::{SigningKey, TokenKeyError};
 
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +34,7 @@ struct Claims {
 
 /// Creates a token for `role`, signed with `broker.secret_file`. Without a `lifetime` it never expires.
 pub fn token(
-    settings: &cloud::Broker,
+    settings: &tidegate_cloud_config::Broker,
     role: &str,
     lifetime: Option<Duration>,
     clock: &Clock,
@@ -77,7 +76,7 @@ enum LoginError {
 }
 
 impl Authenticator {
-    pub fn new(settings: &cloud::Broker, clock: &Clock) -> Result<Self, TokenError> {
+    pub fn new(settings: &tidegate_cloud_config::Broker, clock: &Clock) -> Result<Self, TokenError> {
         let secret = settings.secret_file.as_deref().map(read_secret).transpose()?;
         let key = secret.map(|secret| VerifyingKey::new(Algorithm::HS256, &secret));
         Ok(Self { key, anonymous_role: settings.anonymous_role.clone(), clock: clock.clone() })

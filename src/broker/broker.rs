@@ -24,10 +24,9 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::{files, random};
-use tidegate_config::cloud;
+use tidegate_provision::desired::Retention;
+use tidegate_provision::observe::{Policies as NamespacePolicies, Tenant};
 use tidegate_pulsar::names;
-use tidegate_pulsar::provision::desired::Retention;
-use tidegate_pulsar::provision::observe::{Policies as NamespacePolicies, Tenant};
 
 const WRITER_THREADS: usize = 8;
 const READER_THREADS: usize = 2;
@@ -46,7 +45,7 @@ const PARTITIONS_MAX: u32 = 1024;
 type Topics = BTreeMap<String, Arc<Topic>>;
 
 pub struct Broker {
-    pub settings: cloud::Broker,
+    pub settings: tidegate_cloud_config::Broker,
     pub cluster: String,
     pub authenticator: Authenticator,
     pub store: Arc<Store>,
@@ -62,7 +61,7 @@ pub struct Broker {
 
 impl Broker {
     /// Reads the catalog and lists the segment files. Blocks.
-    pub fn open(settings: cloud::Broker, cluster: String, clock: Clock) -> Result<Self, AppError> {
+    pub fn open(settings: tidegate_cloud_config::Broker, cluster: String, clock: Clock) -> Result<Self, AppError> {
         let authenticator = Authenticator::new(&settings, &clock).map_err(setup)?;
         let failed = |e: std::io::Error| {
             unavailable(format!("cannot use broker.dir {}: {e}; check that it is writable", settings.dir.display()))

@@ -50,12 +50,12 @@ pub use store::GatewayObserver;
 use broker::Broker;
 use listener::{Listeners, PortUsage};
 use metrics::BrokerCollector;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 
 /// Time limit at shutdown for closing the connections, and again for finishing the disk work.
 const STOP_MAX: Duration = Duration::from_secs(5);

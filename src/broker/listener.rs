@@ -22,7 +22,6 @@ use tidegate_common::security::strangers::{StrangerGuard, Strangers};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::cloud;
 
 /// Maximum number of connections per port. A gateway needs one, and more during bulk transfers.
 const CONNECTIONS_MAX: usize = 4096;
@@ -80,7 +79,7 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    pub fn bind(settings: &cloud::Broker, clock: &Clock) -> Result<Self, AppError> {
+    pub fn bind(settings: &tidegate_cloud_config::Broker, clock: &Clock) -> Result<Self, AppError> {
         let plain = BoundListener::bind("the broker", "broker.listen", settings.listen).map_err(unavailable)?;
         let Some(address) = settings.tls_listen else { return Ok(Self { plain, secure: None }) };
         let files = Tls {

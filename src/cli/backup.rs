@@ -17,9 +17,9 @@ use crate::shared::text::{ago, escape_control};
 use tidegate_backup::keys::PrivateKey;
 use tidegate_backup::restore::OpenBackup;
 use tidegate_backup::store::Store;
+use tidegate_cloud_config::Backup;
 use tidegate_common::event::Timestamp;
 use tidegate_config::PASSPHRASE_VARIABLE;
-use tidegate_config::cloud::Backup;
 
 const VERIFY_AFTER: &str = "\
 Reads and decrypts the whole backup, as a restore would, and writes nothing. It asks for the passphrase, or takes it

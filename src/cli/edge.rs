@@ -4,11 +4,12 @@ use clap::Args;
 
 use crate::diagnostics;
 use crate::shared::args::ConfigArgs;
+use crate::shared::config_file::process_env;
 use crate::shared::error::{CliError, config_error};
 use crate::shared::terminal::print_warnings;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::run::defer_reloads;
-use tidegate_config::{Env, LocalConfig};
+use tidegate_config::LocalConfig;
 use tidegate_edge::agents::startup::ConfigInput;
 use tidegate_edge::upgrade;
 
@@ -52,7 +53,7 @@ pub fn run(args: &EdgeArgs) -> Result<(), CliError> {
     let file = args.config.config.clone();
     upgrade::launcher::launch(file.as_deref());
     let diagnostics = Some(diagnostics::of(file.clone()));
-    let again = move || LocalConfig::load(file.as_deref(), Env::of_process());
+    let again = move || LocalConfig::load(file.as_deref(), process_env());
     let local = again().map_err(config_error)?;
     print_warnings(local.warnings());
     let log = &local.config().log;

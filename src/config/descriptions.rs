@@ -43,7 +43,7 @@ impl DescriptionsFile {
         let env = Env::empty();
         let mut reader = ConfigReader::new(&document, &root, &env).with_problems(problems, Vec::new());
         let file = Self { tables: series::read_tables(&mut reader), labels: labels.unwrap_or_default() };
-        let other = OtherMode { file: "cloud.toml", sections: &crate::cloud::SECTIONS, variables: Vec::new() };
+        let other = OtherMode { file: "cloud.toml", sections: &crate::shared::CLOUD_SECTIONS, variables: Vec::new() };
         reader.finish(file, &other).map(|(file, _warnings)| file)
     }
 

@@ -1,17 +1,16 @@
-//! Generates the annotated `config/edge.toml` and `config/cloud.toml` from the key tables.
+//! Generates the annotated `config/edge.toml` from the key tables. `config/cloud.toml` uses the same parts.
 //!
 //! A unit test checks that the files are current. `TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config` rewrites them.
 
 use std::fmt::Write as _;
 
-use crate::cloud::history::History;
+use crate::edge;
 use crate::shared::log::Log;
 use crate::syntax::table::{Key, Section};
-use crate::{cloud, edge};
 
 /// The form in which a section's header is written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Header {
+pub enum Header {
     /// A single table, such as `[http]`.
     Table,
     /// An array of tables, such as `[[lane]]`.
@@ -22,7 +21,7 @@ enum Header {
 
 /// Generates an `edge.toml` that documents every key and its default.
 pub fn edge() -> String {
-    let mut out = head("a gateway", "edge");
+    let mut out = head("a gateway", "edge", "src/config/edge");
     section::<edge::Gateway>(&mut out, Header::Table);
     section::<edge::Http>(&mut out, Header::Table);
     section::<edge::Mqtt>(&mut out, Header::Table);
@@ -47,37 +46,12 @@ pub fn edge() -> String {
     section::<edge::Downlink>(&mut out, Header::Table);
     section::<edge::Models>(&mut out, Header::Table);
     section::<edge::Model>(&mut out, Header::ArrayInComment);
-    section::<edge::Trace>(&mut out, Header::Table);
     section::<Log>(&mut out, Header::Table);
     out
 }
 
-/// Generates a `cloud.toml` that documents every key and its default.
-pub fn cloud() -> String {
-    let mut out = head("the cloud side", "cloud");
-    section::<cloud::Cloud>(&mut out, Header::Table);
-    section::<cloud::Pulsar>(&mut out, Header::Table);
-    section::<cloud::Broker>(&mut out, Header::Table);
-    section::<cloud::Cluster>(&mut out, Header::ArrayInComment);
-    section::<cloud::Http>(&mut out, Header::Table);
-    section::<edge::Tls>(&mut out, Header::Table);
-    section::<cloud::Lane>(&mut out, Header::Array);
-    keys::<cloud::FilesSink>(&mut out, Header::Array, &cloud::sinks::files_keys());
-    keys::<cloud::PostgresSink>(&mut out, Header::ArrayInComment, &cloud::sinks::postgres_keys());
-    keys::<cloud::ClickHouseSink>(&mut out, Header::ArrayInComment, &cloud::sinks::clickhouse_keys());
-    keys::<cloud::MqttSink>(&mut out, Header::ArrayInComment, &cloud::sinks::mqtt_keys());
-    section::<History>(&mut out, Header::Table);
-    section::<cloud::Backup>(&mut out, Header::Table);
-    section::<cloud::Control>(&mut out, Header::Table);
-    section::<cloud::Join>(&mut out, Header::Table);
-    section::<cloud::Models>(&mut out, Header::Table);
-    section::<cloud::Trace>(&mut out, Header::Table);
-    section::<Log>(&mut out, Header::Table);
-    out
-}
-
-/// Returns the comment at the top of the file for the command `tidegate MODE`.
-fn head(side: &str, mode: &str) -> String {
+/// Returns the comment at the top of the file for the command `tidegate MODE`. `source` is the folder of its keys.
+pub fn head(side: &str, mode: &str, source: &str) -> String {
     format!(
         "\
 # Tidegate on {side}: tidegate {mode} --config {mode}.toml
@@ -91,17 +65,17 @@ fn head(side: &str, mode: &str) -> String {
 # Variables:  TIDEGATE_HTTP_LISTEN sets http.listen, and likewise for every key outside of [[ ]] tables.
 #             Separate list items with commas. A variable overrides the file; an empty one is ignored.
 #
-# Generated from src/config/{mode}/ by: TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config
+# Generated from {source}/ by: TIDEGATE_REWRITE_CONFIG=1 cargo test --lib config
 "
     )
 }
 
-fn section<S: Section>(out: &mut String, header: Header) {
+pub fn section<S: Section>(out: &mut String, header: Header) {
     keys::<S>(out, header, &S::keys());
 }
 
 /// Writes the comment and the header of the section `S`, and then `keys`.
-fn keys<S: Section>(out: &mut String, header: Header, keys: &[Key]) {
+pub fn keys<S: Section>(out: &mut String, header: Header, keys: &[Key]) {
     out.push('\n');
     if let Some((first, rest)) = S::DOC.split_first() {
         // Drop the section's name from the first line, because the header follows below.
@@ -156,95 +130,23 @@ fn capitalized(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
 
     use super::*;
-    use crate::cloud::CloudConfig;
     use crate::edge::EdgeConfig;
     use crate::syntax::document::Document;
     use crate::syntax::env::Env;
-    use crate::syntax::problem::ConfigErrors;
-
-    fn compare(name: &str, generated: &str) {
-        let path = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../config")).join(name);
-        if std::env::var_os("TIDEGATE_REWRITE_CONFIG").is_some() {
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(&path, generated).unwrap();
-        }
-        let file = std::fs::read_to_string(&path).unwrap_or_default();
-        assert!(
-            file == generated,
-            "config/{name} is not what src/config generates; rewrite it: TIDEGATE_REWRITE_CONFIG=1 cargo test --lib \
-             config"
-        );
-    }
+    use crate::testing::{compare, each_setting_loads};
 
     #[test]
-    fn example_config_files_equal_the_text_generated_from_setting_definitions() {
+    fn example_edge_config_equals_the_text_generated_from_setting_definitions() {
         compare("edge.toml", &edge());
-        compare("cloud.toml", &cloud());
     }
 
     #[test]
-    fn example_config_files_equal_the_defaults() {
+    fn example_edge_config_equals_the_defaults() {
         let env = Env::empty().on_host("edge");
         let (edge, warnings) = EdgeConfig::read(&Document::new("edge.toml", edge()), &env).unwrap();
         assert_eq!((edge.effective(), warnings), (EdgeConfig::default().effective(), vec![]));
-        let (cloud, warnings) = CloudConfig::read(&Document::new("cloud.toml", cloud()), &env).unwrap();
-        assert_eq!((cloud.effective(), warnings), (CloudConfig::default().effective(), vec![]));
-    }
-
-    /// Uncomments each setting in turn and checks that the file loads and that a default value changes nothing.
-    fn each_setting_loads(text: &str, load: impl Fn(&str) -> Result<Vec<String>, ConfigErrors>, default: &[String]) {
-        let lines: Vec<&str> = text.lines().collect();
-        let mut tried = 0;
-        for (i, line) in lines.iter().enumerate() {
-            let Some(setting) = line.strip_prefix('#').filter(|l| l.starts_with(|c: char| c.is_ascii_lowercase()))
-            else {
-                continue;
-            };
-            // Skip examples that name a missing file or need another key. The lines after `#[[` depend on each other.
-            let together = [
-                "ca_file",
-                "tls_listen",
-                "wss_listen",
-                "certificate_file",
-                "key_file",
-                "password_file",
-                "secret_key_file",
-                "controller_key ",
-                "policy ",
-                "operators_file",
-                "bundle_file",
-                "secret_file",
-                "token_key_file",
-                "preset ",
-                "base_topic",
-            ];
-            // A build without the `otlp` feature rejects these keys.
-            if cfg!(not(feature = "otlp")) && setting.starts_with("otlp") {
-                continue;
-            }
-            if together.iter().any(|key| setting.starts_with(key)) || text[..text.find(line).unwrap()].ends_with("]]\n")
-            {
-                continue;
-            }
-            let mut changed = lines.clone();
-            changed[i] = setting;
-            let effective = load(&changed.join("\n"));
-            assert!(effective.is_ok(), "{setting}: {effective:?}");
-            let example = lines[i - 1].contains("example") || lines[i - 1].contains("Default:");
-            assert!(example || effective.as_deref() == Ok(default), "{setting}: {effective:?}");
-            tried += 1;
-        }
-        assert!(tried > 10, "{tried}");
-    }
-
-    /// Removes the `[[inference]]` section, which a build without that feature rejects.
-    fn without_inference(text: &str) -> String {
-        let (before, rest) = text.split_once("#[[inference]]").unwrap();
-        let (_, after) = rest.split_once("\n#[[series]]").unwrap();
-        format!("{before}\n#[[series]]{after}")
     }
 
     #[test]
@@ -262,7 +164,6 @@ mod tests {
         let model = ("#[[model]]", "#name = \"press-anomaly", "[[model]]\nname = \"m\"");
         let inference = ("#[[inference]]", "#model = ", "[[inference]]\nmodel = \"m\"");
         let alert = ("#[[alert]]", "#name = \"freezer", "[[alert]]\nname = \"a\"\nseries = \"t\"\nabove = 0");
-        let text = if cfg!(feature = "inference") { text } else { without_inference(&text) };
         let text = [mapping, bridge_url, modbus, inference, alert, model].iter().fold(
             text,
             |text, (header, required, set)| {
@@ -281,23 +182,6 @@ mod tests {
             .replace("#lane = \"telemetry\"", "#lane = \"rest\"");
         let load = |text: &str| {
             let read = EdgeConfig::read(&Document::new("edge.toml", text.to_owned()), &env);
-            read.map(|(config, _)| config.effective())
-        };
-        each_setting_loads(&text, load, &load(&text).unwrap());
-
-        let text = cloud().replace("#[[cluster]]", "[[cluster]]").replace("\"east\"", "\"standalone\"");
-        let text = ["name", "service", "admin"].iter().fold(text, |text, key| {
-            text.replacen(&format!("#{key} = \"standalone\""), &format!("{key} = \"standalone\""), 1)
-                .replace(&format!("#{key} = \"pulsar://east"), &format!("{key} = \"pulsar://east"))
-                .replace(&format!("#{key} = \"http://east"), &format!("{key} = \"http://east"))
-        });
-        let (text, clickhouse) = text.split_once("\n# Stores events in a ClickHouse table").unwrap();
-        let after = clickhouse.split_once("\n[control]").unwrap().1;
-        let text = ["[[sink]]", "kind = \"postgres\"", "url = \"postgres:"]
-            .iter()
-            .fold(format!("{text}\n[control]{after}"), |text, line| text.replacen(&format!("#{line}"), line, 1));
-        let load = |text: &str| {
-            let read = CloudConfig::read(&Document::new("cloud.toml", text.to_owned()), &env);
             read.map(|(config, _)| config.effective())
         };
         each_setting_loads(&text, load, &load(&text).unwrap());

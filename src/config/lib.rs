@@ -5,23 +5,23 @@
 //!
 //! 1. `syntax` reads TOML and variables into typed values, and knows no key.
 //! 2. `shared` has the sections and rules that both files have.
-//! 3. [`edge`] and [`cloud`] have the keys and rules of one file each. They do not use each other.
-//! 4. `load` turns a file into a configuration. It knows both files, to report a key that is in the wrong one.
+//! 3. [`edge`] has the keys and rules of `edge.toml`. Those of `cloud.toml` are in `tidegate-cloud-config`.
+//! 4. `load` turns `edge.toml` into a configuration.
 //! 5. `documents` lays pushed documents over a gateway's local configuration, and compares the results.
 //! 6. [`mode`] tells the two files apart, and [`generate`] writes the reference files.
 //! 7. [`descriptions`] reads and writes the files with a fleet's tables, labels, alert rules and receivers.
 
-pub mod cloud;
 pub mod descriptions;
 mod documents;
 pub mod edge;
 pub mod generate;
 mod load;
 pub mod mode;
-mod shared;
-mod syntax;
+pub mod shared;
+pub mod syntax;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
-pub use cloud::{CloudConfig, history};
 pub use documents::changes::Changes;
 pub use documents::local_config::LocalConfig;
 pub use documents::{diff, layers, overlay};
@@ -31,7 +31,7 @@ pub use load::JoinedError;
 pub use mode::Mode;
 pub use shared::{EPISODES_LANE, RAW_LANE, fleet_rules, labels, log, receivers, series};
 pub use syntax::document::CONFIG_DIR;
-pub use syntax::env::{Env, EnvFileError, PASSPHRASE_VARIABLE};
+pub use syntax::env::{Env, EnvFileError, PASSPHRASE_VARIABLE, Program};
 pub use syntax::names::{gateway_name, to_gateway_name};
 pub use syntax::problem::{ConfigErrors, Warning};
 pub use syntax::urls::local_url;

@@ -1,18 +1,18 @@
-//! Loads `edge.toml` and `cloud.toml`: reads the keys, applies the rules, and reports keys of the other file.
+//! Loads `edge.toml`: reads the keys, applies the rules, and reports sections of `cloud.toml`.
 
 use std::path::{Path, PathBuf};
 
 use toml::de::DeTable;
 
-use crate::cloud::CloudConfig;
+use crate::edge;
 use crate::edge::joined::FILES;
 use crate::edge::joined::{Joined, LocalNames};
 use crate::edge::{EdgeConfig, Gateway};
+use crate::shared::CLOUD_SECTIONS;
 use crate::syntax::document::Document;
 use crate::syntax::env::{Env, with_cloud_prefix};
 use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
 use crate::syntax::reader::{ConfigReader, Fallbacks, KeyPath, OtherMode};
-use crate::{cloud, edge};
 
 /// All that a gateway's local configuration is read from, except for the variables.
 #[derive(Clone)]
@@ -130,8 +130,9 @@ impl EdgeConfig {
         self.complete(&mut reader, env);
         // The cloud's variables are not reported as unknown. In `tidegate standalone`, they may also start with
         // `TIDEGATE_CLOUD_`.
-        let variables = cloud::variables().into_iter().flat_map(|name| [with_cloud_prefix(&name), name]).collect();
-        reader.finish(self, &OtherMode { file: "cloud.toml", sections: &cloud::SECTIONS, variables })
+        let variables =
+            env.program().cloud_variables.iter().flat_map(|name| [with_cloud_prefix(name), name.clone()]).collect();
+        reader.finish(self, &OtherMode { file: "cloud.toml", sections: &CLOUD_SECTIONS, variables })
     }
 }
 
@@ -149,23 +150,6 @@ impl Joined {
             Some(Warning(problem)) => Err(JoinedError::InvalidValue(problem)),
             None => Ok(()),
         }
-    }
-}
-
-impl CloudConfig {
-    /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
-    pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        let (config, warnings) = Self::read(&Document::load(path)?, env)?;
-        Ok((Self { file: path.map(Path::to_owned), ..config }, warnings))
-    }
-
-    pub(crate) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
-        let root = document.parse().map_err(ConfigErrors::new)?;
-        let mut reader = ConfigReader::new(document, &root, env);
-        let mut config = Self::read_keys(&mut reader);
-        config.complete(&mut reader, env);
-        let other = OtherMode { file: "edge.toml", sections: &edge::SECTIONS, variables: edge::variables() };
-        reader.finish(config, &other)
     }
 }
 

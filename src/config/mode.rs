@@ -5,13 +5,11 @@ use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
-use crate::cloud::CloudConfig;
-use crate::documents::local_config::LocalConfig;
+use crate::edge;
+use crate::shared::CLOUD_SECTIONS;
 use crate::syntax::document::Document;
-use crate::syntax::env::Env;
-use crate::syntax::problem::{ConfigErrors, Warning};
+use crate::syntax::problem::ConfigErrors;
 use crate::syntax::suggest::closest;
-use crate::{cloud, edge};
 
 /// Whether a process runs as a gateway or in the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,45 +18,8 @@ pub enum Mode {
     Cloud,
 }
 
-#[derive(Clone, Debug)]
-pub enum LoadedConfig {
-    Edge(Box<LocalConfig>),
-    Cloud(Box<CloudConfig>),
-}
-
-/// Loads the file at `path` in the `given` mode, or else in the mode detected from the file. Returns `Ok(None)` if the
-/// mode cannot be detected.
-///
-/// The file is read only once, because it may be a pipe.
-pub fn load(path: &Path, given: Option<Mode>, env: &Env) -> Result<Option<(LoadedConfig, Vec<Warning>)>, ConfigErrors> {
-    let document = Document::load(Some(path))?;
-    let mode = match given {
-        Some(mode) => Some(mode),
-        None => detect(path, &document)?,
-    };
-    mode.map(|mode| read(document, mode, env)).transpose()
-}
-
-/// Loads the file at `path`, or the defaults if there is no path, in `mode`.
-pub fn load_as(path: Option<&Path>, mode: Mode, env: &Env) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
-    read(Document::load(path)?, mode, env)
-}
-
-fn read(document: Document, mode: Mode, env: &Env) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
-    match mode {
-        Mode::Edge => {
-            let local = LocalConfig::of(document, env.clone())?;
-            let warnings = local.warnings().to_vec();
-            Ok((LoadedConfig::Edge(Box::new(local)), warnings))
-        }
-        Mode::Cloud => {
-            let (config, warnings) = CloudConfig::read(&document, env)?;
-            Ok((LoadedConfig::Cloud(Box::new(config)), warnings))
-        }
-    }
-}
-
-fn detect(path: &Path, document: &Document) -> Result<Option<Mode>, ConfigErrors> {
+/// Returns the mode of the file at `path`, whose text is `document`, or `None` if neither shows it.
+pub fn detect(path: &Path, document: &Document) -> Result<Option<Mode>, ConfigErrors> {
     let root = document.parse().map_err(ConfigErrors::new)?;
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     Ok(by_sections(&root).or_else(|| by_name(&name)))
@@ -70,10 +31,10 @@ fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
     let mut edge_signs = 0;
     let mut cloud_signs = 0;
     for (name, value) in root {
-        let Some(section) = closest(name.get_ref(), edge::SECTIONS.into_iter().chain(cloud::SECTIONS)) else {
+        let Some(section) = closest(name.get_ref(), edge::SECTIONS.into_iter().chain(CLOUD_SECTIONS)) else {
             continue;
         };
-        if !cloud::SECTIONS.contains(&section) {
+        if !CLOUD_SECTIONS.contains(&section) {
             edge_signs += 1;
         } else if !edge::SECTIONS.contains(&section) {
             cloud_signs += 1;

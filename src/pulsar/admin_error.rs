@@ -182,7 +182,7 @@ fn tls_remedy(error: &rustls::Error) -> &'static str {
 }
 
 /// Converts an HTTP error status into an [`AdminError`] with a remedy. `reason` is Pulsar's error text, if any.
-pub(super) fn status_error(url: &str, status: u16, reason: Option<String>, with_token: bool) -> AdminError {
+pub fn status_error(url: &str, status: u16, reason: Option<String>, with_token: bool) -> AdminError {
     let remedy = match (status, with_token, reason.is_some()) {
         (401, false, _) => "the cluster requires a token: set token_file to a superuser's token",
         (401, true, false) => "the token is wrong, expired, or signed with another key: create a new one",

@@ -10,8 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::io::AsyncReadExt;
 
 use tidegate_common::sys::files;
+use tidegate_config::edge;
 use tidegate_config::edge::Secret;
-use tidegate_config::{cloud, edge};
 
 /// Maximum token length in bytes. A typical JWT is a few hundred bytes long, and Pulsar frames are limited to 5 MiB.
 pub const TOKEN_BYTES_MAX: u64 = 64 << 10;
@@ -54,15 +54,9 @@ impl From<&edge::Uplink> for Credentials {
     }
 }
 
-impl From<&cloud::Pulsar> for Credentials {
-    fn from(pulsar: &cloud::Pulsar) -> Self {
-        Self::of(pulsar.token_file.as_ref(), pulsar.token.as_ref())
-    }
-}
-
 impl Credentials {
     /// Chooses the token source. A token file takes precedence over an inline token.
-    fn of(file: Option<&PathBuf>, token: Option<&Secret>) -> Self {
+    pub fn of(file: Option<&PathBuf>, token: Option<&Secret>) -> Self {
         match (file, token) {
             (Some(path), _) => Self::File(path.clone()),
             (None, Some(token)) => Self::Token(token.clone()),
@@ -213,17 +207,6 @@ mod tests {
             "has no end"
         );
         assert_eq!(both(&Credentials::Token(Secret::new("secret\n"))).await.unwrap(), "secret");
-    }
-
-    #[test]
-    fn pulsar_token_file_setting_overrides_inline_token() {
-        let mut pulsar = tidegate_config::CloudConfig::default().pulsar;
-        let key = |pulsar: &cloud::Pulsar| Credentials::from(pulsar).token_blocking().unwrap_err().key();
-        assert!(Credentials::from(&pulsar).token_blocking().unwrap().is_none());
-        pulsar.token = Some(Secret::new(""));
-        assert_eq!(key(&pulsar), "token");
-        pulsar.token_file = Some("/no/such/file".into());
-        assert_eq!(key(&pulsar), "token_file");
     }
 
     #[test]

@@ -7,7 +7,6 @@ pub mod credentials;
 pub mod locked;
 pub mod murmur;
 pub mod names;
-pub mod provision;
 pub mod shard;
 pub mod token;
 pub mod wire;

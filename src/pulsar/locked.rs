@@ -16,7 +16,6 @@ use crate::admin_error::AdminError;
 use crate::names::{self, Shard};
 use crate::shard;
 use tidegate_common::observe::diagnosis::Diagnosis;
-use tidegate_config::CloudConfig;
 
 /// Omits the lists of clients, which have an entry for each gateway.
 const SUMS_ONLY: &str = "excludePublishers=true&excludeConsumers=true";
@@ -67,12 +66,11 @@ struct Client {
 }
 
 /// Checks the topics to which gateways produce, normally with one small request for each. Blocks.
-pub fn find(admin: &Admin, config: &CloudConfig) -> Result<Vec<LockedTopic>, AdminError> {
-    let tenant = &config.pulsar.tenant;
+pub fn find(admin: &Admin, tenant: &str, lanes: &[String]) -> Result<Vec<LockedTopic>, AdminError> {
     let mut topics = BTreeMap::new();
-    for lane in config.all_lanes() {
+    for lane in lanes {
         let request = format!("partitioned-stats?perPartition=true&{SUMS_ONLY}");
-        topics.extend(stats(admin, &names::lane_topic(tenant, &lane.name), &request)?.partitions);
+        topics.extend(stats(admin, &names::lane_topic(tenant, lane), &request)?.partitions);
     }
     let last = Shard::last_in(&admin.get::<Vec<String>>(&format!("namespaces/{tenant}"))?.unwrap_or_default());
     for reports in (0..=last.reports_partition()).map(|partition| shard::reports_topic(tenant, partition)) {

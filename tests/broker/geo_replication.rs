@@ -9,8 +9,7 @@ use crate::support::certificates::certificates;
 use crate::support::provision::{api, config_for, everything, provision};
 use crate::support::pulsar_client::{client, receive, send};
 use serde_json::json;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{Cluster, Lane};
+use tidegate_cloud_config::{CloudConfig, Cluster, Lane};
 
 /// Maximum time for the remaining events to replicate once the first have arrived.
 const QUIET: Duration = Duration::from_secs(2);

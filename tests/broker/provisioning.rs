@@ -12,7 +12,7 @@ use crate::support::certificates::certificates;
 use crate::support::provision::{api, config_for, everything, failure, provision};
 use crate::support::pulsar_client::{client, receive, send};
 use tidegate_cli::broker::provision::{ProvisionArgs, run};
-use tidegate_config::cloud::{Cluster, Lane};
+use tidegate_cloud_config::{Cluster, Lane};
 use tidegate_pulsar::admin::{Change, Verb};
 
 fn lane(name: &str, partitions: u32) -> Lane {
@@ -240,7 +240,7 @@ fn provisioning_changes_nothing_if_a_cluster_is_unreachable() {
 
 #[test]
 fn provisioning_waits_for_unreachable_cluster_until_timeout() {
-    let mut config = tidegate_config::CloudConfig::default();
+    let mut config = tidegate_cloud_config::CloudConfig::default();
     let mut out = Vec::new();
     config.pulsar.admin = "http://127.0.0.1:1".into();
     let args = ProvisionArgs { config: None, gateways: None, dry_run: true, wait: 2 };
@@ -290,7 +290,7 @@ fn provisioning_secured_cluster_needs_its_ca_and_superuser_token() {
     let broker = guarded(dir.path());
     let mut config = config_for(&broker, "guarded");
     config.pulsar.admin = broker.admin_tls_url();
-    let expect = |config: &tidegate_config::CloudConfig, parts: &[&str]| {
+    let expect = |config: &tidegate_cloud_config::CloudConfig, parts: &[&str]| {
         let (error, code) = failure(config);
         for part in parts {
             assert!(error.contains(part), "{part:?} is not in {error:?}");

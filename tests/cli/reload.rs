@@ -63,7 +63,7 @@ async fn reload_changes_lanes_mappings_and_uplink_without_dropping_connections()
     let broker = Broker::shared();
     let tenant = "reload";
     let mut cloud = provision::config_for(&broker, tenant);
-    cloud.lanes.push(tidegate_config::cloud::Lane { name: "alarms".into(), ..cloud.lanes[0].clone() });
+    cloud.lanes.push(tidegate_cloud_config::Lane { name: "alarms".into(), ..cloud.lanes[0].clone() });
     provision::provision(&cloud, false).unwrap();
     let url = broker.service_url();
     let topic = |lane: &str| format!("persistent://{tenant}/telemetry/{lane}");

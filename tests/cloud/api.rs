@@ -14,12 +14,11 @@ use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use tidegate_cloud as cloud;
+use tidegate_cloud_config::{CloudConfig, FilesSink, Http, Sink};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{FilesSink, Http, Sink};
 use tidegate_config::edge::{ClientCertificates, Tls};
 use tidegate_fleet::artifact::Sha256Digest;
 

@@ -157,7 +157,7 @@ fn bucket_rejects_a_former_owner_also_after_old_commits_were_deleted() {
     let (server, dir) = (S3::start(), tempfile::tempdir().unwrap());
     let file = dir.path().join("cloud.toml");
     std::fs::write(&file, format!("[[sink]]\nkind = \"files\"\nshared = true\n{}", server.keys())).unwrap();
-    let (config, _) = tidegate_config::CloudConfig::load(Some(&file), &tidegate_config::Env::empty()).unwrap();
+    let (config, _) = tidegate_cloud_config::CloudConfig::load(Some(&file), &tidegate_config::Env::empty()).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let open = || {
         let sink = &config.sinks[0];

@@ -1,5 +1,4 @@
-//! Tests trace propagation from device to file across real processes and a real broker. With the `otlp` feature, also
-//! checks Tidegate's spans, decoded with OpenTelemetry's own types.
+//! Tests trace propagation from device to file across real processes and a real broker.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,10 +8,9 @@ use std::time::Duration;
 use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
-use crate::support::collector::{Collector, Span};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
-use crate::support::{eventually, setup, topic};
+use crate::support::{setup, topic};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -30,11 +28,9 @@ const EVENTS: [(&str, &str); 4] = [("header", HTTP), ("own", OWN), ("mqtt", MQTT
 async fn event_keeps_one_trace_from_device_to_sink_file() {
     let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
     setup::provision(binary(), dir.path(), &broker, 4);
-    let collector = cfg!(feature = "otlp").then(|| Collector::start(dir.path()));
-    let trace = collector.as_ref().map_or_else(String::new, |c| format!("\n[trace]\notlp = \"{}\"\n", c.url()));
-    let mut cloud = Cloud::start_with(&broker, "tidegate", &["telemetry"], &dir.path().join("cloud"), &trace);
+    let mut cloud = Cloud::start_with(&broker, "tidegate", &["telemetry"], &dir.path().join("cloud"), "");
     let port = free_port();
-    let toml = setup::edge_toml(dir.path(), &broker) + &trace + &format!("\n[mqtt]\nlisten = \"127.0.0.1:{port}\"\n");
+    let toml = setup::edge_toml(dir.path(), &broker) + &format!("\n[mqtt]\nlisten = \"127.0.0.1:{port}\"\n");
     let mut edge = Tidegate::start(binary(), "edge", dir.path(), &toml);
     edge.wait_ready(PATIENCE);
     send(&edge, port);
@@ -57,19 +53,9 @@ async fn event_keeps_one_trace_from_device_to_sink_file() {
         assert_eq!(extension(id, "traceparent"), traceparent);
         assert_eq!(messages[id]["ce_traceparent"], traceparent);
         let plain = &messages[id]["traceparent"];
-        assert_eq!(plain[..35], traceparent[..35], "OpenTelemetry's instrumentations look for it there");
-        let goes_on = collector.is_some() && id != "unrecorded";
-        assert_eq!(plain != traceparent, goes_on, "the span before is ours where we have one: {plain}");
+        assert_eq!(plain, traceparent, "OpenTelemetry's instrumentations look for it there");
     }
     assert_eq!((extension("header", "tracestate"), &*messages["header"]["tracestate"]), ("a=1,b=2".into(), "a=1,b=2"));
-    if let Some(collector) = collector {
-        let complete = |spans: &Vec<Span>| spans.len() >= 9;
-        let spans = eventually("a span for each step", PATIENCE, || collector.spans(), complete).await;
-        check(&spans, &messages);
-        let port = format!(":{}", cloud.address().port());
-        let is_this_process = |span: &Span| span.instance.as_ref().is_some_and(|instance| instance.ends_with(&port));
-        assert!(spans.iter().filter(|span| span.name == "cloud").all(is_this_process), "{spans:#?}");
-    }
 }
 
 /// Sends each event with a different way of passing its trace context.
@@ -92,32 +78,4 @@ fn send(edge: &Tidegate, mqtt: u16) {
         .args(["-D", "publish", "user-property", "traceparent", MQTT])
         .status();
     assert!(sent.unwrap().success());
-}
-
-/// Asserts that each sampled trace has one span per step, each a child of the previous one.
-fn check(spans: &[Span], messages: &BTreeMap<String, BTreeMap<String, String>>) {
-    assert_eq!(spans.len(), 9, "{spans:#?}");
-    for (id, traceparent) in EVENTS.into_iter().filter(|(id, _)| *id != "unrecorded") {
-        let step = |name: &str| {
-            let mut of = spans.iter().filter(|s| s.name == name && s.attributes["cloudevents.event_id"] == id);
-            of.next().unwrap_or_else(|| panic!("{name} of {id}: {spans:#?}"))
-        };
-        let [ingest, uplink, cloud] = ["ingest", "uplink", "cloud"].map(step);
-        assert_eq!(
-            (&*ingest.parent, &uplink.parent, &cloud.parent),
-            (&traceparent[36..52], &ingest.span, &uplink.span)
-        );
-        assert_eq!(messages[id]["traceparent"], format!("00-{}-{}-01", uplink.trace, uplink.span));
-        assert_eq!((&*ingest.service, ingest.instance.as_deref()), ("tidegate-edge", Some("edge-1")));
-        assert_eq!((&*cloud.service, &cloud.attributes["tidegate.lane"]), ("tidegate-cloud", &"telemetry".into()));
-        for span in [ingest, uplink, cloud] {
-            assert_eq!((&*span.trace, &*span.error), (&traceparent[3..35], ""));
-            assert!(span.begun < span.ended && span.ended - span.begun < 60_000_000_000, "{span:?}");
-        }
-        // The ends have no order: the uplink can finish before the device has its answer.
-        assert!(ingest.begun <= uplink.ended && uplink.begun <= cloud.ended, "{ingest:?} {uplink:?} {cloud:?}");
-        let seq = |span: &Span| span.attributes["tidegate.seq"].as_u64();
-        assert!(seq(uplink).is_some() && seq(uplink) == seq(cloud));
-    }
-    assert_eq!(spans.iter().find(|s| s.attributes["cloudevents.event_id"] == "header").unwrap().state, "a=1,b=2");
 }

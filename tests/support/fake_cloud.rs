@@ -55,7 +55,7 @@ impl FakeCloud {
     /// Provisions `tenant` and starts collecting reports from `gateways`.
     pub async fn start(broker: &Broker, tenant: &str, gateways: &[&str]) -> Self {
         let mut config = provision::config_for(broker, tenant);
-        config.lanes.push(tidegate_config::cloud::Lane { name: "alarms".into(), ..config.lanes[0].clone() });
+        config.lanes.push(tidegate_cloud_config::Lane { name: "alarms".into(), ..config.lanes[0].clone() });
         tokio::task::spawn_blocking(move || provision::provision(&config, false).unwrap()).await.unwrap();
         // Create the topics explicitly, independent of the namespace's auto-creation policy.
         let mine = gateways.iter().flat_map(|gateway| {

@@ -10,7 +10,6 @@ pub mod broker;
 pub mod certificates;
 pub mod clickhouse;
 pub mod cloud;
-pub mod collector;
 pub mod control_link;
 pub mod count;
 pub mod fake_cloud;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tidegate_cli::broker::provision::{ProvisionArgs, RunError, run};
-use tidegate_config::CloudConfig;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::credentials::Credentials;
 

@@ -81,7 +81,7 @@ impl Raw {
             let (event, _) = record::decode(&stored).unwrap();
             wire::batch_entry(
                 &mut entries,
-                &OutgoingEvent { seq, late: false, stream: &self.tg_stream, run_start: None, event, traceparent: None },
+                &OutgoingEvent { seq, late: false, stream: &self.tg_stream, run_start: None, event },
             );
         }
         let id = |seq| self.ids.as_ref().map_or(seq, |ids| ids.id(seq));

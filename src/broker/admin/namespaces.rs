@@ -13,7 +13,7 @@ use crate::name::check_length;
 use crate::refusal::Refusal;
 use crate::store::lock;
 use crate::topic::Action;
-use tidegate_pulsar::provision::observe::{Policies, Tenant};
+use tidegate_provision::observe::{Policies, Tenant};
 
 /// Policies that have their own URL path, and the matching field in a namespace's policies.
 const POLICIES: [(&str, &str); 5] = [

@@ -19,9 +19,9 @@ use pulsar::message::proto::{
 };
 
 use crate::RunningBroker;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::crc32c::CRC32C;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::{Address, Connection, Connector, Frame, LinkError, frame, requests};
 

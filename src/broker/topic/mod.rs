@@ -32,7 +32,7 @@ use crate::subscription::Volume;
 use grouping::Grouping;
 use publish::Pending;
 use tidegate_common::sys::files;
-use tidegate_pulsar::provision::desired::Retention;
+use tidegate_provision::desired::Retention;
 
 /// A role's bytes in a segment are saved in steps of this fraction of a segment. Gateways with little data thus cost no
 /// rows and no writes.

@@ -15,7 +15,7 @@ use crate::shared::error::{CliError, provision_exit_code};
 use crate::shared::terminal::print;
 use tidegate_config::gateway_name;
 use tidegate_config::units::parse_duration;
-use tidegate_pulsar::provision::access::{self, Permission, RolePermissions};
+use tidegate_provision::access::{self, Permission, RolePermissions};
 
 const AFTER: &str = "\
   tidegate broker access grant press-7 --config cloud.toml

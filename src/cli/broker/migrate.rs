@@ -20,9 +20,9 @@ use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::service::act_as_service;
 use crate::shared::terminal::print;
 use tidegate_cloud::migrate::{Copied, Migration};
+use tidegate_cloud_config::{CloudConfig, Pulsar};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::state_file::StateFormat;
-use tidegate_config::{CloudConfig, cloud};
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::Address;
 
@@ -118,12 +118,12 @@ fn check_source(config: &CloudConfig) -> Result<(), CliError> {
 /// Runs the embedded broker for as long as `work` takes.
 fn with_source<T>(
     config: &CloudConfig,
-    target: &cloud::Pulsar,
+    target: &Pulsar,
     work: impl FnOnce(&Migration) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let mut config = config.clone();
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    config.broker = cloud::Broker { listen, tls_listen: None, advertise: None, ..config.broker };
+    config.broker = tidegate_cloud_config::Broker { listen, tls_listen: None, advertise: None, ..config.broker };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(CliError::temporary)?;
     let broker = runtime.block_on(tidegate_broker::start_even_if_migrated(&config, &Clock::system()))?;
     config.pulsar.service = format!("pulsar://{}", broker.address);
@@ -137,7 +137,7 @@ fn with_source<T>(
 fn migrate(
     migration: &Migration,
     config: &CloudConfig,
-    target: &cloud::Pulsar,
+    target: &Pulsar,
     is_resumed: bool,
 ) -> Result<Outcome, CliError> {
     let topics = migration.source_topics()?;
@@ -196,8 +196,8 @@ fn describe(Copied { earlier, entries, bytes, unreadable }: Copied) -> String {
 }
 
 /// Returns the instructions with which the command ends.
-fn next_steps(config: &CloudConfig, target: &cloud::Pulsar, gateways: &[String]) -> String {
-    let cloud::Pulsar { service, admin, clusters, .. } = target;
+fn next_steps(config: &CloudConfig, target: &Pulsar, gateways: &[String]) -> String {
+    let Pulsar { service, admin, clusters, .. } = target;
     let mut of_cloud = format!("     service = {service:?}\n     admin = {admin:?}\n     clusters = {clusters:?}\n");
     let mut of_gateway = format!("     pulsar = [{service:?}]\n");
     let keys = [("token_file", &target.token_file, "its token"), ("ca_file", &target.ca_file, "the CA certificates")];

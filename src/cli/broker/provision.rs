@@ -10,10 +10,10 @@ use crate::shared::clusters;
 use crate::shared::embedded;
 use crate::shared::error::{CliError, EXIT_INTERNAL, provision_exit_code};
 use crate::shared::text::pluralize;
-use tidegate_config::CloudConfig;
+use tidegate_cloud_config::CloudConfig;
+use tidegate_provision::desired::ClusterEndpoint;
+use tidegate_provision::{Progress, ProvisionError, ProvisionPlan, Step, Summary, provision};
 use tidegate_pulsar::admin_error::AdminError;
-use tidegate_pulsar::provision::desired::ClusterEndpoint;
-use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, Summary, provision};
 
 /// Largest accepted value of `--wait` (one day). A larger value was probably given in the wrong unit.
 const WAIT_SECONDS_MAX: u64 = 86_400;

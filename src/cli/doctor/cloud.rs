@@ -19,14 +19,12 @@ use tidegate_api::alerts::{AlertsView, ReceiverView};
 use tidegate_api::history::DevicePage;
 use tidegate_api::status::{BackupStatus, Health, HealthStatus, Prediction, PredictionSubject, Status};
 use tidegate_api::{List, ProblemDocument};
+use tidegate_cloud_config::{CloudConfig, MqttSink, PostgresSink, Sink};
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{MqttSink, PostgresSink, Sink};
-use tidegate_pulsar::admin::Admin;
+use tidegate_provision::desired::ClusterEndpoint;
+use tidegate_provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::provision::desired::ClusterEndpoint;
-use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::wire::Connector;
 use tidegate_pulsar::{locked, names};
 use tidegate_store::forecast::Forecast;
@@ -60,7 +58,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let settings = config.pulsar.clone();
     let here = clock.clone();
     checks.push(Check::blocking("clock", move || {
-        match Admin::of(&settings) {
+        match settings.admin_client() {
             Ok(admin) => clock::check_with_pulsar(&here, &written, &admin),
             // The other checks report the reason.
             Err(_) => clock::check(&here, &written, &[settings.admin]),
@@ -306,8 +304,6 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
         ConfiguredFile::of("tls.certificate_file", config.tls.certificate_file.as_ref(), false),
         ConfiguredFile::of("tls.client_ca_file", config.tls.client_ca_file.as_ref(), false),
         ConfiguredFile::of("tls.key_file", config.tls.key_file.as_ref(), true),
-        ConfiguredFile::of("trace.token_file", config.trace.token_file.as_ref(), true),
-        ConfiguredFile::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
         ConfiguredFile::of("control.controller_key", control.controller_key.as_ref(), true),
         ConfiguredFile::of("control.policy", control.policy.as_ref(), false),
         ConfiguredFile::of("control.operators_file", control.operators_file.as_ref(), true),
@@ -331,8 +327,8 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
 /// Reports the topics that a client has locked. If the admin API fails, [`provisioned`] reports why.
 fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
     let pulsar = &config.pulsar;
-    let admin = Admin::of(pulsar);
-    let locked = admin.and_then(|admin| locked::find(&admin, config)).unwrap_or_default();
+    let admin = pulsar.admin_client();
+    let locked = admin.and_then(|admin| locked::find(&admin, &pulsar.tenant, &config.lane_names())).unwrap_or_default();
     let why = "no gateway does this, so the token was probably stolen. Events wait on the gateways";
     locked.iter().map(|topic| Finding::from_diagnosis("topics", topic.diagnosis(), why, "")).collect()
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::check::Check;
 use super::finding::Finding;
 use crate::shared::clusters::{Direction, prove_all};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_clusters::{CopyState, Cure, Mirror, Site, Sites, Term};
-use tidegate_config::CloudConfig;
 
 /// Time that a running cloud gets to copy its latest change.
 const COPY_WAIT: Duration = Duration::from_secs(2);

@@ -185,8 +185,6 @@ fn files(config: &EdgeConfig) -> Vec<ConfiguredFile> {
         ConfiguredFile::of("tls.client_ca_file", tls.client_ca_file.as_ref(), false),
         ConfiguredFile::of("identity.devices_file", identity.devices_file.as_ref(), true),
         ConfiguredFile::of("identity.jwt_key_file", identity.jwt_key_file.as_ref(), false),
-        ConfiguredFile::of("trace.token_file", config.trace.token_file.as_ref(), true),
-        ConfiguredFile::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
     ];
     let bridges = config.bridges.iter().flat_map(|bridge| {
         [

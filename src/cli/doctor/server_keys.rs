@@ -8,8 +8,8 @@ use crate::shared::bundle;
 use crate::shared::files::{is_encrypted_key, read};
 use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::{ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS, offline_key};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
 use tidegate_storage::service_user;
 

@@ -2,7 +2,8 @@
 
 use super::staging::Place;
 use super::{BUNDLE_FILE, InitArgs, OPERATORS_FILE, SERVICE_DIR};
-use tidegate_config::{CONFIG_DIR, cloud};
+use tidegate_cloud_config::Pulsar;
+use tidegate_config::CONFIG_DIR;
 
 /// The names under which a Pulsar cluster's token, CA certificates and token key are copied to `SERVICE_DIR`.
 pub const PULSAR_TOKEN: &str = "pulsar.token";
@@ -27,7 +28,7 @@ pub fn is_example(text: &str) -> bool {
 }
 
 /// Returns the text of `cloud.toml`. `clusters` has a section for each cluster, and none for the embedded broker.
-pub fn text(args: &InitArgs, place: &Place, clusters: &[cloud::Pulsar], backup_key: &str) -> String {
+pub fn text(args: &InitArgs, place: &Place, clusters: &[Pulsar], backup_key: &str) -> String {
     let data = if place.is_installed() { INSTALLED_DATA_DIR.to_owned() } else { format!("{CONFIG_DIR}/data") };
     let certificate = certificate_keys();
     let broker = match clusters.first() {
@@ -62,9 +63,9 @@ pub fn text(args: &InitArgs, place: &Place, clusters: &[cloud::Pulsar], backup_k
 }
 
 /// Returns the keys of `[pulsar]` for the first cluster, and the `[[cluster]]` tables if there are more.
-fn cluster_keys(pulsar: &cloud::Pulsar, all: &[cloud::Pulsar]) -> String {
+fn cluster_keys(pulsar: &Pulsar, all: &[Pulsar]) -> String {
     // `PulsarArgs::sections` has made sure that each list has exactly one name.
-    let name = |cluster: &cloud::Pulsar| quoted(&cluster.clusters.concat());
+    let name = |cluster: &Pulsar| quoted(&cluster.clusters.concat());
     let mut keys = format!(
         "service = {}\nadmin = {}\nclusters = [{}]\n",
         quoted(&pulsar.service),

@@ -8,9 +8,9 @@ use super::{InitArgs, cloud_toml};
 use crate::broker::provision::{self, ProvisionArgs};
 use crate::shared::error::CliError;
 use crate::shared::files::{read, replace};
+use tidegate_cloud_config::{CloudConfig, Pulsar};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::secret::Secret;
-use tidegate_config::{CloudConfig, cloud};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::token::SigningKey;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
@@ -23,8 +23,8 @@ const TEST_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Copies the cluster's files to where the service can read them, and returns `[pulsar]` for each
 /// cluster, with the original paths. There must be a cluster.
-pub fn copy_files(args: &InitArgs, to: &Path) -> Result<Vec<cloud::Pulsar>, CliError> {
-    let defaults = cloud::Pulsar { tenant: args.tenant.clone(), ..cloud::Pulsar::default() };
+pub fn copy_files(args: &InitArgs, to: &Path) -> Result<Vec<Pulsar>, CliError> {
+    let defaults = Pulsar { tenant: args.tenant.clone(), ..Pulsar::default() };
     let sections = args.of_pulsar.sections(&args.pulsar, &defaults)?;
     let names: BTreeSet<_> = sections.iter().map(|section| &section.clusters).collect();
     if names.len() < sections.len() {

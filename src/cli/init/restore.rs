@@ -22,11 +22,10 @@ use crate::shared::terminal::print;
 use crate::shared::{bundle, clusters, embedded, operators};
 use tidegate_backup::BackupError;
 use tidegate_backup::restore::{CONFIG_FILE, OpenBackup, dir_in_use};
+use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_clusters::Sites;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{self, Sink};
 use tidegate_control::joining::restores::record_restore;
 use tidegate_fleet::join::SharedSecret;
 use tidegate_pulsar::shard::GATEWAYS_PLANNED;
@@ -149,7 +148,7 @@ fn restore_data(backup: &OpenBackup, config: &CloudConfig, place: &Place) -> Res
     let mut broker = None;
     if config.is_embedded {
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        config.broker = cloud::Broker { listen, tls_listen: None, advertise: None, ..config.broker };
+        config.broker = tidegate_cloud_config::Broker { listen, tls_listen: None, advertise: None, ..config.broker };
         let address = broker.insert(runtime.block_on(tidegate_broker::start(&config, &Clock::system()))?).address;
         config.pulsar.service = format!("pulsar://{address}");
         config.pulsar.admin = format!("http://{address}");

@@ -15,10 +15,10 @@ use crate::shared::operators;
 use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::ADMIN_TOKEN;
 use crate::shared::service::act_as_service;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::local_token;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
-use tidegate_config::CloudConfig;
 use tidegate_control::saved_operator_names;
 use tidegate_fleet::join::SharedSecret;
 

@@ -17,8 +17,8 @@ use crate::shared::server_files::{self, ROOT_KEYS};
 use crate::shared::service::act_as_service;
 use crate::shared::terminal::print_error;
 use crate::shared::{authority, embedded};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::bundle::split_address;
 use tidegate_fleet::artifact::{CaCertificate, PublicKey, SecretKey, Signing, TrustBundle};
 

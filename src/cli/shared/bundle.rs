@@ -7,15 +7,15 @@ use super::error::CliError;
 use super::files::{read, replace, secret_key};
 use super::server_certificate::ServerCertificate;
 use super::server_files::{covers, read_cas};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::certificates;
-use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::bundle::{is_loopback, split_address};
 use tidegate_fleet::artifact::chain::CHAIN_BYTES_MAX;
 use tidegate_fleet::artifact::{
     BrokerAccess, BundleChain, CaCertificate, Envelope, Fingerprint, KeyId, PublicKey, Rejection, SecretKey,
     Sha256Digest, TrustBundle,
 };
-use tidegate_pulsar::provision::access;
+use tidegate_provision::access;
 
 const REMEDY: &str = "sign a new bundle with \"tidegate keys bundle\"";
 

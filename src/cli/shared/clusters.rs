@@ -5,9 +5,9 @@ use std::io::Write;
 use futures_util::future::join_all;
 
 use super::error::CliError;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_clusters::{Cure, Mirror, MirrorError, ReplicationError, Sites, Term, prove, sync_patiently};
-use tidegate_config::CloudConfig;
-use tidegate_pulsar::provision::Summary;
+use tidegate_provision::Summary;
 
 /// The result of proving the replication from one cluster to another.
 pub struct Direction {

@@ -7,8 +7,9 @@ use super::error::CliError;
 use super::service::{load_error, service_env};
 use super::terminal::print_warnings;
 use super::{installed, standalone_files};
+use tidegate_cloud_config::CloudConfig;
+use tidegate_config::Mode;
 use tidegate_config::secret::Secret;
-use tidegate_config::{CloudConfig, Mode};
 
 /// Returns `given`, or else the `cloud.toml` of a standalone in this directory, or else the installed one.
 pub fn cloud_config_file(given: Option<&Path>) -> Option<PathBuf> {

@@ -7,14 +7,15 @@ use std::sync::Arc;
 
 use ureq::http::Uri;
 
+use super::config_file::LoadedConfig;
 use super::effective_config;
 use super::error::CliError;
 use super::service::{act_as_service, load_error};
 use super::target::Target;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::net::proxy::is_loopback_host;
 use tidegate_common::security::local_token::{self, FILE};
-use tidegate_config::mode::LoadedConfig;
-use tidegate_config::{CloudConfig, Mode, local_url};
+use tidegate_config::{Mode, local_url};
 
 const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with \
      --config, or pass a token with --token-file";

@@ -7,8 +7,10 @@ use std::process::ExitCode;
 use tidegate_backup::BackupError;
 use tidegate_common::sys::run::AppError;
 use tidegate_config::ConfigErrors;
+#[cfg(feature = "cloud")]
+use tidegate_provision::ProvisionError;
+#[cfg(feature = "cloud")]
 use tidegate_pulsar::admin_error::ErrorClass;
-use tidegate_pulsar::provision::ProvisionError;
 
 /// Exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h).
 pub const EXIT_USAGE: u8 = 64;
@@ -102,6 +104,7 @@ pub fn config_error(errors: ConfigErrors) -> CliError {
     if errors.is_transient() { CliError::temporary(errors) } else { CliError::usage(errors) }
 }
 
+#[cfg(feature = "cloud")]
 pub fn provision_exit_code(error: &ProvisionError) -> u8 {
     match error.class() {
         ErrorClass::Refuse => EXIT_USAGE,

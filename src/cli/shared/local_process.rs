@@ -8,8 +8,9 @@ use ureq::Agent;
 use super::cloud_client::CloudCredentials;
 use super::gateway_status::GatewayStatus;
 use super::{endpoint, http_agent, server_files};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::local_token;
-use tidegate_config::{CloudConfig, local_url};
+use tidegate_config::local_url;
 use tidegate_storage::service_user;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

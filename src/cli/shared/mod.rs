@@ -7,6 +7,7 @@ pub mod bundle;
 pub mod cloud_client;
 #[cfg(feature = "cloud")]
 pub mod clusters;
+pub mod config_file;
 pub mod data_dir;
 pub mod descriptions;
 pub mod devices;

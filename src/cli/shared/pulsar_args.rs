@@ -7,7 +7,7 @@ use clap::Args;
 use super::error::CliError;
 use super::text::pluralize;
 use tidegate_cloud::migrate::MigrateError;
-use tidegate_config::cloud;
+use tidegate_cloud_config::Pulsar;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::ErrorClass;
 use tidegate_pulsar::credentials::Credentials;
@@ -42,7 +42,7 @@ pub fn service_url(url: &str) -> Result<Address, ServiceUrlError> {
 
 impl PulsarArgs {
     /// Returns a `[pulsar]` section for the cluster at each of `services`, with the other keys of `source`.
-    pub fn sections(&self, services: &[Address], source: &cloud::Pulsar) -> Result<Vec<cloud::Pulsar>, CliError> {
+    pub fn sections(&self, services: &[Address], source: &Pulsar) -> Result<Vec<Pulsar>, CliError> {
         for (option, given) in [("--admin", self.admin.len()), ("--cluster", self.cluster.len())] {
             if given != 0 && given != services.len() {
                 let clusters = pluralize(services.len(), "cluster");
@@ -54,11 +54,11 @@ impl PulsarArgs {
         services.iter().enumerate().map(|(index, service)| self.section(index, service, source)).collect()
     }
 
-    fn section(&self, index: usize, service: &Address, source: &cloud::Pulsar) -> Result<cloud::Pulsar, CliError> {
+    fn section(&self, index: usize, service: &Address, source: &Pulsar) -> Result<Pulsar, CliError> {
         let (scheme, port) = if service.tls { ("https", 8443) } else { ("http", 8080) };
         let usual = || format!("{scheme}://{}", Address { port, ..service.clone() }.authority());
         let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
-        let mut target = cloud::Pulsar {
+        let mut target = Pulsar {
             service: service.to_string(),
             admin: self.admin.get(index).cloned().unwrap_or_else(usual),
             clusters: self.cluster.get(index).cloned().into_iter().collect(),

@@ -3,21 +3,22 @@
 use std::time::Duration;
 
 use super::args::ConfigArgs;
+use super::config_file::process_env;
 use super::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
 use super::server_certificate::Renewal;
 use super::terminal::print_warnings;
 use tidegate_broker::{RunningBroker, SharedPort};
 use tidegate_cloud::api;
 use tidegate_cloud::run::RunningCloud;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::{CloudConfig, Env};
+use tidegate_provision::desired::ClusterEndpoint;
+use tidegate_provision::{Progress, ProvisionPlan, Step};
 use tidegate_pulsar::admin_error::AdminError;
-use tidegate_pulsar::provision::desired::ClusterEndpoint;
-use tidegate_pulsar::provision::{self, Progress, ProvisionPlan, Step};
 
 /// Runs `tidegate cloud` until shutdown is requested. It restarts itself to change to another cluster.
 pub fn run(config: &CloudConfig) -> Result<(), CliError> {
@@ -79,7 +80,7 @@ impl Server {
 async fn start_broker(config: &CloudConfig, clock: &Clock, shared: SharedPort) -> Result<RunningBroker, AppError> {
     let broker = tidegate_broker::start_sharing(config, clock, Some(shared)).await?;
     let config = config.clone();
-    let provision = move || provision::provision(&config, 0, false, Duration::ZERO, &mut ProgressLog);
+    let provision = move || tidegate_provision::provision(&config, 0, false, Duration::ZERO, &mut ProgressLog);
     let Err(e) = tokio::task::spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };
     broker.stop().await;
     let text = format!("cannot provision the embedded broker: {e}");
@@ -105,7 +106,7 @@ impl Progress for ProgressLog {
 }
 
 pub fn load_and_start_logs(args: &ConfigArgs) -> Result<CloudConfig, CliError> {
-    let loaded = CloudConfig::load(args.config.as_deref(), &Env::of_process());
+    let loaded = CloudConfig::load(args.config.as_deref(), &process_env());
     let (config, warnings) = loaded.map_err(config_error)?;
     print_warnings(&warnings);
     Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;

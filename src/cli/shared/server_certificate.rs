@@ -17,13 +17,13 @@ use super::authority::{
 };
 use super::error::CliError;
 use super::server_files::{first_certificate, issuer_of};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::certificates::Expiry;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::file_watch::{self, FileWatcher, ReloadTrigger};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::CaCertificate;
 
 const PREPARED_DIR: &str = "next-ca.new";

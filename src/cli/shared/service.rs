@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::config_file::{self, LoadedConfig, process_env};
 use super::error::CliError;
 use tidegate_config::Env;
 use tidegate_storage::service_user::{self, UserGuard};
@@ -10,7 +11,7 @@ pub const SERVICE_ENV_HINT: &str = "run this command with sudo to include the se
 
 /// Returns this process's environment variables, plus those in the service's environment file, such as `edge.env`.
 pub fn service_env(config: Option<&Path>) -> Env {
-    let mut env = Env::of_process();
+    let mut env = process_env();
     if let Some(Err(e)) = config.map(|config| env.add_service_of(config)) {
         eprintln!("tidegate: warning: {e}; {SERVICE_ENV_HINT}");
     }
@@ -20,10 +21,9 @@ pub fn service_env(config: Option<&Path>) -> Env {
 /// Returns `error`, or a clearer one if `file` is an `edge.toml` given as `cloud.toml`, or the reverse.
 pub fn load_error(file: Option<&Path>, mode: tidegate_config::Mode, error: impl std::fmt::Display) -> CliError {
     use tidegate_config::Mode;
-    use tidegate_config::mode::{self, LoadedConfig};
 
     let Some(file) = file.filter(|file| file.is_file()) else { return CliError::usage(error) };
-    let (has, needs) = match (mode::load(file, None, &Env::of_process()), mode) {
+    let (has, needs) = match (config_file::load(file, None, &process_env()), mode) {
         (Ok(Some((LoadedConfig::Edge(_), _))), Mode::Cloud) => ("a gateway", "cloud.toml"),
         (Ok(Some((LoadedConfig::Cloud(_), _))), Mode::Edge) => ("the cloud", "edge.toml"),
         _ => return CliError::usage(error),

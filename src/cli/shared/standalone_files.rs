@@ -5,9 +5,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::embedded;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::files;
 use tidegate_config::edge::Gateway;
-use tidegate_config::{CONFIG_DIR, CloudConfig, ConfigErrors, Env, LocalConfig, Mode};
+use tidegate_config::{CONFIG_DIR, ConfigErrors, Env, LocalConfig, Mode};
 use tidegate_fleet::artifact::{BundleChain, TrustBundle};
 
 /// How much of `edge.toml` is searched for `gateway.data_dir`. No configuration file may be larger.

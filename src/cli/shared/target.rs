@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::config_file::{self, LoadedConfig, process_env};
 use super::{installed, standalone_files};
-use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::{ConfigErrors, Env, Mode, Warning};
 
 /// The configuration of a process, with its environment variables.
@@ -36,7 +36,7 @@ impl Target {
         let named = given.map(|file| (sibling(file).unwrap_or_else(|| file.to_owned()), None));
         let standalone = || Some((standalone_files::find(mode.unwrap_or(Mode::Edge))?, None));
         let (file, other) = named.or_else(standalone).or_else(|| installed::find(Path::new("/"), mode)).unzip();
-        let mut env = Env::of_process();
+        let mut env = process_env();
         let mut read_failure = None;
         if let Some(path) = file.as_deref()
             && File::open(path).is_err_and(|e| e.kind() == io::ErrorKind::PermissionDenied)
@@ -54,18 +54,18 @@ impl Target {
     /// Uses the `file` and the variables with which this process runs.
     #[cfg(feature = "edge")]
     pub fn of_this_process(file: Option<PathBuf>, mode: Mode) -> Self {
-        let env = file.iter().fold(Env::of_process(), |env, file| standalone_files::env_for(file, env));
+        let env = file.iter().fold(process_env(), |env, file| standalone_files::env_for(file, env));
         Self { file, env, mode: Some(mode), other: None, read_failure: None }
     }
 
     pub fn load(&self) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
         let Some(path) = self.file.as_deref() else {
-            return mode::load_as(None, self.mode.unwrap_or(Mode::Edge), &self.env);
+            return config_file::load_as(None, self.mode.unwrap_or(Mode::Edge), &self.env);
         };
-        match mode::load(path, self.mode, &self.env)? {
+        match config_file::load(path, self.mode, &self.env)? {
             Some(loaded) => Ok(loaded),
             // A file that is valid in both modes sets almost nothing, so either mode will do.
-            None => mode::load_as(Some(path), Mode::Edge, &self.env),
+            None => config_file::load_as(Some(path), Mode::Edge, &self.env),
         }
     }
 

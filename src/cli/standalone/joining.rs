@@ -5,8 +5,9 @@ use futures_util::future::BoxFuture;
 
 use crate::shared::bundle::{self, SignedBundle};
 use crate::shared::error::CliError;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::random;
-use tidegate_config::{CloudConfig, EdgeConfig};
+use tidegate_config::EdgeConfig;
 use tidegate_control::Control;
 use tidegate_fleet::join::{Fingerprint, Greeting, JoinReply, JoinToken, SharedSecret, TokenKind};
 use tidegate_membership::{ContactError, InProcessCloud};

@@ -12,18 +12,19 @@ use std::sync::Arc;
 use clap::Args;
 
 use crate::diagnostics;
+use crate::shared::config_file::process_env;
 use crate::shared::error::{CliError, config_error};
 use crate::shared::server::Server;
 use crate::shared::terminal::{print, print_warnings};
 use crate::shared::{embedded, endpoint, standalone_files};
+use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::files::{self, LockHolder};
 use tidegate_common::sys::random;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, unavailable};
 use tidegate_common::sys::service::Service;
-use tidegate_config::cloud::Sink;
 use tidegate_config::log::Log;
-use tidegate_config::{CONFIG_DIR, CloudConfig, EdgeConfig, Env, LocalConfig, Mode, local_url};
+use tidegate_config::{CONFIG_DIR, EdgeConfig, LocalConfig, Mode, local_url};
 use tidegate_edge::agents::startup::ConfigInput;
 use tidegate_edge::run::PreparedGateway;
 
@@ -115,11 +116,11 @@ impl Setup {
         let sibling = || standalone_files::sibling(args.cloud_config.as_deref()?, Mode::Edge);
         let given = args.edge_config.clone().or_else(sibling);
         let edge_file = given_or_created(given.as_deref(), &dir, Mode::Edge, first_edge_toml)?;
-        let (edge, _) = EdgeConfig::load(Some(&edge_file), &Env::of_process()).map_err(config_error)?;
+        let (edge, _) = EdgeConfig::load(Some(&edge_file), &process_env()).map_err(config_error)?;
         let dir = &edge.gateway.data_dir;
         check_not_running(dir)?;
         let cloud_file = given_or_created(args.cloud_config.as_deref(), dir, Mode::Cloud, || first_cloud_toml(&edge))?;
-        let env = Env::of_process().for_standalone_cloud();
+        let env = process_env().for_standalone_cloud();
         let load_cloud = || CloudConfig::load(Some(&cloud_file), &env).map_err(config_error);
         let (mut cloud, mut warnings) = load_cloud()?;
         match signing_keys::add_if_missing(&edge, &edge_file, &cloud, &cloud_file) {
@@ -130,7 +131,7 @@ impl Setup {
         }
         let joins = cloud.join.bundle_file.is_some()
             && standalone_files::delivers_to(
-                &LocalConfig::load(Some(&edge_file), Env::of_process()).map_err(config_error)?,
+                &LocalConfig::load(Some(&edge_file), process_env()).map_err(config_error)?,
                 &cloud,
             );
         if joins && edge.joined.is_none() {
@@ -146,12 +147,10 @@ impl Setup {
                  [[lane]] with name = {lane:?} to that file"
             )));
         }
-        // A process has only one span exporter. Prefer the gateway's, which also starts new traces.
-        cloud.trace.otlp.take_if(|_| edge.trace.otlp.is_some());
         let file = edge_file.clone();
         let broker = cloud.clone();
         let reload =
-            move || LocalConfig::load(Some(&file), standalone_files::gateway_env(&file, Env::of_process(), &broker)?);
+            move || LocalConfig::load(Some(&file), standalone_files::gateway_env(&file, process_env(), &broker)?);
         let local = reload().map_err(config_error)?;
         // Both parts warn about an unknown variable.
         warnings.retain(|warning| !local.warnings().contains(warning));
@@ -241,8 +240,7 @@ fn token_line(cloud: &CloudConfig, cloud_file: &Path) -> Option<String> {
 
 fn first_edge_toml() -> String {
     // The name is written down, because the audit needs it to stay the same when the host is renamed.
-    let id =
-        EdgeConfig::load(None, &Env::of_process()).map_or_else(|_| "standalone".into(), |(edge, _)| edge.gateway.id);
+    let id = EdgeConfig::load(None, &process_env()).map_or_else(|_| "standalone".into(), |(edge, _)| edge.gateway.id);
     format!(
         "# The gateway of \"tidegate standalone\". Tidegate's config/edge.toml explains every key.\n\
          # Without uplink.pulsar, the gateway delivers to the broker of cloud.toml.\n\

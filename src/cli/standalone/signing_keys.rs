@@ -11,8 +11,9 @@ use crate::shared::error::CliError;
 use crate::shared::files::{create_secret_key, replace, secret_key};
 use crate::shared::server_files::{ARTIFACT_KEY, OFFLINE_DIR, ROOT_KEYS};
 use crate::shared::standalone_files;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::{files, random};
-use tidegate_config::{CONFIG_DIR, CloudConfig, EdgeConfig, Mode};
+use tidegate_config::{CONFIG_DIR, EdgeConfig, Mode};
 
 const CONTROLLER_KEY: &str = "controller.key";
 const BUNDLE_FILE: &str = "bundle.json";

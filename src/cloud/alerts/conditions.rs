@@ -12,10 +12,10 @@ use super::message::to_whole_second;
 use tidegate_api::alerts::Key;
 use tidegate_api::status::Prediction;
 use tidegate_backup::BackupMonitor;
+use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_clusters::ClusterMonitor;
 use tidegate_common::sys::text::{escape, shorten};
-use tidegate_config::cloud::Sink;
-use tidegate_config::{CloudConfig, EPISODES_LANE};
+use tidegate_config::EPISODES_LANE;
 use tidegate_control::Control;
 use tidegate_fleet::health::{PROBLEMS_MAX, Problem};
 use tidegate_history::History;
@@ -278,7 +278,7 @@ fn measure<'c>(config: &'c CloudConfig, history: Option<&History>, now_ms: i64) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_config::cloud::FilesSink;
+    use tidegate_cloud_config::FilesSink;
 
     /// Checks a sink whose forecast fails. `last` is the result of an earlier one.
     fn check_missing_disk(last: Option<&str>) -> Findings {

@@ -14,21 +14,17 @@ use crate::keeper::Keeper;
 use crate::replay::Replays;
 use crate::stream::LiveStream;
 use tidegate_backup::BackupMonitor;
+use tidegate_cloud_config::{CloudConfig, Pulsar, Sink};
 use tidegate_clusters::ClusterMonitor;
-use tidegate_common::net::ProxyRule;
 use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::refusals;
-use tidegate_common::observe::spans::{self, Collector};
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
-use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_common::sys::{files, machine, random};
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{self, Sink, Trace};
+use tidegate_common::sys::{files, random};
 use tidegate_control::Control;
 use tidegate_pulsar::names;
 use tidegate_store::dead_letters::DeadLetters;
@@ -45,9 +41,6 @@ use tidegate_topics::{Cluster, TopicError, lock_watch};
 
 /// Time limit at shutdown for committing and acknowledging the events in memory.
 const STOP_CLOUD_MAX: Duration = Duration::from_secs(15);
-
-/// Time limit at shutdown for exporting the remaining spans.
-const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 
 /// The component under which the lanes report that the embedded broker is full.
 const BROKER_PART: &str = "broker";
@@ -83,7 +76,6 @@ pub struct RunningCloud {
     pub metrics: Metrics,
     pub control: Control,
     pub clusters: ClusterMonitor,
-    spans: Tasks,
     monitors: Arc<[LaneMonitor]>,
 }
 
@@ -92,15 +84,12 @@ impl RunningCloud {
     /// status line and is no reason for a restart.
     pub fn start(config: &CloudConfig, listener: api::Listener, clock: Clock) -> Result<Self, AppError> {
         let tasks = Tasks::new();
-        // The export of spans stops after all other tasks, so that it gets their last spans.
-        let spans = Tasks::new();
         let http = listener.local_addr();
         let metrics = Metrics::of_process(&clock);
-        spans::start(&spans, collector(config, http.port()), &clock, &metrics);
         let CloudParts { monitors, control, clusters } = start(&tasks, config, listener, clock, &metrics)?;
         refusals::start(&tasks, Side::Cloud, &config.cloud.data_dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
-        Ok(Self { http, tasks, metrics, control, clusters, spans, monitors })
+        Ok(Self { http, tasks, metrics, control, clusters, monitors })
     }
 
     /// Returns a function that formats the current status for the service manager.
@@ -129,9 +118,7 @@ impl RunningCloud {
 
     /// Stores and acknowledges the events in memory, then stops. Returns `false` if that took too long.
     pub async fn stop(&self) -> bool {
-        let in_time = self.tasks.stop(STOP_CLOUD_MAX).await;
-        self.spans.stop(STOP_SPANS_MAX).await;
-        in_time
+        self.tasks.stop(STOP_CLOUD_MAX).await
     }
 }
 
@@ -287,7 +274,7 @@ impl SinkStarter<'_> {
     fn start_lane(
         &self,
         sink: &Sink,
-        lane: &cloud::Lane,
+        lane: &tidegate_cloud_config::Lane,
         mut consume: LaneContext,
         lock: LaneLock,
     ) -> Result<(), TopicError> {
@@ -306,9 +293,9 @@ impl SinkStarter<'_> {
         Ok(())
     }
 
-    fn lane_context(&self, sink: &Sink, lane: &cloud::Lane, monitor: &LaneMonitor) -> LaneContext {
+    fn lane_context(&self, sink: &Sink, lane: &tidegate_cloud_config::Lane, monitor: &LaneMonitor) -> LaneContext {
         LaneContext {
-            pulsar: cloud::Pulsar { subscription: self.config.subscription(sink), ..self.config.pulsar.clone() },
+            pulsar: Pulsar { subscription: self.config.subscription(sink), ..self.config.pulsar.clone() },
             purpose: Purpose::of(sink),
             consumer_name: format!("tidegate-{}", random::hex16()),
             topic: names::lane_topic(&self.config.pulsar.tenant, &lane.name),
@@ -328,23 +315,6 @@ fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {
     files::create_dir_durable(dir).map_err(|source| StartError::Directory { dir: dir.to_owned(), source })
 }
 
-/// Returns the settings for exporting traces. The process is identified by host and API `port`, like a Prometheus
-/// target.
-fn collector(config: &CloudConfig, port: u16) -> Collector {
-    let Trace { otlp, token_file, ca_file } = config.trace.clone();
-    let instance = format!("{}:{port}", machine::name().unwrap_or_default());
-    let trust = move || tls::web(ca_file.as_deref());
-    Collector {
-        url: otlp,
-        token_file,
-        load_tls: Box::new(move || Ok(trust()?)),
-        proxy: ProxyRule::of_process(),
-        sample: 0.0,
-        mode: "cloud",
-        instance,
-    }
-}
-
 /// Returns a one-line status for the service manager.
 fn status_line(monitors: &[LaneMonitor]) -> String {
     let lanes: Vec<LaneStatus> = monitors.iter().map(LaneMonitor::status).collect();
@@ -357,18 +327,5 @@ fn status_line(monitors: &[LaneMonitor]) -> String {
             let reason = blocking_problem(lane).map_or("connecting", |problem| problem.text.as_str());
             format!("not storing lane {} in {}: {reason}", lane.lane, lane.sink)
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cloud_instance_name_consists_of_host_and_port() {
-        let host = machine::name().unwrap();
-        assert!(!host.is_empty());
-        let instance = |port| collector(&CloudConfig::default(), port).instance;
-        assert_eq!([instance(8900), instance(8901)], [format!("{host}:8900"), format!("{host}:8901")]);
     }
 }

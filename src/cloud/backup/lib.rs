@@ -35,10 +35,10 @@ use tokio::runtime::Handle;
 
 use self::round::{Progress, Rounds};
 use tidegate_api::status::BackupStatus;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::tasks::{self, Tasks};
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_store::sinks::bucket::BucketError;
 use tidegate_store::stored::FileError;

@@ -15,9 +15,8 @@ use super::round::{BackupState, SNAPSHOT_FORMAT};
 use super::snapshot::{self, EarlierSnapshot, FileCopy, Files, Snapshot};
 use super::store::Store;
 use super::{BackupError, topics};
+use tidegate_cloud_config::{CloudConfig, Pulsar, Sink};
 use tidegate_common::sys::files;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{Pulsar, Sink};
 use tidegate_store::stored::{FileError, listing};
 use tidegate_topics::Cluster;
 
@@ -216,9 +215,9 @@ mod tests {
     use super::*;
     use crate::keys::PublicKey;
     use crate::pieces::PieceWriter;
+    use tidegate_cloud_config::Backup;
     use tidegate_common::formats::Sample;
     use tidegate_common::sys::state_file::StateFormat;
-    use tidegate_config::cloud::Backup;
 
     #[test]
     fn restored_file_stays_in_its_directory() {

@@ -15,10 +15,10 @@ use super::pieces::PieceWriter;
 use super::snapshot::{self, Content, FileCopy, Files, Snapshot, number_of};
 use super::store::Store;
 use super::{BackupError, topics};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{random, retention_clock};
-use tidegate_config::CloudConfig;
 use tidegate_store::stored::{FileError, listing};
 
 const STATE_FILE: &str = "backup";

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::BackupError;
+use tidegate_cloud_config::Backup;
 use tidegate_common::sys::files;
-use tidegate_config::cloud::Backup;
 use tidegate_store::sinks::s3::S3Client;
 use tidegate_store::stored::FileError;
 

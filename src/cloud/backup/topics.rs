@@ -14,8 +14,8 @@ use tokio::runtime::Handle;
 use super::BackupError;
 use super::pieces::{PIECE_BYTES, PieceWriter};
 use super::snapshot::TopicCopy;
-use tidegate_config::cloud::Pulsar;
-use tidegate_pulsar::admin::{Admin, encode};
+use tidegate_cloud_config::Pulsar;
+use tidegate_pulsar::admin::encode;
 use tidegate_pulsar::names::{self, Shard};
 use tidegate_pulsar::wire::Payload;
 use tidegate_store::checkpoint::fingerprint;
@@ -34,7 +34,7 @@ pub fn copy_all(
     writer: &mut PieceWriter<'_>,
 ) -> Result<BTreeMap<String, TopicCopy>, BackupError> {
     let cluster = Cluster::of(pulsar)?;
-    let admin = Admin::of(pulsar)?;
+    let admin = pulsar.admin_client()?;
     let tenant = &pulsar.tenant;
     let mut copies = BTreeMap::new();
     // A topic comes before those that it refers to, so that those have all that it needs.
@@ -60,7 +60,8 @@ pub fn copy_all(
 }
 
 pub fn last_shard(pulsar: &Pulsar) -> Result<Shard, BackupError> {
-    let namespaces: Option<Vec<String>> = Admin::of(pulsar)?.get(&format!("namespaces/{}", encode(&pulsar.tenant)))?;
+    let namespaces: Option<Vec<String>> =
+        pulsar.admin_client()?.get(&format!("namespaces/{}", encode(&pulsar.tenant)))?;
     Ok(Shard::last_in(&namespaces.unwrap_or_default()))
 }
 

@@ -14,10 +14,10 @@ use tokio::time::sleep;
 
 use super::sites::{Site, admin_path};
 use tidegate_common::sys::random;
+use tidegate_provision::observe::Replicator;
 use tidegate_pulsar::admin::{Change, Verb, encode};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
-use tidegate_pulsar::provision::observe::Replicator;
 use tidegate_topics::{EntryId, OutgoingMessage, TopicError, TopicRange};
 
 /// Number of topics that are probed at the same time. Each takes a connection.

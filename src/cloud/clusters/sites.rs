@@ -9,14 +9,14 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::term::{self, ClusterView, Holding, Placement, Term};
+use tidegate_cloud_config::{CloudConfig, Pulsar};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
-use tidegate_config::{CloudConfig, cloud};
+use tidegate_provision::access;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
-use tidegate_pulsar::provision::access;
 use tidegate_topics::{Cluster, Entry, OutgoingMessage, PipelinedWriter, Start, TopicError};
 
 /// Time after which a cluster that does not answer a question counts as unreachable.
@@ -31,7 +31,7 @@ const TERM_FORMAT: StateFormat = StateFormat::new("term", 1, 4096);
 pub struct Site {
     pub name: String,
     /// The section `[pulsar]` with this cluster's addresses.
-    pub pulsar: cloud::Pulsar,
+    pub pulsar: Pulsar,
     pub(super) cluster: Cluster,
     /// The topics of all lanes.
     lanes: Vec<String>,
@@ -58,10 +58,10 @@ impl Sites {
         if config.clusters.len() < 2 {
             return Ok(None);
         }
-        let lane_topic = |lane: &cloud::Lane| names::lane_topic(&config.pulsar.tenant, &lane.name);
+        let lane_topic = |lane: &tidegate_cloud_config::Lane| names::lane_topic(&config.pulsar.tenant, &lane.name);
         let mut all = Vec::new();
-        for cloud::Cluster { name, service, admin } in access::own_cluster_first(config) {
-            let pulsar = cloud::Pulsar { service, admin, ..config.pulsar.clone() };
+        for tidegate_cloud_config::Cluster { name, service, admin } in access::own_cluster_first(config) {
+            let pulsar = Pulsar { service, admin, ..config.pulsar.clone() };
             let lanes = config.all_lanes().iter().map(lane_topic).collect();
             all.push(Site { name, cluster: Cluster::of(&pulsar)?, pulsar, lanes });
         }
@@ -217,7 +217,7 @@ impl Site {
         &self,
         call: impl FnOnce(&Admin) -> Result<T, AdminError> + Send + 'static,
     ) -> Result<T, AdminError> {
-        let admin = Admin::of(&self.pulsar)?;
+        let admin = self.pulsar.admin_client()?;
         let url = admin.url().to_owned();
         let ended = |error: tokio::task::JoinError| AdminError::UnexpectedResponse { url, reason: error.to_string() };
         spawn_blocking(move || call(&admin)).await.map_err(ended)?

@@ -70,10 +70,10 @@ pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, Topic
 use self::views::Views;
 use self::views::metrics::FleetGauges;
 use self::views::models::ModelViews;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 use tidegate_store::lane_monitor::LaneMonitor;
 use tidegate_store::senders::Senders;
 use tidegate_topics::FanoutWriter;

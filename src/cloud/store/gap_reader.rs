@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use super::checkpoint::{Position, fingerprint};
-use tidegate_config::cloud;
+use tidegate_cloud_config::Pulsar;
 use tidegate_topics::{Cluster, EntryId, RawEntry, Start, TopicError, TopicRange, entry_at};
 
 /// Returns whether `topic` has the entry of `position`, and not another one with the same ID.
@@ -22,7 +22,7 @@ pub struct GapReader {
 }
 
 impl GapReader {
-    pub async fn open(pulsar: &cloud::Pulsar, topic: &str, range: Range<EntryId>) -> Result<Self, TopicError> {
+    pub async fn open(pulsar: &Pulsar, topic: &str, range: Range<EntryId>) -> Result<Self, TopicError> {
         let part = if range.is_empty() {
             None
         } else {

@@ -21,10 +21,10 @@ use super::lane_writer::{LaneWriter, MessageChunk};
 use super::observer::Observers;
 use super::partition_consumer::{self, Purpose, consume_partition};
 use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
+use tidegate_cloud_config::Sink;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{random, tasks};
-use tidegate_config::cloud::Sink;
 use tidegate_pulsar::wire::LinkError;
 use tidegate_topics::{Cluster, TopicError};
 

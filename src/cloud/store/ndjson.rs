@@ -46,9 +46,6 @@ pub struct Attributes<'a> {
     unusable_time: Option<&'a str>,
     pub content_type: Option<&'a str>,
     dataschema: Option<&'a str>,
-    /// W3C trace context, as set by the message's producer.
-    pub traceparent: Option<&'a str>,
-    pub tracestate: Option<&'a str>,
     decode_error: Option<&'a str>,
     others: usize,
 }
@@ -82,11 +79,8 @@ impl<'a> Attributes<'a> {
                 names::SPECVERSION => {}
                 other => {
                     found.others += 1;
-                    match other {
-                        trace::TRACEPARENT => found.traceparent = value,
-                        trace::TRACESTATE => found.tracestate = value,
-                        _ if other.strip_prefix(names::CE_PREFIX) == Some(DECODE_ERROR) => found.decode_error = value,
-                        _ => {}
+                    if other.strip_prefix(names::CE_PREFIX) == Some(DECODE_ERROR) {
+                        found.decode_error = value;
                     }
                 }
             }

@@ -36,10 +36,11 @@ use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
 use super::metrics::LaneMetrics;
 use super::senders::{Forgery, Proof, Senders, UNTAGGED};
 use super::sinks;
+use tidegate_cloud_config::Pulsar;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
-use tidegate_config::{EPISODES_LANE, cloud};
+use tidegate_config::EPISODES_LANE;
 use tidegate_pulsar::wire::{EntryError, Payload};
 use tidegate_topics::chunked::ChunkJoiner;
 use tidegate_topics::{
@@ -80,7 +81,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    pub fn of(sink: &cloud::Sink) -> Self {
+    pub fn of(sink: &tidegate_cloud_config::Sink) -> Self {
         if sinks::is_shared(sink) { Self::Share(0) } else { Self::Store((random::bits() >> 33) as i32) }
     }
 }
@@ -88,7 +89,7 @@ impl Purpose {
 /// Settings and handles shared by the consumers of all partitions of a lane.
 #[derive(Clone)]
 pub struct LaneContext {
-    pub pulsar: cloud::Pulsar,
+    pub pulsar: Pulsar,
     pub purpose: Purpose,
     /// The name of this process's consumers, which is the same for all partitions.
     pub consumer_name: String,

@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 use super::lane_monitor::LaneMonitor;
 use super::sinks::postgres::{self, ExpiryError};
 use super::stored::{self, StoredFile};
+use tidegate_cloud_config::{FilesSink, Sink};
 use tidegate_common::sys::files;
 use tidegate_common::sys::retention_clock::{DataAges, RetentionClock};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::cloud::{FilesSink, Sink};
 
 /// The component under which a lane's status shows that old events cannot be deleted. No sink can have this name.
 pub const PART: &str = "old events";

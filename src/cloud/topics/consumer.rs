@@ -218,7 +218,7 @@ mod tests {
     use super::super::reader::{Start, fetch};
     use super::super::topic_range::TopicRange;
     use super::*;
-    use tidegate_config::CloudConfig;
+    use tidegate_cloud_config::CloudConfig;
     use tidegate_pulsar::wire::frame;
 
     /// A consumer, and the broker's end of its connection.

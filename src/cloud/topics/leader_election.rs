@@ -114,7 +114,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-    use tidegate_config::CloudConfig;
+    use tidegate_cloud_config::CloudConfig;
 
     #[tokio::test(start_paused = true)]
     async fn leader_election_backs_off_from_unreachable_broker() {

@@ -7,12 +7,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
 use tidegate_api::status::Problem;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
-use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::ErrorClass;
 use tidegate_pulsar::locked;
 
@@ -43,7 +42,7 @@ async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Problem>>, co
         let config = config.clone();
         let checking = tokio::task::spawn_blocking(move || {
             let pulsar = &config.pulsar;
-            locked::find(&Admin::of(pulsar)?, &config)
+            locked::find(&pulsar.admin_client()?, &pulsar.tenant, &config.lane_names())
         });
         match checking.await {
             Ok(Ok(locked)) => {

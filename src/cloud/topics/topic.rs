@@ -6,8 +6,7 @@ use parking_lot::Mutex;
 use pulsar::message::proto::MessageIdData;
 
 use super::entry_id::EntryId;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{self, ControlPlane};
+use tidegate_cloud_config::{CloudConfig, ControlPlane, Pulsar};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::{self, Address, Connection, Connector, Entry, EntryError, LinkError, Payload, Pool};
@@ -73,7 +72,7 @@ fn error_text(error: &LinkError) -> String {
 
 impl Cluster {
     /// Builds the connection settings from the `[pulsar]` section.
-    pub fn of(pulsar: &cloud::Pulsar) -> Result<Self, TopicError> {
+    pub fn of(pulsar: &Pulsar) -> Result<Self, TopicError> {
         let connector = Connector {
             credentials: Credentials::from(pulsar),
             ca_file: pulsar.ca_file.clone(),

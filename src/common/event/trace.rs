@@ -26,20 +26,17 @@ const LONG_MEMBER_BYTES: usize = 128;
 /// Maximum length of the key and of the value of a `tracestate` member (Trace Context §3.3.1.3).
 const WORD_BYTES_MAX: usize = 256;
 
-/// The `sampled` trace flag: spans of this trace are recorded (Trace Context §3.2.2.5.1).
-const SAMPLED: u8 = 1;
-
 /// The defined trace flags: `sampled` and `random-trace-id` (Trace Context Level 2, §2.2.2.5.2). All other bits must be
 /// sent as 0.
-const KNOWN_FLAGS: u8 = SAMPLED | 2;
+const KNOWN_FLAGS: u8 = 0b11;
 
 /// A parsed W3C `traceparent` value: `00-<trace>-<span>-<flags>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceParent {
     /// Trace ID, never all zeros.
-    pub trace: [u8; 16],
+    trace: [u8; 16],
     /// ID of the span that becomes the parent of the next span, never all zeros.
-    pub span: [u8; 8],
+    span: [u8; 8],
     flags: u8,
 }
 
@@ -60,19 +57,6 @@ impl TraceParent {
         let is_valid = trace != [0; 16] && span != [0; 8];
         is_valid.then_some(Self { trace, span, flags: flags & KNOWN_FLAGS })
     }
-
-    /// Starts a new sampled trace whose root span is `span`.
-    pub fn new(trace: [u8; 16], span: [u8; 8]) -> Self {
-        Self { trace, span, flags: KNOWN_FLAGS }
-    }
-
-    pub fn is_sampled(&self) -> bool {
-        self.flags & SAMPLED != 0
-    }
-
-    pub fn with_span(self, span: [u8; 8]) -> Self {
-        Self { span, ..self }
-    }
 }
 
 impl fmt::Display for TraceParent {
@@ -88,12 +72,6 @@ impl fmt::Display for TraceParent {
 pub struct TraceContext {
     traceparent: String,
     tracestate: Option<String>,
-}
-
-impl From<TraceParent> for TraceContext {
-    fn from(parent: TraceParent) -> Self {
-        Self { traceparent: parent.to_string(), tracestate: None }
-    }
 }
 
 impl TraceContext {
@@ -127,7 +105,7 @@ impl TraceContext {
 }
 
 /// Returns whether the sender set trace attributes on the event. They are kept even if they are invalid.
-pub fn has_trace_attributes(event: &Event) -> bool {
+fn has_trace_attributes(event: &Event) -> bool {
     event.extensions.iter().any(|(name, _)| is_trace_attribute(name))
 }
 
@@ -181,8 +159,9 @@ mod tests {
     #[test]
     fn traceparent_is_parsed_according_to_w3c_specification() {
         let parent = TraceParent::parse(PARENT).unwrap();
-        assert_eq!((parent.to_string().as_str(), parent.is_sampled()), (PARENT, true));
-        assert!(!TraceParent::parse(&PARENT.replace("-01", "-00")).unwrap().is_sampled());
+        assert_eq!(parent.to_string(), PARENT);
+        let unsampled = PARENT.replace("-01", "-00");
+        assert_eq!(TraceParent::parse(&unsampled).unwrap().to_string(), unsampled);
         // Later versions may append fields after another dash.
         for later in ["cc", "01"].map(|version| PARENT.replacen("00", version, 1)) {
             for more in ["", "-", "-what-else"] {
@@ -273,7 +252,7 @@ mod tests {
 
         #[test]
         fn traceparent_round_trips_through_text(trace in any::<[u8; 16]>(), span in any::<[u8; 8]>()) {
-            let parent = TraceParent::new(trace, span);
+            let parent = TraceParent { trace, span, flags: KNOWN_FLAGS };
             let expected = (trace != [0; 16] && span != [0; 8]).then_some(parent);
             prop_assert_eq!(TraceParent::parse(&parent.to_string()), expected);
         }

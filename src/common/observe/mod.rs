@@ -1,4 +1,4 @@
-//! Observability: logging, metrics, trace spans and link status.
+//! Observability: logging, metrics and link status.
 
 pub mod diagnosis;
 pub mod limit;
@@ -7,5 +7,4 @@ pub mod logs;
 pub mod metrics;
 pub mod process;
 pub mod refusals;
-pub mod spans;
 pub mod status;

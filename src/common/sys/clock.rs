@@ -322,18 +322,6 @@ impl Clock {
     pub fn local(&self) -> Option<LocalTime> {
         LocalTime::of(self.trusted_ms().unwrap_or_else(|| self.unix_ms()))
     }
-
-    /// Returns the nanoseconds since the Unix epoch at the system's resolution, or 0 for earlier times.
-    #[allow(clippy::disallowed_methods)] // only this type may read the system clock
-    pub fn unix_ns(&self) -> u64 {
-        match &self.0 {
-            Source::System => {
-                let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
-            }
-            Source::Manual(_) => self.unix_ms_or_zero().saturating_mul(1_000_000),
-        }
-    }
 }
 
 /// Returns whether two times differ by at most [`SKEW_MS_MAX`].
@@ -362,7 +350,7 @@ mod tests {
     #[test]
     fn test_clock_returns_the_time_that_was_set() {
         let (clock, hand) = Clock::set_to(5);
-        assert_eq!((clock.unix_ms(), clock.unix_ns()), (5, 5_000_000));
+        assert_eq!(clock.unix_ms(), 5);
         hand.store(-7, Ordering::Relaxed);
         assert_eq!((clock.clone().unix_ms(), clock.local()), (-7, None));
         hand.store(1_800_000_000_000, Ordering::Relaxed);

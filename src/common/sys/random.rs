@@ -33,7 +33,6 @@ pub fn uuid_v7() -> String {
 mod tests {
     use super::*;
 
-    /// `trace.sample` compares the whole number with a threshold, so a fixed bit would distort the sampling rate.
     #[test]
     fn random_numbers_have_no_fixed_bit() {
         let (any, all) = (0..200).map(|_| bits()).fold((0, u64::MAX), |(any, all), bits| (any | bits, all & bits));

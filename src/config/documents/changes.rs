@@ -54,7 +54,6 @@ impl Changes {
         if running.model != new.model {
             needs_restart.push("[[model]]".to_owned());
         }
-        collect_restart_changes(&live.trace, &new.trace, &mut needs_restart);
         collect_restart_changes(&live.log, &new.log, &mut needs_restart);
 
         // `moved` and `live` differ only in live keys. Of those in `[mqtt]`, `unmapped` counts as a mapping, and all

@@ -146,7 +146,6 @@ fn entries(config: &EdgeConfig) -> Vec<Entry> {
     all.extend(section_entries(&config.uplink));
     all.extend(section_entries(&config.downlink));
     all.extend(section_entries(&config.models));
-    all.extend(section_entries(&config.trace));
     all.extend(section_entries(&config.log));
     // Hide the placeholder `types` that is added internally to lanes that only have MQTT topics.
     let nothing = format!("[{MATCHES_NOTHING:?}]");
@@ -301,7 +300,6 @@ pub fn policy_input(document: &OverlaidConfig) -> Json {
     section(edge::State::NAME, config.state.json());
     section(edge::Outbox::NAME, config.outbox.json());
     section(edge::Uplink::NAME, config.uplink.json());
-    section(edge::Trace::NAME, config.trace.json());
     section(edge::Log::NAME, config.log.json());
     let mut list = |name: &str, tables: Vec<Vec<(&str, Json)>>| {
         if sets.contains(name) {

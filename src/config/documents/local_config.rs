@@ -33,7 +33,7 @@ impl LocalConfig {
         Self::of(Document::load(path)?, env)
     }
 
-    pub(crate) fn of(document: Document, env: Env) -> Result<Self, ConfigErrors> {
+    pub fn of(document: Document, env: Env) -> Result<Self, ConfigErrors> {
         Self::read(EdgeSource::new(document), env)
     }
 

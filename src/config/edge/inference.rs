@@ -49,7 +49,7 @@ pub(crate) fn check(all: &[Inference], reader: &mut ConfigReader<'_>) {
         return;
     }
     // A configuration for another machine may run on another build, so the feature matters only for this machine.
-    if cfg!(not(feature = "inference")) && reader.checks_files() {
+    if reader.program().lacks_inference && reader.checks_files() {
         let text = "this build of tidegate has no inference; remove the section, or use a build with the feature \
                     \"inference\" (cargo build --release --features inference)";
         reader.error(KeyPath::in_table::<Inference>(0, "model"), text);

@@ -18,7 +18,6 @@ mod mqtt;
 mod outbox;
 mod state;
 mod summary;
-mod trace;
 mod uplink;
 
 pub use self::alert::{Alert, local_rules};
@@ -40,7 +39,6 @@ pub use self::mqtt::{CONNECTION_BYTES, Mqtt, SESSION_BYTES, UnmappedPolicy};
 pub use self::outbox::{Durability, Outbox};
 pub use self::state::State;
 pub use self::summary::Summary;
-pub use self::trace::Trace;
 pub use self::uplink::{Cluster, Compression, Hours, Profile, RETRY_MIN_MAX, Standby, Uplink};
 pub use crate::shared::log::{Log, LogFormat};
 use crate::shared::series;
@@ -52,7 +50,7 @@ use crate::syntax::reader::ConfigReader;
 pub use crate::syntax::secret::Secret;
 use crate::syntax::table::{Section, changes, variables_of};
 
-pub(crate) const SECTIONS: [&str; 22] = [
+pub const SECTIONS: [&str; 21] = [
     "gateway",
     "http",
     "mqtt",
@@ -73,7 +71,6 @@ pub(crate) const SECTIONS: [&str; 22] = [
     "downlink",
     "models",
     "model",
-    "trace",
     "log",
 ];
 
@@ -107,7 +104,6 @@ pub struct EdgeConfig {
     pub models: Models,
     /// The `[[model]]` tables, with the hooks of single models.
     pub model: Vec<Model>,
-    pub trace: Trace,
     pub log: Log,
     /// `None` unless the gateway has joined a fleet, or is about to.
     pub joined: Option<Joined>,
@@ -138,7 +134,6 @@ impl Default for EdgeConfig {
             downlink: Downlink::default(),
             models: Models::default(),
             model: Vec::new(),
-            trace: Trace::default(),
             log: Log::default(),
             joined: None,
             kept_listeners: Vec::new(),
@@ -170,7 +165,6 @@ impl EdgeConfig {
             downlink: reader.section(),
             models: reader.section(),
             model: reader.tables(),
-            trace: reader.section(),
             log: reader.section(),
             joined: joined.cloned(),
             kept_listeners: Vec::new(),
@@ -226,7 +220,6 @@ impl EdgeConfig {
         series::check(&self.series, reader);
         alert::check(&self.alerts, reader);
         summary::check(&self.summaries, reader);
-        trace::check(&self.trace, reader);
     }
 
     /// Returns all listeners that the gateway opens.
@@ -271,7 +264,6 @@ impl EdgeConfig {
         lines.extend(changes(&self.downlink, &default.downlink));
         lines.extend(changes(&self.models, &default.models));
         lines.extend(self.model.iter().map(|model| format!("model {}", model.name)));
-        lines.extend(changes(&self.trace, &default.trace));
         lines.extend(changes(&self.log, &default.log));
         lines
     }
@@ -291,7 +283,7 @@ fn depends_on_local_configuration(reader: &ConfigReader<'_>, problem: &Problem) 
 }
 
 /// Returns the names of all environment variables that override keys of `edge.toml`.
-pub(crate) fn variables() -> Vec<String> {
+pub fn variables() -> Vec<String> {
     [
         variables_of::<Gateway>(),
         variables_of::<Http>(),
@@ -304,7 +296,6 @@ pub(crate) fn variables() -> Vec<String> {
         variables_of::<Uplink>(),
         variables_of::<Downlink>(),
         variables_of::<Models>(),
-        variables_of::<Trace>(),
         variables_of::<Log>(),
     ]
     .concat()

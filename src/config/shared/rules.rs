@@ -13,27 +13,17 @@ use tidegate_common::sys::files;
 /// Read limit for a CA file. The bundle of all public CAs is about 220 KiB.
 const CA_BYTES_MAX: u64 = 1 << 20;
 
-/// The token and CA settings of a section that connects to a server, for validation.
-pub(crate) struct Credentials<'c> {
-    pub(crate) token: Option<&'c Secret>,
-    pub(crate) token_file: Option<&'c Path>,
-    pub(crate) ca_file: Option<&'c Path>,
+const PLAIN_SCHEME: &str = "pulsar://";
+const TLS_SCHEME: &str = "pulsar+ssl://";
+
+/// The token and CA settings of a section that connects to Pulsar, for validation.
+pub struct Credentials<'c> {
+    pub token: Option<&'c Secret>,
+    pub token_file: Option<&'c Path>,
+    pub ca_file: Option<&'c Path>,
     /// The server URLs that these credentials are used for.
-    pub(crate) urls: Vec<&'c str>,
-    pub(crate) schemes: Schemes,
-    /// The consequence to mention when warning about an unusable token file, such as "nothing is delivered".
-    pub(crate) without_token: &'static str,
-    /// Whether an unreadable CA file is only a warning, because the process starts without it and reads it later.
-    pub(crate) is_ca_optional: bool,
+    pub urls: Vec<&'c str>,
 }
-
-/// The starts of a server's URLs without and with TLS.
-pub(crate) struct Schemes {
-    pub(crate) plain: &'static str,
-    pub(crate) tls: &'static str,
-}
-
-pub(crate) const PULSAR_SCHEMES: Schemes = Schemes { plain: "pulsar://", tls: "pulsar+ssl://" };
 
 /// Why a file cannot serve as a CA file. The message follows the file's path.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +36,7 @@ enum CaFileError {
 
 impl Credentials<'_> {
     /// Checks the keys `token`, `token_file` and `ca_file` of the section `S`.
-    pub(crate) fn check<S: Section>(&self, reader: &mut ConfigReader<'_>) {
+    pub fn check<S: Section>(&self, reader: &mut ConfigReader<'_>) {
         let key = KeyPath::of::<S>;
         if self.token.is_some() && self.token_file.is_some() {
             reader.error(key("token"), "is set, and token_file too; keep one of them (better token_file)");
@@ -54,7 +44,7 @@ impl Credentials<'_> {
         if let Some(path) = self.token_file
             && reader.checks_files()
         {
-            check_token_file(key("token_file"), path, self.without_token, reader);
+            check_token_file(key("token_file"), path, "nothing is delivered", reader);
         }
         if let Some(path) = self.ca_file {
             self.check_ca(key("ca_file"), path, reader);
@@ -70,24 +60,17 @@ impl Credentials<'_> {
         if reader.checks_files()
             && let Err(error) = check_ca_file(path)
         {
-            let text = format!("{} {error}", path.display());
-            if self.is_ca_optional {
-                reader.warn(key, text);
-            } else {
-                reader.unusable(key, text);
-            }
+            reader.unusable(key, format!("{} {error}", path.display()));
         }
-        let tls = self.schemes.tls;
-        if !self.urls.is_empty() && self.urls.iter().all(|url| !url.starts_with(tls)) {
-            reader.warn(key, format!("is not used: no address is {tls}; write {tls} to use TLS"));
+        if !self.urls.is_empty() && self.urls.iter().all(|url| !url.starts_with(TLS_SCHEME)) {
+            reader.warn(key, format!("is not used: no address is {TLS_SCHEME}; write {TLS_SCHEME} to use TLS"));
         }
     }
 
     /// Warns if the token in `key` goes to another machine without TLS.
     fn warn_if_unencrypted(&self, key: KeyPath, reader: &mut ConfigReader<'_>) {
-        let Schemes { plain, tls } = self.schemes;
-        if let Some(url) = self.urls.iter().find(|url| url.starts_with(plain) && !is_loopback(url)) {
-            reader.warn(key, format!("goes to {url} unencrypted; write {tls} to use TLS"));
+        if let Some(url) = self.urls.iter().find(|url| url.starts_with(PLAIN_SCHEME) && !is_loopback(url)) {
+            reader.warn(key, format!("goes to {url} unencrypted; write {TLS_SCHEME} to use TLS"));
         }
     }
 }
@@ -112,10 +95,7 @@ fn check_ca_file(path: &Path) -> Result<(), CaFileError> {
 
 /// Reports duplicate `name` values among the tables of `S`. Skipped if the section has errors, because invalid names
 /// were replaced by defaults.
-pub(crate) fn check_unique_names<'n, S: Section>(
-    names: impl IntoIterator<Item = &'n str>,
-    reader: &mut ConfigReader<'_>,
-) {
+pub fn check_unique_names<'n, S: Section>(names: impl IntoIterator<Item = &'n str>, reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<S>() {
         return;
     }
@@ -130,7 +110,7 @@ pub(crate) fn check_unique_names<'n, S: Section>(
 }
 
 /// Reports an error unless `key` names a file that this process can open.
-pub(crate) fn check_readable(key: KeyPath, path: Option<&Path>, reader: &mut ConfigReader<'_>) {
+pub fn check_readable(key: KeyPath, path: Option<&Path>, reader: &mut ConfigReader<'_>) {
     let Some(path) = path else { return };
     if !reader.checks_files() {
         return;
@@ -155,6 +135,6 @@ pub(crate) fn check_program(key: KeyPath, command: &[String], reader: &mut Confi
 }
 
 /// Returns the first item that equals an earlier one.
-pub(crate) fn first_duplicate(items: &[String]) -> Option<&String> {
+pub fn first_duplicate(items: &[String]) -> Option<&String> {
     items.iter().enumerate().find(|(index, item)| items[..*index].contains(item)).map(|(_, item)| item)
 }

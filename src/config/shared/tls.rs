@@ -40,7 +40,7 @@ impl From<&Tls> for server::Tls {
 }
 
 /// Checks that the keys of `[tls]` that depend on each other are set together.
-pub(crate) fn check(tls: &Tls, reader: &mut ConfigReader<'_>) {
+pub fn check(tls: &Tls, reader: &mut ConfigReader<'_>) {
     let key = KeyPath::of::<Tls>;
     if tls.certificate_file.is_some() && tls.key_file.is_none() {
         reader.error(key("certificate_file"), "needs tls.key_file as well; \"tidegate keys\" creates both".to_owned());

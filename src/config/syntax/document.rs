@@ -29,7 +29,7 @@ const WORD_MAX: usize = 40;
 
 /// The text of a local configuration file and, optionally, of a pushed document that overlays it.
 #[derive(Clone, Debug)]
-pub(crate) struct Document {
+pub struct Document {
     /// The local file.
     base: Source,
     /// The configuration pushed from the cloud, if any.
@@ -47,7 +47,7 @@ struct Source {
 }
 
 impl Document {
-    pub(crate) fn new(name: &str, text: String) -> Self {
+    pub fn new(name: &str, text: String) -> Self {
         Self { base: Source { name: Some(name.to_owned()), text }, pushed: None }
     }
 
@@ -56,14 +56,14 @@ impl Document {
     }
 
     /// Reads the file at `path`. Without a path, returns an empty document in which every key has its default.
-    pub(crate) fn load(path: Option<&Path>) -> Result<Self, ConfigErrors> {
+    pub fn load(path: Option<&Path>) -> Result<Self, ConfigErrors> {
         match path {
             Some(path) => Self::open(path),
             None => Ok(Self { base: Source { name: None, text: String::new() }, pushed: None }),
         }
     }
 
-    /// Reads a file and checks that it is UTF-8, not empty and at most [`FILE_BYTES_MAX`] long.
+    /// Reads a file and checks that it is UTF-8, not empty and at most `FILE_BYTES_MAX` long.
     fn open(path: &Path) -> Result<Self, ConfigErrors> {
         let name = path.display().to_string();
         let error = |text: String| ConfigErrors::in_file(&name, "", text);
@@ -119,7 +119,7 @@ impl Document {
     }
 
     /// Parses the configuration file as TOML, without any overlay pushed from the cloud.
-    pub(crate) fn parse(&self) -> Result<DeTable<'_>, Vec<Problem>> {
+    pub fn parse(&self) -> Result<DeTable<'_>, Vec<Problem>> {
         self.base.parse()
     }
 

@@ -42,6 +42,17 @@ pub struct EnvFileError {
     cause: io::Error,
 }
 
+/// Facts about the whole program that the checks of `edge.toml` need.
+///
+/// The command line supplies them. As a dependency or a feature of this crate, they would rebuild most other crates.
+#[derive(Clone, Debug, Default)]
+pub struct Program {
+    /// The variables for the keys of `cloud.toml`, which a gateway does not report as unknown.
+    pub cloud_variables: Vec<String>,
+    /// Whether the program was built without the feature `inference`.
+    pub lacks_inference: bool,
+}
+
 /// The `TIDEGATE_…` environment variables, those that name a proxy, and the host name.
 #[derive(Clone, Default)]
 pub struct Env {
@@ -50,6 +61,7 @@ pub struct Env {
     /// Empty, unless this is the environment of the cloud side of `tidegate standalone`. It then has the names of the
     /// variables that belong to the gateway in the same process.
     gateway_variables: Vec<String>,
+    program: Program,
 }
 
 impl Env {
@@ -57,7 +69,8 @@ impl Env {
         Self::default()
     }
 
-    /// Captures the variables of the current process and the machine's host name.
+    /// Captures the variables of the current process and the machine's host name. To validate a configuration, also
+    /// call [`Self::in_program`].
     pub fn of_process() -> Self {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
@@ -79,6 +92,15 @@ impl Env {
         self
     }
 
+    #[must_use]
+    pub fn in_program(self, program: Program) -> Self {
+        Self { program, ..self }
+    }
+
+    pub(crate) fn program(&self) -> &Program {
+        &self.program
+    }
+
     /// Sets the variable `name`, unless it already has a value.
     pub fn set_default(&mut self, name: &str, value: impl Into<OsString>) {
         if self.get(name).is_none() {
@@ -92,7 +114,7 @@ impl Env {
         Self { gateway_variables, ..self }
     }
 
-    pub(crate) fn is_standalone_cloud(&self) -> bool {
+    pub fn is_standalone_cloud(&self) -> bool {
         !self.gateway_variables.is_empty()
     }
 

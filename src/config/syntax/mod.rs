@@ -2,16 +2,16 @@
 //!
 //! `table` declares a section, `reader` reads it, and `value_types`, `names` and `urls` parse its values.
 
-pub(crate) mod document;
-pub(crate) mod env;
+pub mod document;
+pub mod env;
 pub mod key_text;
-pub(crate) mod names;
+pub mod names;
 pub mod problem;
-pub(crate) mod reader;
+pub mod reader;
 pub mod secret;
-pub(crate) mod suggest;
-pub(crate) mod table;
+pub mod suggest;
+pub mod table;
 pub mod units;
-pub(crate) mod urls;
-pub(crate) mod value_error;
-pub(crate) mod value_types;
+pub mod urls;
+pub mod value_error;
+pub mod value_types;

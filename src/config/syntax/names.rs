@@ -13,13 +13,13 @@ const COMMON_HOST_NAMES: [&str; 9] =
     ["localhost", "raspberrypi", "debian", "ubuntu", "buildroot", "openwrt", "armbian", "beaglebone", "none"];
 
 /// Value type for a name with a maximum length, an allowed character set and reserved forms.
-pub(crate) struct NameRule {
-    pub(crate) max_len: usize,
-    pub(crate) allowed: fn(char) -> bool,
+pub struct NameRule {
+    pub max_len: usize,
+    pub allowed: fn(char) -> bool,
     /// Describes the rule in error messages.
-    pub(crate) rule: &'static str,
+    pub rule: &'static str,
     /// Checks whether a name is reserved, and returns the explanation for the error message if it is.
-    pub(crate) reserved: fn(&str) -> Option<&'static str>,
+    pub reserved: fn(&str) -> Option<&'static str>,
 }
 
 /// Naming rule for gateways. Dots are not allowed, because they separate the gateway name from the other parts of
@@ -55,7 +55,7 @@ pub(crate) fn is_common_host_name(name: &str) -> bool {
 }
 
 /// Naming rule for lanes, whose names become part of topic and directory names.
-pub(crate) const LANE_NAME: NameRule = NameRule {
+pub const LANE_NAME: NameRule = NameRule {
     max_len: 32,
     allowed: |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-',
     rule: "1 to 32 lower-case letters, digits or -",
@@ -71,23 +71,15 @@ pub(crate) const LANE_NAME: NameRule = NameRule {
 };
 
 /// Naming rule for Pulsar tenants, clusters and subscriptions.
-pub(crate) const PULSAR_NAME: NameRule = NameRule {
+pub const PULSAR_NAME: NameRule = NameRule {
     max_len: 64,
     allowed: |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '=' | ':' | '.'),
     rule: "1 to 64 letters, digits or - _ = : .",
     reserved: |_| None,
 };
 
-/// Naming rule for SQL tables. Names need no quoting and leave room for suffixes within PostgreSQL's limit of 63 bytes.
-pub(crate) const TABLE_NAME: NameRule = NameRule {
-    max_len: 48,
-    allowed: |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_',
-    rule: "1 to 48 lower-case letters, digits or _",
-    reserved: |name| name.starts_with(|c: char| c.is_ascii_digit()).then_some("starts with a digit"),
-};
-
 /// Naming rule for the entries of `http.allowed_hosts`.
-pub(crate) const HOST_NAME: NameRule = NameRule {
+pub const HOST_NAME: NameRule = NameRule {
     max_len: 253,
     allowed: |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*'),
     rule: "a host name without scheme and port, such as gw.plant.example or *.plant.example",
@@ -96,28 +88,6 @@ pub(crate) const HOST_NAME: NameRule = NameRule {
         let is_valid = name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label);
         (!is_valid).then_some("has an empty part, or a * that is not the first of several parts")
     },
-};
-
-pub(crate) const BACKUP_KEY: NameRule = NameRule {
-    max_len: 64,
-    allowed: |c| c.is_ascii_hexdigit(),
-    rule: "64 hexadecimal digits",
-    reserved: |key| (key.len() < 64).then_some("is too short; copy all 64 digits"),
-};
-
-pub(crate) const REGION: NameRule = NameRule {
-    max_len: 64,
-    allowed: |c| c.is_ascii_alphanumeric() || c == '-',
-    rule: "1 to 64 letters, digits or -",
-    reserved: |_| None,
-};
-
-/// Naming rule for the access key IDs of S3 and compatible servers.
-pub(crate) const ACCESS_KEY: NameRule = NameRule {
-    max_len: 128,
-    allowed: |c| c.is_ascii_graphic() && !matches!(c, '"' | '\\'),
-    rule: "1 to 128 printable characters",
-    reserved: |_| None,
 };
 
 impl ValueType for NameRule {

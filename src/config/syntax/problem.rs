@@ -77,7 +77,7 @@ pub struct ConfigErrors {
 }
 
 impl ConfigErrors {
-    pub(crate) fn new(mut problems: Vec<Problem>) -> Self {
+    pub fn new(mut problems: Vec<Problem>) -> Self {
         problems.sort();
         problems.dedup();
         Self { problems, is_transient: false }
@@ -104,7 +104,7 @@ impl ConfigErrors {
     }
 
     #[cfg(test)]
-    pub(crate) fn messages(&self) -> Vec<String> {
+    pub fn messages(&self) -> Vec<String> {
         self.problems.iter().map(ToString::to_string).collect()
     }
 }

@@ -3,7 +3,7 @@
 //! A [`ConfigReader`] reads one configuration, and uses a [`TableReader`] for each table. An error does not stop them:
 //! the key gets its default, so that one run finds all errors. In this file, `problems` are the errors.
 //!
-//! A key's value comes from its environment variable, or else from the file, or else from joining ([`Fallbacks`]).
+//! A key's value comes from its environment variable, or else from the file, or else from joining (`Fallbacks`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::document::Document;
-use super::env::{Env, PREFIX};
+use super::env::{Env, PREFIX, Program};
 use super::problem::{ConfigErrors, Problem, SourceLocation, Warning};
 use super::suggest::closest;
 use super::table::{Section, Spec, variable};
@@ -33,18 +33,18 @@ pub(crate) const UNLESS_RESOLVED: &str = "unless the gateway's local configurati
 
 /// Identifies a configuration key. For an array of tables it includes the table's index, which is not displayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct KeyPath {
-    pub(crate) section: &'static str,
-    pub(crate) index: Option<usize>,
-    pub(crate) key: &'static str,
+pub struct KeyPath {
+    pub section: &'static str,
+    pub index: Option<usize>,
+    pub key: &'static str,
 }
 
 impl KeyPath {
-    pub(crate) fn of<S: Section>(key: &'static str) -> Self {
+    pub fn of<S: Section>(key: &'static str) -> Self {
         Self { section: S::NAME, index: None, key }
     }
 
-    pub(crate) fn in_table<S: Section>(index: usize, key: &'static str) -> Self {
+    pub fn in_table<S: Section>(index: usize, key: &'static str) -> Self {
         Self { section: S::NAME, index: Some(index), key }
     }
 
@@ -63,11 +63,11 @@ impl fmt::Display for KeyPath {
 /// The sections and variables of the other configuration file. Used to detect a `cloud.toml` setting in `edge.toml`,
 /// and vice versa.
 #[derive(Debug)]
-pub(crate) struct OtherMode {
+pub struct OtherMode {
     /// The other mode's file name, `cloud.toml` or `edge.toml`.
-    pub(crate) file: &'static str,
-    pub(crate) sections: &'static [&'static str],
-    pub(crate) variables: Vec<String>,
+    pub file: &'static str,
+    pub sections: &'static [&'static str],
+    pub variables: Vec<String>,
 }
 
 /// A resource and the key that refers to it.
@@ -99,7 +99,7 @@ pub(crate) enum FileChecks {
 
 /// Reads one configuration and accumulates its errors and warnings.
 #[derive(Debug)]
-pub(crate) struct ConfigReader<'d> {
+pub struct ConfigReader<'d> {
     document: &'d Document,
     /// The parsed TOML. Its positions refer to the text in `document`.
     root: &'d DeTable<'d>,
@@ -122,7 +122,7 @@ pub(crate) struct ConfigReader<'d> {
 }
 
 impl<'d> ConfigReader<'d> {
-    pub(crate) fn new(document: &'d Document, root: &'d DeTable<'d>, env: &'d Env) -> Self {
+    pub fn new(document: &'d Document, root: &'d DeTable<'d>, env: &'d Env) -> Self {
         Self {
             document,
             root,
@@ -152,6 +152,10 @@ impl<'d> ConfigReader<'d> {
 
     pub(crate) fn with_fallbacks(self, fallbacks: Fallbacks) -> Self {
         Self { fallbacks, ..self }
+    }
+
+    pub(crate) fn program(&self) -> &Program {
+        self.env.program()
     }
 
     pub(crate) fn problem_count(&self) -> usize {
@@ -184,7 +188,7 @@ impl<'d> ConfigReader<'d> {
     }
 
     /// Reads the section `S`. Missing keys, or a missing section, get their defaults.
-    pub(crate) fn section<S: Section>(&mut self) -> S {
+    pub fn section<S: Section>(&mut self) -> S {
         let table = self.table(S::NAME);
         let mut fields = TableReader { reader: self, section: S::NAME, index: None, table, known: Vec::new() };
         let section = S::read(&mut fields);
@@ -209,13 +213,13 @@ impl<'d> ConfigReader<'d> {
     }
 
     /// Reads each table of the array `S`.
-    pub(crate) fn tables<S: Section>(&mut self) -> Vec<S> {
+    pub fn tables<S: Section>(&mut self) -> Vec<S> {
         self.tables_with(S::NAME, |fields| Some(S::read(fields)))
     }
 
     /// Reads each table of the array `name` with `read`. If that returns `None`, the table is left out, and its
     /// remaining keys are not reported.
-    pub(crate) fn tables_with<T>(
+    pub fn tables_with<T>(
         &mut self,
         name: &'static str,
         mut read: impl FnMut(&mut TableReader<'_, 'd>) -> Option<T>,
@@ -261,7 +265,7 @@ impl<'d> ConfigReader<'d> {
         Some(tables)
     }
 
-    pub(crate) fn error(&mut self, path: KeyPath, text: impl Into<String>) {
+    pub fn error(&mut self, path: KeyPath, text: impl Into<String>) {
         let location = self.location_of(path);
         self.problem_at(location, path.to_string(), text.into());
     }
@@ -273,13 +277,13 @@ impl<'d> ConfigReader<'d> {
         self.unusable_files += 1;
     }
 
-    pub(crate) fn warn(&mut self, path: KeyPath, text: impl Into<String>) {
+    pub fn warn(&mut self, path: KeyPath, text: impl Into<String>) {
         let location = self.location_of(path);
         self.warnings.push(Warning(Problem { location, key: path.to_string(), text: text.into() }));
     }
 
     /// Reports the section `name` with `text`, if the file has it. This is for a section that has moved.
-    pub(crate) fn reject_section(&mut self, name: &'static str, text: &str) {
+    pub fn reject_section(&mut self, name: &'static str, text: &str) {
         if let Some(value) = find(self.root, name) {
             self.sections.push(name);
             self.problem_at(self.document.location(value.span().start), name.to_owned(), text.to_owned());
@@ -294,7 +298,7 @@ impl<'d> ConfigReader<'d> {
     }
 
     /// Returns whether `path` was set explicitly, in the file or in the environment.
-    pub(crate) fn is_set(&self, path: KeyPath) -> bool {
+    pub fn is_set(&self, path: KeyPath) -> bool {
         self.locations.contains_key(&path)
     }
 
@@ -304,19 +308,19 @@ impl<'d> ConfigReader<'d> {
 
     /// Returns whether the key `path` already has an error. An invalid key falls back to its default, so checks that
     /// compare several keys should skip it.
-    pub(crate) fn has_error(&self, path: KeyPath) -> bool {
+    pub fn has_error(&self, path: KeyPath) -> bool {
         let name = path.to_string();
         self.problems.iter().any(|problem| problem.key == name)
     }
 
     /// Returns whether any key of the section `S` has an error.
-    pub(crate) fn has_error_in<S: Section>(&self) -> bool {
+    pub fn has_error_in<S: Section>(&self) -> bool {
         let in_section = |key: &str| key.split('.').next() == Some(S::NAME);
         self.problems.iter().any(|problem| in_section(&problem.key))
     }
 
     /// Reports unknown sections and variables, then returns `config` with the warnings, or all errors if there are any.
-    pub(crate) fn finish<C>(mut self, config: C, other: &OtherMode) -> Result<(C, Vec<Warning>), ConfigErrors> {
+    pub fn finish<C>(mut self, config: C, other: &OtherMode) -> Result<(C, Vec<Warning>), ConfigErrors> {
         self.report_unknown_sections(other);
         self.report_unknown_variables(other);
         if !self.problems.is_empty() {
@@ -381,7 +385,7 @@ impl<'d> ConfigReader<'d> {
 /// Reads the keys of one TOML table and reports any that are left over.
 ///
 /// Code that does not depend on the value type is kept in non-generic methods, so that it is compiled only once.
-pub(crate) struct TableReader<'r, 'd> {
+pub struct TableReader<'r, 'd> {
     reader: &'r mut ConfigReader<'d>,
     section: &'static str,
     /// The table's position, if it is in an array of tables.
@@ -395,7 +399,7 @@ pub(crate) struct TableReader<'r, 'd> {
 impl<'d> TableReader<'_, 'd> {
     /// Returns the value of `key` from the environment, or else from the table, or else from joining. Returns `None` if
     /// it is unset or invalid.
-    pub(crate) fn take<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
+    pub fn take<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
         self.known.push(key);
         // Parse both, so that an error in the file is reported even if a variable overrides the key.
         let from_file = self.table_value(key, spec);
@@ -438,7 +442,7 @@ impl<'d> TableReader<'_, 'd> {
         self.reader.references.extend(resources.into_iter().map(|resource| Reference { key, resource, is_pushed }));
     }
 
-    pub(crate) fn has(&self, key: &str) -> bool {
+    pub fn has(&self, key: &str) -> bool {
         self.table.is_some_and(|table| find(table, key).is_some())
     }
 

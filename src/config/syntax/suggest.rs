@@ -1,7 +1,7 @@
 //! Finds the closest known word for "did you mean" suggestions. `[pure]`
 
 /// Returns the word in `known` with the smallest edit distance to `given`, if it is close enough to be a typo.
-pub(crate) fn closest<'k>(given: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
+pub fn closest<'k>(given: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
     // Allow edits for a third of the letters, but at least one, so that "pot" does not suggest "id".
     let distance_max = (given.chars().count() / 3).max(1);
     known

@@ -8,49 +8,49 @@ use super::reader::TableReader;
 use super::value_types::ValueType;
 
 /// Declares how one configuration key is parsed and documented. Built with [`key`].
-pub(crate) struct Spec<K: ValueType> {
-    pub(crate) kind: K,
-    pub(crate) required: bool,
-    pub(crate) example: Option<&'static str>,
-    pub(crate) default_note: Option<&'static str>,
+pub struct Spec<K: ValueType> {
+    pub kind: K,
+    pub required: bool,
+    pub example: Option<&'static str>,
+    pub default_note: Option<&'static str>,
 }
 
 /// Declares a key whose value is parsed by `kind`.
-pub(crate) fn key<K: ValueType>(kind: K) -> Spec<K> {
+pub fn key<K: ValueType>(kind: K) -> Spec<K> {
     Spec { kind, required: false, example: None, default_note: None }
 }
 
 impl<K: ValueType> Spec<K> {
-    pub(crate) fn required(self) -> Self {
+    pub fn required(self) -> Self {
         Self { required: true, ..self }
     }
 
     /// Sets the TOML value that the generated file shows instead of the default.
-    pub(crate) fn example(self, toml: &'static str) -> Self {
+    pub fn example(self, toml: &'static str) -> Self {
         Self { example: Some(toml), ..self }
     }
 
     /// Describes the default in words, for defaults that cannot be shown as a fixed value.
-    pub(crate) fn default_note(self, words: &'static str) -> Self {
+    pub fn default_note(self, words: &'static str) -> Self {
         Self { default_note: Some(words), ..self }
     }
 }
 
 /// Documentation of one configuration key, used to generate the sample `edge.toml` and `cloud.toml`.
 #[derive(Debug)]
-pub(crate) struct Key {
-    pub(crate) name: &'static str,
-    pub(crate) doc: Vec<&'static str>,
-    pub(crate) bounds: Option<String>,
+pub struct Key {
+    pub name: &'static str,
+    pub doc: Vec<&'static str>,
+    pub bounds: Option<String>,
     /// The default in TOML syntax, or `None` if the key is unset by default.
-    pub(crate) default: Option<String>,
-    pub(crate) default_note: Option<&'static str>,
-    pub(crate) example: Option<&'static str>,
-    pub(crate) required: bool,
+    pub default: Option<String>,
+    pub default_note: Option<&'static str>,
+    pub example: Option<&'static str>,
+    pub required: bool,
 }
 
 impl Key {
-    pub(crate) fn new<K: ValueType>(
+    pub fn new<K: ValueType>(
         name: &'static str,
         doc: Vec<&'static str>,
         spec: &Spec<K>,
@@ -69,10 +69,10 @@ impl Key {
 }
 
 /// The keys of a section, each with its value in TOML syntax if it is set.
-pub(crate) type KeyValues = Vec<(&'static str, Option<String>)>;
+pub type KeyValues = Vec<(&'static str, Option<String>)>;
 
 /// A configuration section: a TOML table, or one element of an array of tables.
-pub(crate) trait Section: Sized {
+pub trait Section: Sized {
     /// The section's name in the TOML file.
     const NAME: &'static str;
     /// The lines of the section's doc comment, for the generated file.
@@ -96,17 +96,17 @@ pub(crate) trait Section: Sized {
 }
 
 /// Strips the `r#` prefix from a raw identifier such as `r#type`.
-pub(crate) fn key_name(name: &'static str) -> &'static str {
+pub fn key_name(name: &'static str) -> &'static str {
     name.strip_prefix("r#").unwrap_or(name)
 }
 
 /// Returns the names of the environment variables for all keys of the section `S`.
-pub(crate) fn variables_of<S: Section + Default>() -> Vec<String> {
+pub fn variables_of<S: Section + Default>() -> Vec<String> {
     S::default().values().iter().map(|(key, _)| variable(S::NAME, key)).collect()
 }
 
 /// Returns the environment variable for a key, such as `TIDEGATE_HTTP_LISTEN` for `http.listen`.
-pub(crate) fn variable(section: &str, key: &str) -> String {
+pub fn variable(section: &str, key: &str) -> String {
     format!("{}{}_{}", PREFIX, section.to_uppercase(), key.to_uppercase())
 }
 
@@ -114,12 +114,12 @@ pub(crate) fn variable(section: &str, key: &str) -> String {
 ///
 /// Compares the values as they are shown, so one secret that replaces another is not listed. That suffices for a
 /// comparison with the defaults, which have no secrets. Other callers must check for this case.
-pub(crate) fn changes<S: Section>(now: &S, before: &S) -> Vec<String> {
+pub fn changes<S: Section>(now: &S, before: &S) -> Vec<String> {
     changed_values(S::NAME, now.values(), before.values())
 }
 
 /// Returns the keys that `table` sets to another value than `defaults`, each as `key = value`.
-pub(crate) fn changed_keys<S: Section>(table: &S, defaults: &S) -> Vec<String> {
+pub fn changed_keys<S: Section>(table: &S, defaults: &S) -> Vec<String> {
     let defaults = defaults.values();
     let values = table.values().into_iter().filter(|value| !defaults.contains(value));
     values.filter_map(|(key, value)| Some(format!("{key} = {}", value?))).collect()
@@ -144,6 +144,7 @@ fn changed_values(section: &str, now: KeyValues, before: KeyValues) -> Vec<Strin
 /// keys: only joining fills them.
 ///
 /// Each key is written as `name: Type = default, spec;`, for example `priority: u32 = 5, key(Count(1, 9));`.
+#[macro_export]
 macro_rules! section {
     (
         $(#[doc = $doc:literal])*
@@ -201,4 +202,4 @@ macro_rules! section {
         };
     };
 }
-pub(crate) use section;
+pub use crate::section;

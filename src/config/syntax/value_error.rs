@@ -16,12 +16,12 @@ pub struct ValueError {
 }
 
 impl ValueError {
-    pub(crate) fn new(fault: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub fn new(fault: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { fault: fault.into(), remedy: Some(remedy.into()), span: None }
     }
 
     /// Creates an error that starts by quoting `value`, which must not be a secret.
-    pub(crate) fn quoting(value: &str, fault: &str, remedy: impl Into<String>) -> Self {
+    pub fn quoting(value: &str, fault: &str, remedy: impl Into<String>) -> Self {
         Self::new(format!("{} {fault}", echo(value)), remedy)
     }
 

@@ -17,7 +17,7 @@ use tidegate_common::event::time::Timestamp;
 
 /// Something outside the configuration that a value refers to, or a secret within it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Resource {
+pub enum Resource {
     /// A file or directory whose content is not sent to any server as a credential.
     File(PathBuf),
     /// A file with a credential for the servers that the same TOML table names.
@@ -29,7 +29,7 @@ pub(crate) enum Resource {
 }
 
 /// Parses, validates and prints one type of configuration value.
-pub(crate) trait ValueType {
+pub trait ValueType {
     type Value: Clone;
 
     /// Describes the expected input for error messages, for example `a size such as "64MiB"`.
@@ -110,7 +110,7 @@ pub(crate) fn decimal_text(value: &DeValue<'_>) -> Option<String> {
 }
 
 /// Formats `text` as a TOML string.
-pub(crate) fn quoted(text: &str) -> String {
+pub fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
@@ -141,7 +141,7 @@ pub(crate) fn parse_with_unit<K: ValueType>(kind: &K, value: &DeValue<'_>) -> Re
 }
 
 /// Value type for a size in bytes, with an inclusive minimum and maximum.
-pub(crate) struct Size(pub(crate) u64, pub(crate) u64);
+pub struct Size(pub u64, pub u64);
 
 impl ValueType for Size {
     type Value = u64;
@@ -180,7 +180,7 @@ impl ValueType for Size {
 }
 
 /// Value type for a duration, with an inclusive minimum and maximum.
-pub(crate) struct Time(pub(crate) Duration, pub(crate) Duration);
+pub struct Time(pub Duration, pub Duration);
 
 impl ValueType for Time {
     type Value = Duration;
@@ -211,7 +211,7 @@ impl ValueType for Time {
 }
 
 /// Value type for an integer, with an inclusive minimum and maximum.
-pub(crate) struct Count<T>(pub(crate) T, pub(crate) T);
+pub struct Count<T>(pub T, pub T);
 
 impl<T: Copy + PartialOrd + Display + FromStr> ValueType for Count<T> {
     type Value = T;
@@ -280,7 +280,7 @@ impl ValueType for Float {
 }
 
 /// Value type for the IP address and port of a listener.
-pub(crate) struct Address;
+pub struct Address;
 
 impl ValueType for Address {
     type Value = SocketAddr;
@@ -310,7 +310,7 @@ impl ValueType for Address {
 }
 
 /// Value type for a file path. Relative paths are resolved from the process's working directory.
-pub(crate) struct FilePath;
+pub struct FilePath;
 
 impl ValueType for FilePath {
     type Value = PathBuf;
@@ -344,7 +344,7 @@ impl ValueType for FilePath {
 
 /// Value type for the path of a file with a token or password that is sent to a server. A token pasted here by mistake
 /// is rejected without being quoted.
-pub(crate) struct TokenFile;
+pub struct TokenFile;
 
 /// A bare file name longer than this is assumed to be a token. Even the shortest JSON Web Tokens are longer.
 const TOKEN_FILE_NAME_MAX: usize = 64;
@@ -374,7 +374,7 @@ impl ValueType for TokenFile {
 }
 
 /// Value type for a token or password, which never appears in any message.
-pub(crate) struct SecretText;
+pub struct SecretText;
 
 impl ValueType for SecretText {
     type Value = Secret;
@@ -405,7 +405,7 @@ impl ValueType for SecretText {
 }
 
 /// Value type for one of a fixed set of keywords.
-pub(crate) struct OneOf<T: 'static>(pub(crate) &'static [(&'static str, T)]);
+pub struct OneOf<T: 'static>(pub &'static [(&'static str, T)]);
 
 impl<T: Copy + PartialEq> ValueType for OneOf<T> {
     type Value = T;
@@ -436,7 +436,7 @@ impl<T: Copy + PartialEq> ValueType for OneOf<T> {
 }
 
 /// Value type for a list with a maximum length. In an environment variable, items are separated by commas.
-pub(crate) struct List<K>(pub(crate) K, pub(crate) usize);
+pub struct List<K>(pub K, pub usize);
 
 impl<K: ValueType> ValueType for List<K> {
     type Value = Vec<K::Value>;
@@ -520,7 +520,7 @@ impl<K: ValueType> ValueType for OneOrList<K> {
 }
 
 /// Wraps a value type for a key that may be omitted.
-pub(crate) struct Optional<K>(pub(crate) K);
+pub struct Optional<K>(pub K);
 
 impl<K: ValueType> ValueType for Optional<K> {
     type Value = Option<K::Value>;
@@ -559,7 +559,7 @@ impl<K: ValueType> ValueType for Optional<K> {
 }
 
 /// Value type for `true` or `false`.
-pub(crate) struct Flag;
+pub struct Flag;
 
 impl ValueType for Flag {
     type Value = bool;
@@ -589,7 +589,7 @@ impl ValueType for Flag {
 }
 
 /// Wraps a value type for a key that can be disabled with the value "off".
-pub(crate) struct OrOff<K>(pub(crate) K);
+pub struct OrOff<K>(pub K);
 
 impl<K: ValueType> ValueType for OrOff<K> {
     type Value = Option<K::Value>;
@@ -616,7 +616,7 @@ impl<K: ValueType> ValueType for OrOff<K> {
 }
 
 /// Value type for a single line of text with a maximum length in bytes.
-pub(crate) struct Text(pub(crate) usize);
+pub struct Text(pub usize);
 
 impl ValueType for Text {
     type Value = String;

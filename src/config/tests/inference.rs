@@ -2,7 +2,7 @@
 
 use crate::edge::EdgeConfig;
 use crate::syntax::document::Document;
-use crate::syntax::env::Env;
+use crate::syntax::env::{Env, Program};
 use crate::syntax::value_types::{Float, ValueType};
 
 #[test]
@@ -12,14 +12,9 @@ fn inference_config_is_validated_and_rejected_without_the_feature() {
         let document = Document::new("edge.toml", text.to_owned());
         EdgeConfig::read(&document, &Env::empty().on_host("edge")).map(|(config, _)| config.inferences)
     };
-    if cfg!(not(feature = "inference")) {
-        let refused = read(good).unwrap_err().to_string();
-        assert!(
-            refused.contains("edge.toml:2:9: inference.model: this build of tidegate has no inference"),
-            "{refused}"
-        );
-        return;
-    }
+    let without = Env::empty().in_program(Program { lacks_inference: true, ..Program::default() });
+    let refused = super::edge_in(good, &without).unwrap_err().to_string();
+    assert!(refused.contains("edge.toml:2:9: inference.model: this build of tidegate has no inference"), "{refused}");
     assert_eq!(read(good).unwrap().len(), 1);
     for (text, told) in [
         (good.repeat(2), "inference.model: \"a\" is the model of an earlier [[inference]]"),

@@ -1,12 +1,6 @@
 //! Checks the messages about lanes with a reserved name, or whose types can never match.
 
-use super::{cloud, edge};
-
-#[test]
-fn cloud_lane_cannot_have_the_name_of_the_built_in_one() {
-    let errors = cloud("[[lane]]\nname = \"episodes\"\n").unwrap_err().messages();
-    assert_eq!(errors, ["cloud.toml:2:8: lane.name: is that of the lane for alerts; choose another"]);
-}
+use super::edge;
 
 #[test]
 fn unreachable_lane_type_pattern_is_reported() {

@@ -1,8 +1,6 @@
 //! Loads whole configuration files and checks the exact messages that an operator sees.
 
 mod confinement;
-mod data_dir;
-mod files;
 mod inference;
 mod joined;
 mod lanes;
@@ -10,13 +8,11 @@ mod modbus;
 mod presets;
 mod profile;
 mod proxy;
-mod trace;
 mod urls;
 
-use crate::cloud::CloudConfig;
 use crate::edge::{EdgeConfig, OnFull};
 use crate::syntax::document::Document;
-use crate::syntax::env::Env;
+use crate::syntax::env::{Env, Program};
 use crate::syntax::problem::{ConfigErrors, Warning};
 use crate::syntax::secret::Secret;
 
@@ -35,10 +31,6 @@ fn edge(text: &str) -> Loaded<EdgeConfig> {
     edge_in(text, &Env::empty().on_host("press-7"))
 }
 
-fn cloud(text: &str) -> Loaded<CloudConfig> {
-    CloudConfig::read(&Document::new("cloud.toml", text.to_owned()), &Env::empty()).map(with_messages)
-}
-
 /// Invalid files, each with its exact errors.
 const BAD_EDGE: &[(&str, &[&str])] = &[
     // Unknown keys and sections.
@@ -53,7 +45,7 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
         "tenant = \"a\"",
         &["edge.toml:1:1: tenant: is outside of any section; put it below one of [gateway], [http], [mqtt], [tls], \
              [identity], [mapping], [bridge], [modbus], [inference], [series], [alert], [summary], [commands], [state], [outbox], [lane], [uplink], \
-             [downlink], [models], [model], [trace], [log]"],
+             [downlink], [models], [model], [log]"],
     ),
     // Wrong table structure.
     ("[[http]]\nmax_batch = 1", &["edge.toml:1:1: http: is not an array of tables; write [http] with single brackets"]),
@@ -209,67 +201,6 @@ fn edge_config_errors_include_line_and_remedy() {
     }
 }
 
-const BAD_CLOUD: &[(&str, &[&str])] = &[
-    ("[uplink]\ntenant = \"a\"", &["cloud.toml:1:2: uplink: belongs in edge.toml; remove it from this file"]),
-    (
-        "[[sink]]\nkind = \"clickhouse\"\nurl = \"clickhouse://127.0.0.1\"",
-        &["cloud.toml:3:7: sink.url: \"clickhouse://127.0.0.1\" has the scheme \"clickhouse\"; write http:// or \
-             https://"],
-    ),
-    ("[[sink]]\nkind = \"file\"", &["cloud.toml:2:8: sink.kind: \"file\" is unknown; did you mean \"files\"?"]),
-    (
-        "[[sink]]\ndir = \"a\"",
-        &["cloud.toml:1:1: sink.kind: is missing; write \"files\" or \"postgres\" or \"clickhouse\" or \"mqtt\""],
-    ),
-    (
-        "[[sink]]\nkind = \"files\"\ndir = \"a\"\n[[sink]]\nkind = \"files\"\ndir = \"a\"",
-        &["cloud.toml:6:7: sink.dir: a is the directory of an earlier [[sink]]; choose another"],
-    ),
-    (
-        "[[sink]]\nkind = \"files\"\n[[sink]]\nkind = \"files\"\ndir = \"b\"",
-        &["cloud.toml:3:1: sink.name: \"files\" is the name of an earlier [[sink]]; choose another"],
-    ),
-    (
-        "[[sink]]\nkind = \"postgres\"\nurl = \"postgres://a:b@c/d\"\ntable = \"Events\"",
-        &[
-            "cloud.toml:3:7: sink.url: has a password in it; put it in a file and name that as password_file",
-            "cloud.toml:4:9: sink.table: \"Events\" is not a valid name; write 1 to 48 lower-case letters, digits or _",
-        ],
-    ),
-    (
-        "[pulsar]\nservice = \"http://a\"\nadmin = \"pulsar://a\"\ntenant = \"a b\"",
-        &[
-            "cloud.toml:2:11: pulsar.service: \"http://a\" is the address of an admin interface; write a service URL \
-             such as \"pulsar://127.0.0.1:6650\"",
-            "cloud.toml:3:9: pulsar.admin: \"pulsar://a\" is a service URL; write an admin URL such as \
-             \"http://127.0.0.1:8080\"",
-            "cloud.toml:4:10: pulsar.tenant: \"a b\" is not a valid name; write 1 to 64 letters, digits or - _ = : .",
-        ],
-    ),
-    (
-        "[pulsar]\nclusters = []",
-        &["cloud.toml:2:12: pulsar.clusters: is empty; write the name of the cluster, such as [\"standalone\"]"],
-    ),
-    (
-        "[[cluster]]\nname = \"east\"\nservice = \"pulsar://a\"\nadmin = \"http://a\"",
-        &["cloud.toml:2:8: cluster.name: \"east\" is not in pulsar.clusters; add it there, or remove this [[cluster]]"],
-    ),
-    (
-        "[[lane]]\nname = \"a\"\npartitions = 0\n[[lane]]\nname = \"b\"\ntypes = []",
-        &[
-            "cloud.toml:3:14: lane.partitions: 0 is out of range; write a whole number from 1 to 1024",
-            "cloud.toml:6:1: lane.types: there is no such key; [lane] has name, partitions",
-        ],
-    ),
-];
-
-#[test]
-fn cloud_config_errors_include_line_and_remedy() {
-    for (text, expected) in BAD_CLOUD {
-        assert_eq!(cloud(text).unwrap_err().messages(), *expected, "{text}");
-    }
-}
-
 const DESIGN_EDGE: &str = r#"
 [gateway]
 id = "press-7"            # default: host name
@@ -299,32 +230,8 @@ pulsar = ["pulsar://127.0.0.1:6650"]
 tenant = "tidegate"
 "#;
 
-const DESIGN_CLOUD: &str = r#"
-[pulsar]
-service = "pulsar://127.0.0.1:6650"
-admin = "http://127.0.0.1:8080"
-tenant = "tidegate"
-clusters = ["standalone"]
-
-[http]
-listen = "127.0.0.1:8900"
-
-[[lane]]
-name = "telemetry"
-partitions = 4
-
-[[sink]]
-kind = "files"          # "postgres", "clickhouse"
-dir = "/var/lib/tidegate/events"
-
-[[sink]]
-kind = "postgres"
-url = "postgres://tidegate@127.0.0.1/tidegate"
-table = "events"
-"#;
-
 #[test]
-fn typical_gateway_and_cloud_configs_load_with_no_warnings() {
+fn typical_gateway_config_loads_with_no_warnings() {
     let (config, warnings) = edge(DESIGN_EDGE).unwrap();
     assert_eq!(warnings, [""; 0]);
     assert_eq!(config.lanes.iter().map(|lane| lane.name.as_str()).collect::<Vec<_>>(), ["alarms", "telemetry"]);
@@ -338,10 +245,6 @@ fn typical_gateway_and_cloud_configs_load_with_no_warnings() {
             "uplink.pulsar = [\"pulsar://127.0.0.1:6650\"]",
         ]
     );
-    let (config, warnings) = cloud(DESIGN_CLOUD).unwrap();
-    assert_eq!(warnings, [""; 0]);
-    let subscriptions: Vec<_> = config.sinks.iter().map(|sink| config.subscription(sink)).collect();
-    assert_eq!(subscriptions, ["tidegate-cloud", "tidegate-cloud-postgres"]);
 }
 
 #[test]
@@ -384,14 +287,13 @@ fn all_config_errors_are_reported_together_in_file_order() {
 }
 
 #[test]
-fn gateway_and_cloud_use_default_settings_when_there_is_no_config_file() {
+fn gateway_uses_default_settings_when_there_is_no_config_file() {
     let (config, warnings) = EdgeConfig::load(None, &Env::empty().on_host("press-7.plant")).unwrap();
     assert_eq!(warnings, []);
     assert_eq!(config.gateway.id, "press-7");
     assert_eq!(config.http.listen.to_string(), "127.0.0.1:8800");
     assert_eq!(config.gateway.data_dir.to_str(), Some("./tidegate-data"));
     assert!(config.uplink.pulsar.is_empty());
-    assert_eq!(CloudConfig::load(None, &Env::empty()).unwrap().1, []);
 
     let shared_name = EdgeConfig::load(None, &Env::empty().on_host("raspberrypi")).unwrap().1;
     assert_eq!(
@@ -459,6 +361,7 @@ fn only_unknown_tidegate_environment_variables_cause_warnings() {
         ("TIDEGATE_BENCH_CLIENT", "x"),
         ("TIDEGATE_PULSAR_CACHE", "x"),
     ])
+    .in_program(Program { cloud_variables: vec!["TIDEGATE_PULSAR_SERVICE".into()], ..Program::default() })
     .on_host("a");
     assert_eq!(
         edge_in("", &env).unwrap().1,
@@ -547,7 +450,6 @@ proptest::proptest! {
             proptest::prop_assert!(!errors.is_empty());
             proptest::prop_assert!(errors.iter().all(|e| e.starts_with("edge.toml:")), "{:?}", errors);
         }
-        let _ = cloud(&text);
     }
 }
 

@@ -3,8 +3,7 @@
 use hyper::header::HeaderMap;
 
 use tidegate_common::event::Event;
-use tidegate_common::event::trace::{TRACEPARENT, TRACESTATE, TraceContext, has_trace_attributes};
-use tidegate_common::observe::spans;
+use tidegate_common::event::trace::{TRACEPARENT, TRACESTATE, TraceContext};
 
 /// Parses the trace context from HTTP headers (W3C Trace Context §3).
 pub fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
@@ -22,16 +21,8 @@ pub fn from_properties(user: &[(String, String)]) -> Option<TraceContext> {
 }
 
 /// Adds the trace context to an event that has none, unless the event would then exceed `bytes_max`.
-///
-/// If `context` is `None`, a new trace is started for the fraction of events set by `trace.sample`.
 pub fn attach(context: Option<&TraceContext>, event: &mut Event, bytes_max: u64) {
-    match context {
-        Some(context) => context.apply_to(event, bytes_max),
-        None if has_trace_attributes(event) => {}
-        None => {
-            if let Some(sampled) = spans::sample(event) {
-                sampled.apply_to(event, bytes_max);
-            }
-        }
+    if let Some(context) = context {
+        context.apply_to(event, bytes_max);
     }
 }

@@ -84,11 +84,6 @@ impl Admin {
         Ok(Self { base, agent, authorization: authorization(credentials)? })
     }
 
-    /// Creates a client for `pulsar.admin`.
-    pub fn of(pulsar: &tidegate_config::cloud::Pulsar) -> Result<Self, AdminError> {
-        Self::new(&pulsar.admin, &Credentials::from(pulsar), pulsar.ca_file.as_deref())
-    }
-
     /// Returns the base URL without a trailing slash.
     pub fn url(&self) -> &str {
         &self.base

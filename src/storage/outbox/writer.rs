@@ -5,7 +5,6 @@ use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -17,7 +16,6 @@ use super::raw::Split;
 use super::{AppendError, AppendReceipt};
 use tidegate_common::event::content::Content;
 use tidegate_common::event::{Event, record};
-use tidegate_common::observe::spans::{self, Span};
 
 /// Appends events to one lane of the outbox. Cheap to clone.
 #[derive(Clone)]
@@ -53,14 +51,12 @@ impl OutboxWriter {
         if events.is_empty() {
             return Ok(AppendReceipt { accepted: 0, repeated: 0, first: 0, last: 0, other_lane: None });
         }
-        self.submit(events, None)?.await
+        self.submit(events)?.await
     }
 
-    /// Queues `events`, which must not be empty, as [`OutboxWriter::append`] does. Their trace spans begin at `started`
-    /// if it is given.
-    pub fn submit(&self, events: Vec<Event>, started: Option<Instant>) -> Result<PendingAppend, AppendError> {
+    /// Queues `events`, which must not be empty, as [`OutboxWriter::append`] does.
+    pub fn submit(&self, events: Vec<Event>) -> Result<PendingAppend, AppendError> {
         let mut batch = self.batch();
-        batch.started = started;
         batch.records.reserve_exact(events.iter().map(record::encoded_len).sum());
         events.into_iter().try_for_each(|event| batch.push(&event))?;
         batch.submit()
@@ -76,14 +72,7 @@ impl OutboxWriter {
     }
 
     pub fn batch(&self) -> Batch {
-        Batch {
-            writer: self.clone(),
-            records: Vec::new(),
-            ends: PerEvent::new(),
-            fingerprints: PerEvent::new(),
-            spans: Vec::new(),
-            started: None,
-        }
+        Batch { writer: self.clone(), records: Vec::new(), ends: PerEvent::new(), fingerprints: PerEvent::new() }
     }
 
     /// Commits the queued appends now, without waiting out `outbox.commit_wait`.
@@ -103,10 +92,6 @@ pub struct Batch {
     records: Vec<u8>,
     ends: PerEvent<usize>,
     fingerprints: PerEvent<Option<Fingerprint>>,
-    /// Tracing spans of the events in this batch. They end when the commit completes.
-    spans: Vec<Span>,
-    /// Start time for the events' tracing spans, or `None` to start each span when its event is added.
-    started: Option<Instant>,
 }
 
 impl std::fmt::Debug for Batch {
@@ -132,10 +117,6 @@ impl Batch {
         let OutboxWriter { fingerprints, sender, .. } = &self.writer;
         let name = || fingerprints.of_event(&Content::of(event)).by(*sender);
         self.fingerprints.push((!event.id_is_ours).then(name));
-        self.spans.extend(spans::ingest(event).map(|span| match self.started {
-            Some(started) => span.since(started),
-            None => span,
-        }));
         Ok(())
     }
 
@@ -215,7 +196,7 @@ impl Batch {
             split: Split::Whole,
             reply,
         }) {
-            Ok(()) => Ok(PendingAppend { reply: answered, lane: lane.clone(), spans: take(&mut self.spans) }),
+            Ok(()) => Ok(PendingAppend { reply: answered, lane: lane.clone() }),
             Err(RejectedAppend { reason, append }) => {
                 let error = match reason {
                     QueueError::Busy => AppendError::Busy { lane: lane.name.clone() },
@@ -234,7 +215,6 @@ impl Batch {
 pub struct PendingAppend {
     reply: oneshot::Receiver<Result<AppendReceipt, AppendError>>,
     lane: Arc<OutboxLane>,
-    spans: Vec<Span>,
 }
 
 impl Future for PendingAppend {
@@ -247,9 +227,6 @@ impl Future for PendingAppend {
             let reason = "the commit ended unexpectedly (see the log); the events may still have been stored".into();
             Err(AppendError::Disk { lane: self.lane.name.clone(), reason })
         });
-        for span in take(&mut self.spans) {
-            span.end(&self.lane.name, None, answer.as_ref().err().map(ToString::to_string));
-        }
         Poll::Ready(answer)
     }
 }

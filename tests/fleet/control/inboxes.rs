@@ -10,9 +10,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream;
 use pulsar::message::Codec;
 use pulsar::message::proto::{self, BaseCommand, base_command::Type};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::frame;
 use tidegate_topics::{Cluster, FanoutWriter, OutgoingMessage, SendError};
@@ -136,7 +136,7 @@ async fn unresponsive_inbox_does_not_block_other_inboxes() {
             of.spawn_contained("false connection", serve(stream, at.clone(), counts.clone()));
         }
     });
-    let pulsar = tidegate_config::cloud::Pulsar { service: url, ..CloudConfig::default().pulsar };
+    let pulsar = tidegate_cloud_config::Pulsar { service: url, ..CloudConfig::default().pulsar };
     let inboxes = FanoutWriter::new(&tasks, Cluster::of(&pulsar).unwrap(), Clock::system());
     let (told, tells) = mpsc::channel();
     let mute = inboxes.clone();

@@ -10,9 +10,9 @@ use crate::support::broker::Broker;
 use crate::support::eventually;
 use crate::support::provision::{config_for, provision};
 use crate::support::raw_producer::{Checksum, RawProducer};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 use tidegate_topics::{Cluster, Entry, LeaderElection, OutgoingMessage, TopicEvent, Writer, fetch, tail};
 

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use tidegate_config::{CloudConfig, EdgeConfig};
+use tidegate_cloud_config::CloudConfig;
+use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::SecretKey;
 
 use super::actor::{Actor, Answer};

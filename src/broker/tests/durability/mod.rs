@@ -18,8 +18,8 @@ use crate::log::Segment;
 use crate::name::TopicName;
 use crate::topic::{Topic, Trim};
 use client::Client;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::CloudConfig;
 
 const MIB: u64 = 1 << 20;
 

@@ -8,8 +8,8 @@ use crate::name::TopicName;
 use crate::peer::{Link, Peer};
 use crate::producers::Producer;
 use crate::tests::entry_bytes;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::CloudConfig;
 
 /// The producer that is no gateway. The gateways have the keys below it.
 const OTHER_CLIENT: u64 = 40;

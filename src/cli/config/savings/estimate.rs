@@ -202,10 +202,7 @@ impl Link<'_> {
 fn append_entry(entries: &mut BytesMut, stream: &str, sampled: &SampledEvent) {
     if let Ok((event, _)) = record::decode(&sampled.record) {
         let seq = sampled.seq;
-        wire::batch_entry(
-            entries,
-            &OutgoingEvent { seq, late: false, stream, run_start: None, event, traceparent: None },
-        );
+        wire::batch_entry(entries, &OutgoingEvent { seq, late: false, stream, run_start: None, event });
     }
 }
 

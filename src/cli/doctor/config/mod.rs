@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::shared::args::ModeArgs;
+use crate::shared::config_file::{self, LoadedConfig, process_env};
 use crate::shared::effective_config::{self, EffectiveConfig};
 use crate::shared::error::{EXIT_TEMPORARY, EXIT_USAGE};
 use crate::shared::identity_files::{FileProblems, check_identity_files};
@@ -16,12 +17,11 @@ use crate::shared::service::SERVICE_ENV_HINT;
 use crate::shared::terminal::{print, print_error};
 use crate::shared::text::pluralize;
 use crate::shared::{installed, standalone_files};
+use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::security::server;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::cloud::Sink;
-use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::units::format_size;
-use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, Warning};
+use tidegate_config::{ConfigErrors, EdgeConfig, Env, Mode, Warning};
 use tidegate_identity::devices_file;
 use tidegate_identity::subject_warnings;
 use tidegate_ingest::mqtt::memory_bytes_max;
@@ -43,7 +43,7 @@ pub struct CheckArgs {
 pub fn run(args: &CheckArgs) -> ExitCode {
     let file = args.config.as_deref().or(args.file.as_deref());
     let mode = args.mode.given();
-    let env = Env::of_process();
+    let env = process_env();
     let found = if file.is_none() { find(Path::new("/"), mode) } else { Vec::new() };
     let mut reports: Vec<Report> = found.iter().map(|(file, mode)| check(Some(file), Some(*mode), &env)).collect();
     if reports.is_empty() {
@@ -109,8 +109,8 @@ fn check(file: Option<&Path>, given: Option<Mode>, env: &Env) -> Report {
 
 fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Report {
     let loaded = match file {
-        Some(path) => mode::load(path, given, env),
-        None => mode::load_as(None, given.unwrap_or(Mode::Edge), env).map(Some),
+        Some(path) => config_file::load(path, given, env),
+        None => config_file::load_as(None, given.unwrap_or(Mode::Edge), env).map(Some),
     };
     match loaded {
         Ok(Some((LoadedConfig::Edge(local), warnings))) => {

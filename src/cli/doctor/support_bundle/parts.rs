@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use super::redact::Redactor;
 use super::{Bundle, BundleFile};
+use crate::shared::config_file::LoadedConfig;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
 use crate::shared::{effective_config, local_process};
 use crate::{doctor, outbox};
+use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::security::local_token;
 use tidegate_common::sys::files::{self, LockHolder};
 use tidegate_common::sys::tasks;
-use tidegate_config::cloud::Sink;
 use tidegate_config::edge::Secret;
-use tidegate_config::mode::LoadedConfig;
-use tidegate_config::{CloudConfig, EdgeConfig, diff};
+use tidegate_config::{EdgeConfig, diff};
 use tidegate_storage::service_user;
 
 /// Maximum number of bytes included from the end of a log.
@@ -143,7 +143,6 @@ pub fn edge_secrets(config: &EdgeConfig) -> Vec<String> {
     for (given, file) in bridges.chain([(&uplink.token, &uplink.token_file)]) {
         secrets.extend(secret(given.as_ref(), file.as_deref()));
     }
-    secrets.extend(secret(None, config.trace.token_file.as_deref()));
     secrets.extend(secret(None, uplink.proxy_password_file.as_deref()));
     secrets
 }
@@ -151,7 +150,6 @@ pub fn edge_secrets(config: &EdgeConfig) -> Vec<String> {
 fn cloud(config: &CloudConfig) -> ProcessInfo {
     let mut data = Vec::new();
     let mut secrets = secret(config.pulsar.token.as_ref(), config.pulsar.token_file.as_deref());
-    secrets.extend(secret(None, config.trace.token_file.as_deref()));
     secrets.extend(read_secret(&config.cloud.data_dir.join(local_token::FILE)));
     for sink in &config.sinks {
         match sink {

@@ -14,13 +14,13 @@ use super::Request;
 use super::operators::{self, AuthError, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role};
 use super::response::Problem;
 use super::routes::{METRICS, Route, STREAM};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
 use tidegate_common::security::login_throttle::{self, LoginThrottle};
 use tidegate_common::sys::file_watch::FileWatcher;
 use tidegate_common::sys::token_bucket::TokenBucket;
-use tidegate_config::CloudConfig;
 use tidegate_control::joining::operators::FleetOperators;
 
 /// Number of invalid tokens from one address before that address is throttled.

@@ -10,11 +10,10 @@ use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest};
 use crate::keeper::{Answer, AnswerError, Question};
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureRequest, ErasureView};
+use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::random;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::Sink;
 use tidegate_store::erasure::{HISTORY, PlaceProgress, place_of_sink};
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {

@@ -13,10 +13,10 @@ use warp::reply::Response;
 use super::Request;
 use super::response::{Problem, RequestSummary};
 use tidegate_api::operators::{OperatorLogEntry, OperatorLogView};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 use tidegate_topics::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, tail};
 

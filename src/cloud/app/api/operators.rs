@@ -10,11 +10,11 @@ use subtle::ConstantTimeEq as _;
 
 use tidegate_api::operators::is_name;
 pub use tidegate_api::operators::{Operator, Role};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::local_token::LocalToken;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::files;
 use tidegate_common::sys::hex::parse_hex;
-use tidegate_config::CloudConfig;
 use tidegate_control::state::operators::{Roster, SealedOperator, credential_id};
 use tidegate_fleet::artifact::Sha256Digest;
 

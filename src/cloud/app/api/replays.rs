@@ -98,9 +98,9 @@ fn summary(job: &ReplayJob) -> String {
 mod tests {
     use super::*;
     use crate::api::response::Query;
+    use tidegate_cloud_config::CloudConfig;
     use tidegate_common::sys::clock::Clock;
     use tidegate_common::sys::tasks::Tasks;
-    use tidegate_config::CloudConfig;
 
     fn replays() -> Replays {
         let config = CloudConfig::default();

@@ -15,10 +15,10 @@ use self::job::{BodyWriter, Job};
 use crate::keeper::Keeper;
 use crate::stream::Filter;
 use tidegate_api::exports::Progress;
+use tidegate_cloud_config::history::COPY;
+use tidegate_cloud_config::{FilesSink, PostgresSink, Sink};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::{random, tasks};
-use tidegate_config::cloud::{FilesSink, PostgresSink, Sink};
-use tidegate_config::history::COPY;
 use tidegate_readings::series::SeriesTables;
 
 mod job;

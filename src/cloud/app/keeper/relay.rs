@@ -14,10 +14,10 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{Answer, AnswerError, Keeper, Question, dry_run};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 use tidegate_topics::{Cluster, Entry, OutgoingMessage, TopicError, WriteError, Writer, listen};
 

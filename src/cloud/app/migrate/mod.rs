@@ -18,9 +18,8 @@ use tokio_util::sync::CancellationToken;
 pub use self::copy::Copied;
 use self::copy::TopicCopy;
 use self::rules::{Subscription, is_plain};
+use tidegate_cloud_config::{CloudConfig, Pulsar, Sink};
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{self, Sink};
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
@@ -88,7 +87,7 @@ impl StoredPositions {
 }
 
 impl Migration {
-    pub fn new(config: CloudConfig, target: &cloud::Pulsar, runtime: Handle) -> Result<Self, MigrateError> {
+    pub fn new(config: CloudConfig, target: &Pulsar, runtime: Handle) -> Result<Self, MigrateError> {
         Ok(Self { source: Endpoint::new(&config.pulsar)?, target: Endpoint::new(target)?, config, runtime })
     }
 
@@ -233,7 +232,12 @@ impl Migration {
 
     fn for_each_checkpoint(
         &self,
-        mut visit: impl FnMut(&Sink, &cloud::Lane, &mut dyn LaneSink, Checkpoint) -> Result<(), MigrateError>,
+        mut visit: impl FnMut(
+            &Sink,
+            &tidegate_cloud_config::Lane,
+            &mut dyn LaneSink,
+            Checkpoint,
+        ) -> Result<(), MigrateError>,
     ) -> Result<(), MigrateError> {
         let clock = Clock::system();
         let never_stop = CancellationToken::new();
@@ -242,7 +246,7 @@ impl Migration {
                 // With a service of its own, the migration shares a database with no running process.
                 let service = "migration".to_owned();
                 let subscription = self.config.subscription(sink);
-                let pulsar = cloud::Pulsar { service, subscription, ..self.config.pulsar.clone() };
+                let pulsar = Pulsar { service, subscription, ..self.config.pulsar.clone() };
                 match sinks::open(sink, &LaneLock::default(), &pulsar, &lane.name, &clock, &self.runtime, &never_stop)?
                 {
                     OpenOutcome::Owned(mut writer, checkpoint) => visit(sink, lane, &mut *writer, checkpoint)?,
@@ -269,8 +273,8 @@ impl Migration {
 }
 
 impl Endpoint {
-    fn new(pulsar: &cloud::Pulsar) -> Result<Self, MigrateError> {
-        let admin = Admin::of(pulsar)?;
+    fn new(pulsar: &Pulsar) -> Result<Self, MigrateError> {
+        let admin = pulsar.admin_client()?;
         Ok(Self { cluster: Cluster::of(pulsar)?, admin })
     }
 

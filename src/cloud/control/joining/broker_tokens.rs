@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use crate::topics::SetupError;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::command::{self, CommandError};
-use tidegate_config::CloudConfig;
 use tidegate_fleet::join::Fingerprint;
 use tidegate_pulsar::token::{SigningKey, TokenKeyError};
 

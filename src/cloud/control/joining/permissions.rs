@@ -19,12 +19,12 @@ use super::NO_OPERATOR;
 use crate::state::membership::record::{Change, Cleanup};
 use crate::state::rollout::{EventKind, GatewayName};
 use crate::topics::{ControlTopics, KeysTopic, Replica, RequestError, RolloutLog, Topic};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::random;
-use tidegate_config::CloudConfig;
+use tidegate_provision::{ProvisionError, access};
 use tidegate_pulsar::admin_error::ErrorClass;
 use tidegate_pulsar::names::{self, Shard};
-use tidegate_pulsar::provision::{ProvisionError, access};
 
 /// Time for which an operator's request waits for the broker. The work then goes on in the background.
 const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(20);

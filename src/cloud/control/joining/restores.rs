@@ -13,7 +13,7 @@ use crate::state::membership::record::{Change, Record};
 use crate::state::time;
 use crate::topics::{AppendError, ControlTopics, KeysTopic, Replica};
 use tidegate_api::audit::UnheardGateway;
-use tidegate_config::cloud::Pulsar;
+use tidegate_cloud_config::Pulsar;
 use tidegate_pulsar::names;
 use tidegate_topics::{Cluster, OutgoingMessage, PipelinedWriter, TopicError};
 

@@ -8,7 +8,7 @@ use super::seal::Seal;
 use crate::state::membership::record::Generation;
 use crate::state::rollout::GatewayName;
 use crate::topics::{BundleFile, SetupError};
-use tidegate_config::CloudConfig;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_fleet::join::{JoinToken, SharedSecret};
 use tidegate_pulsar::token;
 

@@ -39,9 +39,9 @@ use self::retire::PackRetirer;
 pub use self::upload::UploadError;
 use self::upload_service::ModelUploads;
 use super::topics::ControlTopics;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 use tidegate_topics::Writer;
 

@@ -18,8 +18,8 @@ use super::metrics::CatalogMetrics;
 use super::resume::{PackResumer, PartialPack, ResumeError};
 use super::{PublishError, format, packs};
 use crate::topics::{ControlTopics, Replica, Trust};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_config::{CloudConfig, cloud};
 use tidegate_fleet::chunks::{self, ChunkSizes, ChunkedFile, FileChunk};
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
@@ -58,7 +58,7 @@ pub struct Publisher {
     pub(super) replica: Arc<Replica>,
     trust: Arc<Trust>,
     catalog: Arc<CatalogTopic>,
-    pub(super) config: cloud::Models,
+    pub(super) config: tidegate_cloud_config::Models,
     /// The directory for the unnamed files that hold models while they are verified.
     pub(super) data_dir: PathBuf,
     pub(super) metrics: CatalogMetrics,

@@ -15,7 +15,7 @@ use super::catalog_topic::CatalogTopic;
 use super::packs;
 use crate::state::rollout::Rollouts;
 use crate::topics::{ControlTopics, Replica, RequestError, Topic};
-use tidegate_config::cloud::Pulsar;
+use tidegate_cloud_config::Pulsar;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::pack::HEADS_MAX;
 use tidegate_pulsar::admin::Admin;
@@ -83,7 +83,7 @@ impl PackRetirer {
             needed.extend(header.index.packs().iter().map(|pack| pack.version));
             needed.insert(version);
         }
-        let admin = Admin::of(&self.pulsar)?;
+        let admin = self.pulsar.admin_client()?;
         let tenant = self.replica.tenant.clone();
         let name = name.clone();
         let is_unused = move |version| version < oldest && !needed.contains(&version);

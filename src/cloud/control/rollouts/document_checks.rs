@@ -12,10 +12,11 @@ use super::policy::{DocumentPolicy, POLICY_BYTES_MAX, PolicyError};
 use crate::state::rollout::{GatewayName, Stack, TargetDigest};
 use crate::state::{artifact, layers};
 use crate::topics::{ControlTopics, DocumentsTopic, Replica, RequestError, RolloutLog, Trust};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::files;
+use tidegate_config::ConfigErrors;
 use tidegate_config::layers::{Layer, LayerDocument, MergeError, merge};
 use tidegate_config::overlay::{DOCUMENT_BYTES_MAX, PushedDocument, check_alone};
-use tidegate_config::{CloudConfig, ConfigErrors};
 use tidegate_fleet::artifact::acceptance::verify_document;
 
 /// The name of a document in error messages.

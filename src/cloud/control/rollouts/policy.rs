@@ -189,7 +189,6 @@ mod tests {
                 "uplink.standby: pulsar://w.example.com:6650 has no TLS",
             ),
             ("[[bridge]]\nname = \"b\"\nurl = \"mqtt://b.example.com\"", "has no TLS; write mqtts://"),
-            ("[trace]\notlp = \"http://example.com\"", "has no TLS; write https://"),
             ("mqtt.listen = \"0.0.0.0:1883\"\nidentity.mode = \"required\"", "mqtt.listen: 0.0.0.0:1883 has no TLS"),
             ("[outbox]\nmax_bytes = 104857599", "outbox.max_bytes is less than 100 MiB"),
             ("[outbox]\ndurability = \"os\"", "outbox.durability must stay \"disk\""),

@@ -337,9 +337,9 @@ fn sign(
 mod tests {
     use super::*;
     use crate::topics::TopicInputs;
+    use tidegate_cloud_config::CloudConfig;
     use tidegate_common::sys::clock::Clock;
     use tidegate_common::sys::tasks::Tasks;
-    use tidegate_config::CloudConfig;
 
     #[tokio::test]
     async fn cloud_process_resets_unsent_assignments_metric_after_losing_leadership() {

@@ -15,7 +15,7 @@ use crate::state::ControlState;
 use crate::state::membership::record::{Change, Generation, Record, RecordError};
 use crate::state::membership::{Members, Refused};
 use crate::state::rollout::{BATCH_MAX, GatewayName};
-use tidegate_config::CloudConfig;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_pulsar::names;
 use tidegate_store::senders::Senders;
 use tidegate_topics::{Cut, Entry, OutgoingMessage, ReadBackWriter, TopicError, Writer};

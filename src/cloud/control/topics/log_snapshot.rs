@@ -21,15 +21,15 @@ use super::report_snapshot::{decode, encode};
 use crate::state::formats::log_snapshot::{Snapshot, Versioned};
 use crate::state::recent_changes::RecentChanges;
 use crate::state::rollout::{Rollouts, UnixMs};
+use tidegate_cloud_config::Pulsar;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::cloud::Pulsar;
-use tidegate_pulsar::admin::{Admin, Change, Verb};
+use tidegate_provision::desired::Retention;
+use tidegate_pulsar::admin::{Change, Verb};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
-use tidegate_pulsar::provision::desired::Retention;
 use tidegate_topics::{Bookmark, Entry, EntryId, OutgoingMessage, Start, TopicError, WriteError, Writer};
 
 /// A snapshot is split into messages of at most [`PART_BYTES`]. Each has this property, which holds a [`Part`].
@@ -290,7 +290,7 @@ async fn save(writer: &Writer, snapshot: LogSnapshot) -> Result<(), SaveError> {
 }
 
 fn limit_retention(pulsar: &Pulsar) -> Result<(), AdminError> {
-    let admin = Admin::of(pulsar)?;
+    let admin = pulsar.admin_client()?;
     let tenant = &pulsar.tenant;
     for (topic, megabytes) in [(names::rollouts_topic(tenant), LOG_MB), (names::snapshots_topic(tenant), SNAPSHOTS_MB)]
     {

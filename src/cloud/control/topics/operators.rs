@@ -15,8 +15,8 @@ use super::descriptions::{BY, MessageKind};
 use super::error::{AppendError, RequestError};
 use super::replica::Replica;
 use crate::state::operators::{OperatorRecord, Roster};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::state_file::StateFormat;
-use tidegate_config::CloudConfig;
 use tidegate_topics::{Entry, ReadBackWriter, Writer};
 
 const FILE_FORMAT: StateFormat = StateFormat::new("operators", 1, 16 << 20);

@@ -12,11 +12,11 @@ use crate::state::ControlState;
 use crate::state::operators::Roster;
 use crate::state::rollout::GatewayName;
 use parking_lot::{Mutex, MutexGuard};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::duration::millis;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 use tidegate_topics::{Cluster, LeaderLease, TopicError};
 

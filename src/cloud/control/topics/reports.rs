@@ -18,11 +18,11 @@ use super::report_snapshot::UnsavedReports;
 use crate::state::formats::report_snapshot::Snapshot;
 use crate::state::reports::rejection::ReportRejection;
 use crate::state::rollout::GatewayName;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::{Metrics, family};
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
-use tidegate_config::CloudConfig;
 use tidegate_store::lane_monitor::LaneMonitor;
 use tidegate_topics::Entry;
 

@@ -8,8 +8,8 @@ use super::bundle_file::{BundleFile, SignedBundle};
 use super::error::SetupError;
 use super::replica::Replica;
 use parking_lot::{Mutex, MutexGuard};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::files;
-use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
 use tidegate_fleet::artifact::{KeyId, Role, SecretKey, TrustBundle, TrustStore};
 

@@ -19,10 +19,10 @@ use self::repairs::Repairs;
 use self::shares::Shares;
 use super::HistoryError;
 use super::level::Level;
+use tidegate_cloud_config::history::History as Settings;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::quarantine::{self, QuarantineError};
 use tidegate_common::sys::retention_clock::RetentionClock;
-use tidegate_config::history::History as Settings;
 use tidegate_readings::series::SeriesTables;
 
 pub mod activity;

@@ -21,12 +21,12 @@ use super::retention;
 use super::sinks::LaneLock;
 use super::stored::day::Day;
 use super::stored::{FileError, StoredFile, listing};
+use tidegate_cloud_config::FilesSink;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::tasks::{self, Tasks};
 use tidegate_common::sys::{files, random};
-use tidegate_config::cloud::FilesSink;
 
 pub mod convert;
 pub mod erase;

@@ -18,8 +18,8 @@ use crate::sinks::LaneLock;
 use crate::sinks::clickhouse::{self, ClickHouseError};
 use crate::sinks::postgres::{self, PostgresError};
 use tidegate_api::erasures::Erasure;
+use tidegate_cloud_config::Sink;
 use tidegate_common::sys::tasks::{self, Tasks};
-use tidegate_config::cloud::Sink;
 
 /// Time between two checks that the sink still reflects all erasures. A writer that reopens the sink causes one too.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);

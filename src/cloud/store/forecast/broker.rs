@@ -4,11 +4,11 @@ use serde::Deserialize;
 
 use super::{GROWTH_WINDOW_MS_MAX, GROWTH_WINDOW_MS_MIN, Growth, MINUTE_MS, in_words, megabytes_per_day};
 use tidegate_api::status::{Prediction, PredictionSubject};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::duration::signed_millis;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
@@ -55,7 +55,7 @@ pub fn measure(config: &CloudConfig, now_ms: i64) -> Result<Vec<Partition>, Meas
     if !config.is_embedded && !config.pulsar.has_admin() {
         return Err(MeasureError::NoAdmin);
     }
-    let admin = Admin::of(&config.pulsar)?;
+    let admin = config.pulsar.admin_client()?;
     let mut partitions = Vec::new();
     for lane in config.all_lanes() {
         let path = names::lane_topic(&config.pulsar.tenant, &lane.name).replacen("://", "/", 1);

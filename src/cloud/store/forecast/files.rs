@@ -6,10 +6,10 @@ use super::{GROWTH_WINDOW_MS_MAX, GROWTH_WINDOW_MS_MIN, Growth, HOUR_MS, in_word
 use crate::stored::listing::FileKind;
 use crate::stored::{self, StoredFile};
 use tidegate_api::status::{Prediction, PredictionSubject};
+use tidegate_cloud_config::FilesSink;
+use tidegate_cloud_config::history::COPY;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::duration::signed_millis;
-use tidegate_config::cloud::FilesSink;
-use tidegate_config::history::COPY;
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 /// A file, and the time in which its events arrived.

@@ -13,9 +13,8 @@ use self::broker::{MeasureError, Partition};
 use self::disk::{Disk, Outlook};
 use self::history::HistoryGrowth;
 use tidegate_api::status::{Prediction, PredictionSubject};
+use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::sys::files::free_bytes;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::Sink;
 
 pub mod broker;
 mod disk;

@@ -7,8 +7,8 @@ use serde_json::json;
 use super::broker::InternalStats;
 use super::files::FileSpan;
 use super::*;
+use tidegate_cloud_config::FilesSink;
 use tidegate_common::event::Timestamp;
-use tidegate_config::cloud::FilesSink;
 
 const NOW_MS: i64 = 1_800_000_000_000;
 const MB: f64 = 1e6;

@@ -24,7 +24,6 @@ use super::observer::{ObservedEvent, Observer, Observers};
 use super::sinks::{CommitStats, Event, LaneSink, SinkError};
 use tidegate_audit::{EventArrival, Summary, Verdict};
 use tidegate_common::event::Timestamp;
-use tidegate_common::observe::spans::{self, Span, TracedEvent};
 use tidegate_common::sys::watchdog::WatchedWork;
 use tidegate_pulsar::names::RunStart;
 use tidegate_pulsar::wire::Payload;
@@ -84,8 +83,6 @@ pub struct LaneWriter {
     dirty_since: Option<Instant>,
     pending_commit: Option<PendingCommit>,
     refreshed: Instant,
-    /// Tracing spans of the sampled events since the last commit, with each event's sequence number.
-    spans: Vec<(Option<u64>, Span)>,
     monitor: LaneMonitor,
     metrics: LaneMetrics,
     observers: Observers,
@@ -110,7 +107,6 @@ struct PendingCommit {
     raw_bytes: u64,
     events: u64,
     advances: bool,
-    spans: Vec<(Option<u64>, Span)>,
 }
 
 impl LaneWriter {
@@ -142,7 +138,6 @@ impl LaneWriter {
             dirty_since: None,
             pending_commit: None,
             refreshed: Instant::now(),
-            spans: Vec::new(),
             erasures: erasures.register_writer(monitor.sink(), monitor.lane()),
             monitor,
             metrics,
@@ -389,7 +384,6 @@ impl LaneWriter {
         let line = data_at.filter(|_| is_observed).map(|data_at| (&self.line[..], data_at));
         self.observers.observe(&ObservedEvent { lane: self.monitor.lane(), stream, attributes, payload, line });
         self.raw_bytes += self.sink.add(&Event { at, place, attributes, payload, line: &self.line })?;
-        self.spans.extend(start_span(attributes).map(|span| (seq, span)));
         self.stored += 1;
         Ok(())
     }
@@ -415,7 +409,6 @@ impl LaneWriter {
             raw_bytes: take(&mut self.raw_bytes),
             events: take(&mut self.stored),
             advances: take(&mut self.advances),
-            spans: take(&mut self.spans),
         };
         self.dirty_since = None;
         match committed {
@@ -465,9 +458,6 @@ impl LaneWriter {
         self.metrics.compressed_bytes.inc_by(committed.bytes);
         self.metrics.files.inc_by(committed.files);
         self.metrics.commit_seconds.observe(begun.at.elapsed().as_secs_f64());
-        for (seq, span) in begun.spans {
-            span.end(self.monitor.lane(), seq, None);
-        }
         if committed.bytes > 0 || committed.files > 0 {
             self.monitor.clear_problem(self.monitor.sink());
         }
@@ -476,18 +466,6 @@ impl LaneWriter {
             self.monitor.record_warning(reason.to_string());
         }
     }
-}
-
-/// Starts a span for the event, or returns `None` if its trace is not sampled.
-fn start_span(attributes: &Attributes<'_>) -> Option<Span> {
-    let [id, source, ty] = [attributes.id, attributes.source, attributes.ty].map(Option::unwrap_or_default);
-    spans::cloud(TracedEvent {
-        traceparent: attributes.traceparent?,
-        tracestate: attributes.tracestate,
-        id,
-        source,
-        ty,
-    })
 }
 
 enum WriterInput {

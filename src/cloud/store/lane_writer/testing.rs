@@ -7,9 +7,9 @@ use pulsar::message::proto::{KeyValue, MessageMetadata};
 use super::*;
 use crate::metrics::CloudMetrics;
 use crate::sinks;
+use tidegate_cloud_config::FilesSink;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::cloud::FilesSink;
 
 pub(super) struct Bench {
     pub(super) dir: tempfile::TempDir,

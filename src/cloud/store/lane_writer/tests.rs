@@ -9,9 +9,9 @@ use super::testing::{Bench, chunk, message};
 use super::*;
 use crate::metrics::CloudMetrics;
 use crate::sinks;
+use tidegate_cloud_config::FilesSink;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::cloud::FilesSink;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
 impl Bench {

@@ -19,11 +19,11 @@ use crate::lane_monitor::LaneMonitor;
 use crate::metrics::LaneMetrics;
 use crate::stored::listing::{self, PARQUET, READY};
 use crate::stored::{FileKind, StoredFile};
+use tidegate_cloud_config::FilesSink;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::random;
-use tidegate_config::cloud::FilesSink;
 
 /// Component name under which S3 upload errors appear in the status output.
 ///

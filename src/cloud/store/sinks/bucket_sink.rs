@@ -23,10 +23,10 @@ use super::s3::S3Client;
 use super::shared::{Row, RowChange, SharedCheckpoint};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError};
 use crate::checkpoint::Checkpoint;
+use tidegate_cloud_config::FilesSink;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_common::sys::random;
-use tidegate_config::cloud::FilesSink;
 
 /// Maximum time that an event waits for its commit. A shorter one makes more objects, and a longer one delays the
 /// audit.

@@ -11,9 +11,9 @@ use super::files::{FilesError, LaneFiles, failed};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, recovery, state};
 use crate::checkpoint::Checkpoint;
 use parking_lot::{Mutex, MutexGuard};
+use tidegate_cloud_config::FilesSink;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
-use tidegate_config::cloud::FilesSink;
 
 /// Bytes of lines to buffer before compressing them, enough to make the per-call overhead negligible.
 const BUFFER_BYTES: usize = 128 << 10;

@@ -35,8 +35,8 @@ use self::mqtt::MqttError;
 use self::postgres::PostgresError;
 use super::checkpoint::{Checkpoint, Position};
 use super::ndjson::{self, Attributes, EventOrigin};
+use tidegate_cloud_config::{Pulsar, Sink};
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::cloud::{Pulsar, Sink};
 use tidegate_pulsar::wire::Payload;
 
 /// Zstandard's default level. Higher ones cost several times the CPU, and save little on readings.

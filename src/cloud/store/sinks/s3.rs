@@ -13,7 +13,7 @@ use ureq::{Agent, AsSendBody, Body};
 
 use super::bucket::BucketError;
 use super::http;
-use tidegate_config::cloud::FilesSink;
+use tidegate_cloud_config::FilesSink;
 
 /// Base timeout of an upload. The transfer time at [`SLOWEST_BYTES_PER_SECOND`] is added to it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -63,7 +63,7 @@ enum Rule {
 
 /// The keys that pushed configuration can override, for each section of `edge.toml`. A test checks that no section is
 /// missing.
-const RULES: [(&str, Rule); 22] = [
+const RULES: [(&str, Rule); 21] = [
     // All delivery guarantees depend on the gateway's identity and data directory.
     ("gateway", Rule::Never),
     // Trusted keys change only through a trust bundle, which a root key signs.
@@ -93,7 +93,6 @@ const RULES: [(&str, Rule); 22] = [
     // The inbox topic belongs to the tenant: with another tenant, the gateway would deliver events but never receive
     // configuration again. A proxy gets its password and sees all that has no TLS, including tokens.
     ("uplink", Rule::Except(&["tenant", "proxy", "proxy_password_file"])),
-    ("trace", Rule::All),
     // The log format must suit the site's log collector.
     ("log", Rule::Except(&["format"])),
 ];

@@ -130,7 +130,7 @@ fn config_errors_name_pushed_document_or_local_file_as_their_source() {
             "x = 1",
             "pushed.toml:1:1: x: is outside of any section; put it below one of [gateway], [http], [mqtt], [tls], \
              [identity], [mapping], [bridge], [modbus], [inference], [series], [alert], [summary], [commands], [state], [outbox], [lane], [uplink], \
-             [downlink], [models], [model], [trace], [log]",
+             [downlink], [models], [model], [log]",
         ),
         (
             "[uplink]\nbatch_bytes = \"1B\"",

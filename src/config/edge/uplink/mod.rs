@@ -79,7 +79,7 @@ section! {
         certificate_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.pem\"");
         /// PEM file with the private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/gateway.key\"");
-        /// HTTP proxy for the connections to the broker, to bridged MQTT brokers and to the trace collector. "off"
+        /// HTTP proxy for the connections to the broker and to bridged MQTT brokers. "off"
         /// ignores environment variables such as HTTPS_PROXY. For a login (Basic authentication), write
         /// `http://USER@host:port` and set `proxy_password_file`.
         /// A pushed document cannot set the proxy or its login. See docs/how-to/proxy.md.

@@ -10,7 +10,7 @@ use crate::syntax::urls::host;
 use tidegate_common::net::proxy::{PROXY_KEY, Password, Proxy, ProxyRule, no_proxy_from_variables};
 
 impl Uplink {
-    /// Returns the rule for bridges and the trace collector, which are reached directly if they run on this machine.
+    /// Returns the rule for bridges, which are reached directly if they run on this machine.
     pub fn proxy_rule(&self) -> ProxyRule {
         ProxyRule::new(self.complete_proxy())
     }

@@ -1,7 +1,7 @@
 //! The rules between the keys of `[uplink]`.
 
 use crate::edge::Uplink;
-use crate::shared::rules::{Credentials, PULSAR_SCHEMES, first_duplicate};
+use crate::shared::rules::{Credentials, first_duplicate};
 use crate::syntax::reader::{ConfigReader, KeyPath};
 
 pub(crate) fn check(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
@@ -14,9 +14,6 @@ pub(crate) fn check(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
         token_file: uplink.token_file.as_deref().filter(|_| is_set("token_file")),
         ca_file: uplink.ca_file.as_deref().filter(|_| is_set("ca_file")),
         urls: uplink.pulsar.iter().chain(standby_urls).map(String::as_str).collect(),
-        schemes: PULSAR_SCHEMES,
-        without_token: "nothing is delivered",
-        is_ca_optional: false,
     }
     .check::<Uplink>(reader);
     if uplink.certificate_file.is_some() != uplink.key_file.is_some() {

@@ -70,7 +70,7 @@ impl Store {
 
     async fn append(&self, transitions: &[Episode]) -> Result<(), LaneError> {
         let writer = self.writer().await?;
-        let stored = writer.submit(transitions.iter().map(|episode| self.event(episode)).collect(), None)?;
+        let stored = writer.submit(transitions.iter().map(|episode| self.event(episode)).collect())?;
         writer.flush();
         stored.await?;
         Ok(())

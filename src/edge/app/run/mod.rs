@@ -23,11 +23,9 @@ use tidegate_common::observe::limit::Side;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::refusals;
-use tidegate_common::observe::spans::{self, Collector};
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
-use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{
     AppError, StopSignals, exit_result, listen_for_reloads, restart, run, setup, unavailable,
@@ -36,7 +34,6 @@ use tidegate_common::sys::sd_notify;
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
-use tidegate_config::edge::Trace;
 use tidegate_downlink::agent::Status;
 use tidegate_downlink::link::{self, Link};
 use tidegate_identity::Authenticator;
@@ -61,8 +58,6 @@ use tidegate_uplink::{LinkUser, Uplink};
 const STOP_INGEST_MAX: Duration = Duration::from_secs(10);
 /// Time limit for the uplink to wait for receipts at shutdown. Unconfirmed events are sent again after the next start.
 const STOP_UPLINK_MAX: Duration = Duration::from_secs(8);
-/// Time limit for exporting the remaining spans at shutdown.
-const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 
 /// Time after which a start no longer counts as failed.
 const GOOD_START: Duration = Duration::from_secs(30);
@@ -145,7 +140,6 @@ pub struct Gateway {
     pub http: SocketAddr,
     ingest: Tasks,
     uplink: Tasks,
-    spans: Tasks,
     links: Links,
     membership: Membership,
     outbox: Outbox,
@@ -184,7 +178,6 @@ impl Gateway {
         self.state_store.close().await;
         self.broker.close().await;
         self.outbox.close().await;
-        self.spans.stop(STOP_SPANS_MAX).await;
         has_ingest_stopped && has_uplink_stopped
     }
 }
@@ -198,7 +191,6 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     known_time::restore(&config.gateway.data_dir, &clock);
     let metrics = Metrics::of_process(&clock);
     let ingest = Tasks::new();
-    let spans = start_spans(&config, &clock, &metrics);
     let authenticator = Authenticator::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
     let components = Components::open(&config, &clock, &metrics, &ingest, &authenticator)?;
@@ -246,7 +238,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     note_good_start(&ingest, &config.gateway.data_dir);
     inference.wait_until_loaded().await;
     serve(start_servers(&ingest, mqtt_context, http_context));
-    Ok(Gateway { http, ingest, uplink, spans, links, membership, outbox, commands, state_store, broker, forwarder })
+    Ok(Gateway { http, ingest, uplink, links, membership, outbox, commands, state_store, broker, forwarder })
 }
 
 fn summaries(
@@ -335,13 +327,6 @@ fn watch_routes(tasks: &Tasks) {
             tracing::warn!(%error, "cannot watch the network's routes; after a long outage, reconnecting takes longer");
         }
     });
-}
-
-/// Starts the span exporter in its own task group, which is stopped after all tasks that produce spans.
-fn start_spans(config: &EdgeConfig, clock: &Clock, metrics: &Metrics) -> Tasks {
-    let tasks = Tasks::new();
-    spans::start(&tasks, collector(config), clock, metrics);
-    tasks
 }
 
 fn mqtt_context<'c>(
@@ -484,18 +469,4 @@ fn server_tls(
     let tls = ServerTls::load_or_wait(&config.tls, clock);
     tls.watch(tasks, metrics)?;
     Ok(Some(tls))
-}
-
-fn collector(config: &EdgeConfig) -> Collector {
-    let Trace { otlp, token_file, ca_file, sample } = config.trace.clone();
-    let trust = move || tls::web(ca_file.as_deref());
-    Collector {
-        url: otlp,
-        token_file,
-        load_tls: Box::new(move || Ok(trust()?)),
-        proxy: config.uplink.proxy_rule(),
-        sample,
-        mode: "edge",
-        instance: config.gateway.id.clone(),
-    }
 }

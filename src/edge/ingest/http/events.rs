@@ -72,7 +72,7 @@ pub async fn post(
     let uri = tracing::enabled!(tracing::Level::DEBUG).then(|| request.uri().clone());
     // Boxed, so that a request frees nearly all of its memory before it waits for the disk. The next request then finds
     // that memory in the CPU's cache.
-    let (submitted, body_left) = Box::pin(submit_request(shared, caller, target, request, started)).await;
+    let (submitted, body_left) = Box::pin(submit_request(shared, caller, target, request)).await;
     let stored = match submitted {
         Ok(Some(submitted)) => submitted.stored(shared, timer).await.map(Some),
         Ok(None) => Ok(None),
@@ -107,14 +107,13 @@ async fn submit_request(
     caller: &ClientAuth,
     target: Target,
     request: Request<Incoming>,
-    started: Instant,
 ) -> (Result<Option<SubmittedEvents>, Rejection>, bool) {
     let (mut head, mut body) = request.into_parts();
     if target == Target::Influx {
         influx::take_credentials_from_query(&mut head);
     }
     match read_request(shared, caller, &target, &head, &mut body).await {
-        Ok(work) => (submit_body(shared, work, started).await, false),
+        Ok(work) => (submit_body(shared, work).await, false),
         // `is_end_stream` is never true for a chunked body, so it only counts if reading has failed.
         Err(rejection) => (Err(rejection), !body.is_end_stream()),
     }
@@ -144,13 +143,9 @@ async fn read_request(
 }
 
 /// Decodes the body and queues its events for the disk. Returns `None` for an empty batch.
-async fn submit_body(
-    shared: &ServerState,
-    mut work: DecodeJob,
-    started: Instant,
-) -> Result<Option<SubmittedEvents>, Rejection> {
+async fn submit_body(shared: &ServerState, mut work: DecodeJob) -> Result<Option<SubmittedEvents>, Rejection> {
     let identity = work.identity.clone();
-    let request_trace = RequestTrace { started, trace: work.trace.take() };
+    let request_trace = work.trace.take();
     work.inflate_if_small();
     let (decoded, lease) = shared.decode_permits.run(identity.sender(), work.cost(), move || work.run()).await?;
     if decoded.events.is_empty() {
@@ -159,25 +154,19 @@ async fn submit_body(
     submit_events(shared, &identity, decoded, request_trace, lease, None).await.map(Some)
 }
 
-pub(super) struct RequestTrace {
-    pub started: Instant,
-    /// The request's trace context, used for events without their own.
-    pub trace: Option<TraceContext>,
-}
-
 /// Validates the events and queues them for the disk. `lane` overrides the
 /// default routing by event type.
 pub(super) async fn submit_events(
     shared: &ServerState,
     identity: &Identity,
     decoded: Decoded,
-    request_trace: RequestTrace,
+    request_trace: Option<TraceContext>,
     mut lease: MemoryReservation,
     lane: Option<&str>,
 ) -> Result<SubmittedEvents, Rejection> {
     let writer = check(shared, identity, &decoded, lane)?;
     let Decoded { mut events, positions } = decoded;
-    events.iter_mut().for_each(|event| trace::attach(request_trace.trace.as_ref(), event, writer.record_bytes_max()));
+    events.iter_mut().for_each(|event| trace::attach(request_trace.as_ref(), event, writer.record_bytes_max()));
     let activity = shared.gateway.router.device_activity();
     events.iter().for_each(|event| activity.record(event.key()));
     let data_bytes: usize = events.iter().map(|e| e.data.len()).sum();
@@ -191,7 +180,7 @@ pub(super) async fn submit_events(
     if let Some(local) = local.filter(|_| !messages.is_empty()) {
         local.wait_for_capacity().await;
     }
-    let append = writer.submit(events, Some(request_trace.started)).map_err(|e| outbox_rejection(e, &positions))?;
+    let append = writer.submit(events).map_err(|e| outbox_rejection(e, &positions))?;
     Ok(SubmittedEvents { append, writer, messages, data_bytes, _lease: lease })
 }
 

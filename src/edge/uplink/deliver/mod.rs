@@ -33,7 +33,6 @@ use keepalive::DedupProbe;
 use queue::Queue;
 use tidegate_common::event::record;
 use tidegate_common::net::{Changes, Path};
-use tidegate_common::observe::spans::{self, Span};
 use tidegate_pulsar::names::{RunStart, Stream};
 use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::frame::{self, Sender};
@@ -150,8 +149,6 @@ pub struct DeliverySession<'a> {
     sent: VecDeque<(Instant, u64)>,
     /// Time from which the wait for the next Pulsar send receipt is measured, to detect a timeout.
     progress: Instant,
-    /// Open trace spans of in-flight events, with their sequence numbers.
-    spans: VecDeque<(Seq, Span)>,
     /// Copy of an in-flight event that the broker is likely to reject, kept so that it can be saved as a dead letter.
     suspect: Option<StoredEvent>,
     driver: BoxFuture<'static, LinkError>,
@@ -225,7 +222,6 @@ impl<'a> DeliverySession<'a> {
             entries: BytesMut::new(),
             sent: VecDeque::new(),
             progress: now,
-            spans: VecDeque::new(),
             suspect: None,
             driver: Box::pin(driver),
             dead_letter_writes: FuturesUnordered::new(),
@@ -383,14 +379,12 @@ impl<'a> DeliverySession<'a> {
         let late_by = now_ms.saturating_sub(stored.accepted_ms);
         let late = seq <= self.backlog_end || late_by > (self.linger + LATE_AFTER).as_millis() as i64;
         self.late = late;
-        let span = spans::uplink(&event);
-        let traceparent = span.as_ref().map(Span::traceparent);
         if !self.label_run(seq) {
             return Ok(SendOutcome::NoCapacity);
         }
         let stream = &self.run.stream;
         let run_start = self.run.start.as_deref();
-        let outgoing = OutgoingEvent { seq, late, stream, run_start, event, traceparent: traceparent.as_deref() };
+        let outgoing = OutgoingEvent { seq, late, stream, run_start, event };
         self.entry.clear();
         wire::batch_entry(&mut self.entry, &outgoing);
         let bytes = self.entry.len();
@@ -422,7 +416,6 @@ impl<'a> DeliverySession<'a> {
             }
         }
         self.effects = effects;
-        self.spans.extend(span.map(|span| (seq, span)));
         Ok(SendOutcome::Sent(bytes))
     }
 
@@ -464,11 +457,6 @@ impl<'a> DeliverySession<'a> {
             Effect::Confirm { through } => {
                 // The receiver is dropped when the session ends. The lane task then confirms the remainder.
                 let _ = self.confirmed.send(through);
-                while self.spans.front().is_some_and(|(seq, _)| *seq <= through)
-                    && let Some((seq, span)) = self.spans.pop_front()
-                {
-                    span.end(&self.lane.name, Some(seq), None);
-                }
             }
             Effect::DeadLetter { seq } => return self.overtaken(seq),
             Effect::Restart(mismatch) => return Err(mismatch.into()),

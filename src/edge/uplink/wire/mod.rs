@@ -44,8 +44,6 @@ pub struct OutgoingEvent<'a> {
     /// The value of [`names::RUN_START`], for the first event of a run on each connection.
     pub run_start: Option<&'a str>,
     pub event: EventRef<'a>,
-    /// W3C `traceparent` of the uplink span, if the gateway is tracing this event.
-    pub traceparent: Option<&'a str>,
 }
 
 /// Appends one event to `out` in the format of a batch entry.
@@ -153,10 +151,8 @@ fn attributes(out: &mut BytesMut, o: &OutgoingEvent<'_>) {
     for (name, value) in e.extensions() {
         property(out, names::CE_PREFIX, name, value.as_bytes());
         if trace::is_trace_attribute(name) {
-            // Add an unprefixed copy, where OpenTelemetry's Pulsar instrumentations expect it. The prefixed attribute
-            // keeps the event's original context.
-            let now = o.traceparent.filter(|_| name == trace::TRACEPARENT).unwrap_or(value);
-            property(out, "", name, now.as_bytes());
+            // Add an unprefixed copy, where OpenTelemetry's Pulsar instrumentations expect it.
+            property(out, "", name, value.as_bytes());
         }
     }
     bytes_field(out, KEY, e.key().as_bytes());

@@ -73,14 +73,7 @@ fn write_batch(events: &[(Event, bool)], compression: Compression) -> Message {
         let (event, _) = record::decode(&stored).unwrap();
         batch_entry(
             &mut entries,
-            &OutgoingEvent {
-                seq: 7 + 2 * i as u64,
-                late: *late,
-                stream: "n.i.l",
-                run_start: None,
-                event,
-                traceparent: None,
-            },
+            &OutgoingEvent { seq: 7 + 2 * i as u64, late: *late, stream: "n.i.l", run_start: None, event },
         );
     }
     let mut out = BytesMut::new();
@@ -142,25 +135,20 @@ proptest! {
 }
 
 #[test]
-fn uplink_message_carries_original_and_current_trace_context() {
+fn uplink_message_carries_trace_context_with_and_without_prefix() {
     let mut event = tidegate_common::event::testing::sample("1");
     event.extensions = [("traceparent", "began"), ("tracestate", "a=1")].map(|(n, v)| (n.into(), v.into())).to_vec();
     let mut stored = Vec::new();
     record::encode(&event, &mut stored);
-    for (now, told) in [(None, "began"), (Some("now"), "now")] {
-        let (event, _) = record::decode(&stored).unwrap();
-        let mut out = BytesMut::new();
-        batch_entry(
-            &mut out,
-            &OutgoingEvent { seq: 1, late: false, stream: "n.i.l", run_start: None, event, traceparent: now },
-        );
-        let size = u32::from_be_bytes(out[..4].try_into().unwrap()) as usize;
-        let properties = pairs(&SingleMessageMetadata::decode(&out[4..4 + size]).unwrap().properties);
-        let traced: Vec<_> = properties.iter().filter(|(key, _)| key.contains("trace")).cloned().collect();
-        let expected =
-            [("ce_traceparent", "began"), ("traceparent", told), ("ce_tracestate", "a=1"), ("tracestate", "a=1")];
-        assert_eq!(traced, expected.map(|(k, v)| (k.to_owned(), v.to_owned())));
-    }
+    let (event, _) = record::decode(&stored).unwrap();
+    let mut out = BytesMut::new();
+    batch_entry(&mut out, &OutgoingEvent { seq: 1, late: false, stream: "n.i.l", run_start: None, event });
+    let size = u32::from_be_bytes(out[..4].try_into().unwrap()) as usize;
+    let properties = pairs(&SingleMessageMetadata::decode(&out[4..4 + size]).unwrap().properties);
+    let traced: Vec<_> = properties.iter().filter(|(key, _)| key.contains("trace")).cloned().collect();
+    let expected =
+        [("ce_traceparent", "began"), ("traceparent", "began"), ("ce_tracestate", "a=1"), ("tracestate", "a=1")];
+    assert_eq!(traced, expected.map(|(k, v)| (k.to_owned(), v.to_owned())));
 }
 
 #[test]
@@ -189,8 +177,7 @@ fn batch_with_every_property_keeps_its_format() {
     let run_start = names::RunStart { first: 7, after: Some("00fe") }.to_string();
     let stream = names::Stream { gateway: "press-7".into(), run: "00ff".into(), lane: "alarms".into() }.to_string();
     let (event, _) = record::decode(&stored).unwrap();
-    let outgoing =
-        OutgoingEvent { seq: 7, late: true, stream: &stream, run_start: Some(&run_start), event, traceparent: None };
+    let outgoing = OutgoingEvent { seq: 7, late: true, stream: &stream, run_start: Some(&run_start), event };
     let mut entries = BytesMut::new();
     batch_entry(&mut entries, &outgoing);
     let mut frame = BytesMut::new();

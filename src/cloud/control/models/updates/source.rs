@@ -12,7 +12,6 @@ use super::super::PublishError;
 use super::super::upload::anonymous_file;
 use tidegate_common::net::ProxyRule;
 use tidegate_common::security::tls;
-use tidegate_config::cloud;
 
 /// Time limit for a whole download.
 const FETCH_MAX: Duration = Duration::from_secs(3600);
@@ -38,7 +37,7 @@ pub enum SourceError {
 }
 
 /// Downloads `url`, which must have `size` bytes, into an anonymous file in `dir`. Does blocking I/O.
-pub fn fetch(url: &str, config: &cloud::Models, dir: &Path, size: u64) -> Result<File, SourceError> {
+pub fn fetch(url: &str, config: &tidegate_cloud_config::Models, dir: &Path, size: u64) -> Result<File, SourceError> {
     let sources = &config.sources;
     if !sources.iter().filter_map(|source| url.strip_prefix(source.as_str())).any(stays_below) {
         return Err(SourceError::NotAllowed(url.chars().take(200).collect()));
@@ -118,8 +117,11 @@ mod tests {
     use super::*;
     use tidegate_common::sys::tasks;
 
-    fn config(sources: &[String]) -> cloud::Models {
-        cloud::Models { sources: sources.to_vec(), ..cloud::CloudConfig::default().models }
+    fn config(sources: &[String]) -> tidegate_cloud_config::Models {
+        tidegate_cloud_config::Models {
+            sources: sources.to_vec(),
+            ..tidegate_cloud_config::CloudConfig::default().models
+        }
     }
 
     #[test]
@@ -215,7 +217,7 @@ mod tests {
         std::fs::write(&ca_file, made.cert.pem()).unwrap();
         let mut config = config(std::slice::from_ref(&place));
         config.ca_file = Some(ca_file);
-        let fetched = |config: &cloud::Models| fetch(&format!("{place}m"), config, dir.path(), 5);
+        let fetched = |config: &tidegate_cloud_config::Models| fetch(&format!("{place}m"), config, dir.path(), 5);
         let mut text = String::new();
         let mut file = fetched(&config).unwrap();
         io::Seek::rewind(&mut file).unwrap();

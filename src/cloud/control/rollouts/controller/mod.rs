@@ -15,10 +15,10 @@ use crate::state::ControlState;
 use crate::state::reports::{NEXT_S_MAX, sanitize};
 use crate::state::rollout::{Author, Event, EventKind, EventRejection, UnixMs};
 use crate::topics::{AppendError, ControlTopics, LeaderTerm, Replica, RolloutLog, Topic, TopicProgress};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
-use tidegate_config::CloudConfig;
 use tidegate_topics::LeaderLease;
 
 /// Interval at which the rollout controller processes gateway reports. Reports from the same interval are batched into

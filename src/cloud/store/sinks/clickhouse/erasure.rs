@@ -12,8 +12,8 @@ use crate::erasure::eraser::{Database, TRUSTED_AFTER_S};
 use crate::erasure::set::{covers, range_ms};
 use crate::stored::StoredEvent;
 use tidegate_api::erasures::Erasure;
+use tidegate_cloud_config::ClickHouseSink;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
-use tidegate_config::cloud::ClickHouseSink;
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 /// Timeout of a request, long enough to rewrite a large table.

@@ -27,11 +27,11 @@ use super::shared::{Row, RowChange, SharedCheckpoint, WRITERS};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, RejectedEvents, SinkError, http, unlikely_time};
 use crate::checkpoint::Checkpoint;
 use tidegate_audit::SnapshotError;
+use tidegate_cloud_config::{ClickHouseAddress, ClickHouseSink};
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_config::cloud::{ClickHouseAddress, ClickHouseSink};
 
 /// Timeout of a ClickHouse request, long enough for a server that is busy merging.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);

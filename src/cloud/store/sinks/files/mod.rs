@@ -19,9 +19,9 @@ use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::checkpoint::Checkpoint;
 use crate::retention;
 use crate::stored::{FileError, listing};
+use tidegate_cloud_config::FilesSink;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
-use tidegate_config::cloud::FilesSink;
 
 /// Suffix of a file that is still being written.
 pub const PARTIAL: &str = ".partial";

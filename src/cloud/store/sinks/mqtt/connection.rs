@@ -14,9 +14,9 @@ use rumqttc::{NetworkOptions, TlsConfiguration, Transport};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use tidegate_cloud_config::MqttSink;
 use tidegate_common::security::tls::{self, TlsError};
 use tidegate_common::sys::{files, random};
-use tidegate_config::cloud::MqttSink;
 
 /// Maximum number of messages that wait for their acknowledgment. The broker can ask for fewer.
 pub const IN_FLIGHT_MAX: u16 = 100;

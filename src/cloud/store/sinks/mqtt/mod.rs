@@ -22,8 +22,8 @@ use super::state::{self, FileSinkState, StateError};
 use super::{CommitStats, Event, LaneLock, LaneSink, OpenOutcome, RejectedEvents, SinkError, file_sink, recovery};
 use crate::checkpoint::Checkpoint;
 use tidegate_audit::gateway_of;
+use tidegate_cloud_config::MqttSink;
 use tidegate_common::sys::{files, quarantine};
-use tidegate_config::cloud::MqttSink;
 
 /// Subscribers wait this long for an event. Each commit costs a sync of the disk.
 pub const COMMIT_AFTER: Duration = Duration::from_millis(200);

@@ -4,8 +4,8 @@
 
 use percent_encoding::percent_encode_byte;
 
+use tidegate_cloud_config::MqttSink;
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
-use tidegate_config::cloud::MqttSink;
 
 /// Stands for a name that the event lacks.
 const NO_NAME: &str = "-";

@@ -19,7 +19,7 @@ use crate::erasure::eraser::{Database, TRUSTED_AFTER_S};
 use crate::erasure::set::covers;
 use crate::stored::StoredEvent;
 use tidegate_api::erasures::Erasure;
-use tidegate_config::cloud::PostgresSink;
+use tidegate_cloud_config::PostgresSink;
 
 /// Number of rows per request, which bounds memory, and the time for which rows are locked.
 const ROWS: usize = 2000;

@@ -14,9 +14,9 @@ use tokio_postgres::{Client, Error};
 use tokio_util::sync::CancellationToken;
 
 use super::session::{BEGIN, DbSession, Parameter, SessionError, query};
+use tidegate_cloud_config::PostgresSink;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::retention_clock::DataAges;
-use tidegate_config::cloud::PostgresSink;
 
 /// Number of rows above which a range is split. It bounds the time for which rows are locked.
 const ROWS_MAX: i64 = 20_000;

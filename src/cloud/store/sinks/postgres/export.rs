@@ -7,8 +7,8 @@ use tokio_postgres::types::Type;
 use tokio_util::sync::CancellationToken;
 
 use super::session::{BEGIN, DbSession, SessionError};
+use tidegate_cloud_config::PostgresSink;
 use tidegate_common::event::Timestamp;
-use tidegate_config::cloud::PostgresSink;
 use tidegate_readings::summaries::{EVENT_TYPE, WINDOW_MS_MAX};
 
 /// Number of rows per request, which bounds memory.

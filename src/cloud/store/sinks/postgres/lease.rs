@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
 use super::session::{Parameter, query};
-use tidegate_config::cloud::{PostgresSink, Pulsar};
+use tidegate_cloud_config::{PostgresSink, Pulsar};
 
 /// Time by which a lease outlasts the sink's `commit_after`. An idle writer renews it every 5 seconds, and a busy one
 /// after a commit.

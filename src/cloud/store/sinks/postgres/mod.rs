@@ -34,9 +34,9 @@ use super::shared::SharedCheckpoint;
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, unlikely_time};
 use crate::checkpoint::Checkpoint;
 use tidegate_audit::SnapshotError;
+use tidegate_cloud_config::{PostgresSink, Pulsar};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_config::cloud::{PostgresSink, Pulsar};
 
 pub use self::erasure::Erasing;
 pub use self::expiry::{ExpiryError, expire};

@@ -22,9 +22,9 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use tidegate_cloud_config::PostgresSink;
 use tidegate_common::security::tls::{self, TlsError};
 use tidegate_common::sys::tasks;
-use tidegate_config::cloud::PostgresSink;
 
 /// Timeout for connecting to one address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

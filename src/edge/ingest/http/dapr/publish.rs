@@ -1,13 +1,11 @@
 //! Handles Dapr's publish calls. Each body becomes an ordinary event, and 204 means that it is on disk.
 
-use std::time::Instant;
-
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use serde::Serialize;
 
 use super::{DaprCall, DaprError, is_known, no_content};
-use crate::http::events::{RequestTrace, submit_events};
+use crate::http::events::submit_events;
 use crate::http::problem::FullResponse;
 use crate::http::timer::ConnectionTimer;
 use crate::memory_budget::MemoryReservation;
@@ -144,7 +142,7 @@ async fn store(
     lane: Option<&str>,
 ) -> Result<(), Rejection> {
     let positions = if events.len() > 1 { ItemPositions::Indexes } else { ItemPositions::Single };
-    let request_trace = RequestTrace { started: Instant::now(), trace: trace::from_headers(&call.head.headers) };
+    let request_trace = trace::from_headers(&call.head.headers);
     let decoded = Decoded { events, positions };
     let submitted = submit_events(call.shared, &call.who, decoded, request_trace, lease, lane).await?;
     submitted.stored(call.shared, &ConnectionTimer::default()).await.map(drop)

@@ -9,9 +9,9 @@ use serde_json::{Map, Value};
 use super::access::Roles;
 use super::broker::BrokerSettings;
 use super::desired::{DesiredSetup, Retention};
-use crate::admin::{Admin, encode};
-use crate::admin_error::AdminError;
-use crate::names::{self, Shard};
+use tidegate_pulsar::admin::{Admin, encode};
+use tidegate_pulsar::admin_error::AdminError;
+use tidegate_pulsar::names::{self, Shard};
 
 /// Maximum number of partitions that an inspected topic may have. Each partition takes its own admin request, so a
 /// higher count is treated as an error.

@@ -1,11 +1,11 @@
 //! Validation rules that involve several keys of `cloud.toml`.
 
-use super::{CloudConfig, Cluster, Control, Http, Join, Lane, Models, Pulsar, Trace};
+use super::{CloudConfig, Cluster, Control, Http, Join, Lane, Models, Pulsar};
 use super::{backup, broker, sinks};
-use crate::shared::rules::{Credentials, PULSAR_SCHEMES, check_readable, check_unique_names};
-use crate::shared::tls::ClientCertificates;
-use crate::shared::{EPISODES_LANE, collector, tls};
-use crate::syntax::reader::{ConfigReader, KeyPath};
+use tidegate_config::shared::rules::{Credentials, check_readable, check_unique_names};
+use tidegate_config::shared::tls::ClientCertificates;
+use tidegate_config::shared::{EPISODES_LANE, tls};
+use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
 
 /// Validates settings that depend on each other and records the problems in `reader`.
 pub(crate) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
@@ -20,17 +20,12 @@ pub(crate) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     warn_of_exposure(config, reader);
     tls::check(&config.tls, reader);
     check_readable(KeyPath::of::<Models>("ca_file"), config.models.ca_file.as_deref(), reader);
-    let Trace { otlp, token_file, ca_file } = &config.trace;
-    collector::check::<Trace>(otlp.as_deref(), token_file.as_deref(), ca_file.as_deref(), reader);
     let pulsar = &config.pulsar;
     Credentials {
         token: pulsar.token.as_ref(),
         token_file: pulsar.token_file.as_deref(),
         ca_file: pulsar.ca_file.as_deref(),
         urls: vec![pulsar.service.as_str()],
-        schemes: PULSAR_SCHEMES,
-        without_token: "nothing is delivered",
-        is_ca_optional: false,
     }
     .check::<Pulsar>(reader);
 }

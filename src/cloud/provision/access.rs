@@ -12,10 +12,11 @@ use serde_json::json;
 use super::apply::{ProvisionError, access_error, connect};
 use super::desired::{ClusterEndpoint, DesiredSetup};
 use super::observe::{Policies, last_shard as observe_last_shard};
-use crate::admin::{Admin, Change, Changed, Verb, encode};
-use crate::admin_error::{AdminError, status_error};
-use crate::names::{self, Shard};
-use tidegate_config::{CloudConfig, EPISODES_LANE};
+use tidegate_cloud_config::CloudConfig;
+use tidegate_config::EPISODES_LANE;
+use tidegate_pulsar::admin::{Admin, Change, Changed, Verb, encode};
+use tidegate_pulsar::admin_error::{AdminError, status_error};
+use tidegate_pulsar::names::{self, Shard};
 
 /// Pauses between the attempts at a grant, in ms.
 const GRANT_PAUSES_MS: [u64; 6] = [0, 10, 40, 150, 500, 1500];

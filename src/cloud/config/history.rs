@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{CloudConfig, FilesSink, Sink};
-use crate::syntax::reader::{ConfigReader, KeyPath};
-use crate::syntax::table::{key, section};
-use crate::syntax::units::{DAY, GIB, MIB, TIB};
-use crate::syntax::value_types::{FilePath, Flag, Optional, Size, Time};
+use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
+use tidegate_config::syntax::table::{key, section};
+use tidegate_config::syntax::units::{DAY, GIB, MIB, TIB};
+use tidegate_config::syntax::value_types::{FilePath, Flag, Optional, Size, Time};
 
 /// Name of the sink that is the copy.
 pub const COPY: &str = "history";

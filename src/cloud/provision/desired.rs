@@ -5,9 +5,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::access::Permission;
-use crate::names::{self, Shard};
-use crate::shard;
-use tidegate_config::{CloudConfig, EPISODES_LANE};
+use tidegate_cloud_config::CloudConfig;
+use tidegate_config::EPISODES_LANE;
+use tidegate_pulsar::names::{self, Shard};
+use tidegate_pulsar::shard;
 
 /// Maximum retention in minutes or megabytes. Pulsar stores both as Java ints.
 const RETENTION_MAX: i64 = i32::MAX as i64;
@@ -51,7 +52,7 @@ pub struct DesiredSetup {
     pub last_shard: Shard,
 }
 
-pub type ClusterEndpoint = tidegate_config::cloud::Cluster;
+pub type ClusterEndpoint = tidegate_cloud_config::Cluster;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {

@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use super::Cloud;
 use super::mqtt_sink::{self, MqttSink};
-use crate::shared::rules::{check_readable, check_unique_names};
-use crate::syntax::names::{ACCESS_KEY, LANE_NAME, REGION, TABLE_NAME};
-use crate::syntax::reader::{ConfigReader, KeyPath, TableReader};
-use crate::syntax::table::{Key, Section, changes, key, section};
-use crate::syntax::units::{DAY, MIB, SECOND, TIB};
-use crate::syntax::urls::{BucketUrl, ClickHouseAddress, ClickHouseUrl, PostgresUrl};
-use crate::syntax::value_types::{Count, FilePath, Flag, OneOf, Optional, Size, Time};
+use crate::names::{ACCESS_KEY, REGION, TABLE_NAME};
+use crate::postgres_url::PostgresUrl;
+use crate::urls::{BucketUrl, ClickHouseAddress, ClickHouseUrl};
+use tidegate_config::shared::rules::{check_readable, check_unique_names};
+use tidegate_config::syntax::names::LANE_NAME;
+use tidegate_config::syntax::reader::{ConfigReader, KeyPath, TableReader};
+use tidegate_config::syntax::table::{Key, Section, changes, key, section};
+use tidegate_config::syntax::units::{DAY, MIB, SECOND, TIB};
+use tidegate_config::syntax::value_types::{Count, FilePath, Flag, OneOf, Optional, Size, Time};
 
 /// Maximum size of an object that S3 accepts in a single PutObject request.
 const OBJECT_BYTES_MAX: u64 = 5 << 30;

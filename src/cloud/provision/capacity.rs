@@ -3,10 +3,10 @@
 use super::access::is_embedded;
 use super::desired::DesiredSetup;
 use super::observe::Observed;
-use crate::names::Shard;
-use crate::shard::{GATEWAYS_MAX, GATEWAYS_PLANNED};
 use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_config::EPISODES_LANE;
+use tidegate_pulsar::names::Shard;
+use tidegate_pulsar::shard::{GATEWAYS_MAX, GATEWAYS_PLANNED};
 
 /// Share of a limit from which there is a warning, in percent.
 const WARN_PERCENT: usize = 80;
@@ -67,7 +67,7 @@ pub fn warnings(desired: &DesiredSetup, observed: &Observed) -> Vec<Diagnosis> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::provision::broker::BrokerSettings;
+    use crate::broker::BrokerSettings;
 
     fn warn(last: u16, gateways: &[usize], broker: BrokerSettings) -> String {
         let mut desired = DesiredSetup::from_config(&Default::default()).unwrap();

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use super::history::History;
 use super::{Broker, CloudConfig, FilesSink, Sink};
-use crate::syntax::reader::{ConfigReader, KeyPath};
-use crate::syntax::table::{key, section};
-use crate::syntax::value_types::FilePath;
+use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
+use tidegate_config::syntax::table::{key, section};
+use tidegate_config::syntax::value_types::FilePath;
 
 section! {
     /// `[cloud]`: the data directory of this process.
@@ -83,8 +83,8 @@ fn check_not_left_behind(key: KeyPath, former: &Path, current: &Path, reader: &m
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::syntax::document::Document;
-    use crate::syntax::env::Env;
+    use tidegate_config::syntax::document::Document;
+    use tidegate_config::syntax::env::Env;
 
     #[test]
     fn former_default_directory_is_an_error_until_the_new_one_exists() {

@@ -1,36 +1,39 @@
 //! The keys of `cloud.toml` and the rules between them.
+//!
+//! Architecture invariant: no crate of the gateway depends on this one, so a change to a key rebuilds none of them.
 
 mod backup;
 mod broker;
 mod data_dir;
+pub mod generate;
 pub mod history;
 mod mqtt_sink;
+mod names;
+mod postgres_url;
 mod rules;
 mod sections;
-pub(crate) mod sinks;
+mod sinks;
+mod urls;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub use self::backup::Backup;
 pub use self::broker::{Broker, Cluster, ControlPlane, Pulsar};
 pub use self::data_dir::Cloud;
 use self::history::History;
 pub use self::mqtt_sink::MqttSink;
-pub use self::sections::{Control, Http, Join, Lane, Models, Trace};
+pub use self::sections::{Control, Http, Join, Lane, Models};
 pub use self::sinks::{ClickHouseSink, FilesSink, PostgresSink, Sink};
-use crate::shared::EPISODES_LANE;
-use crate::shared::log::Log;
-use crate::shared::tls::Tls;
-use crate::syntax::env::Env;
-use crate::syntax::reader::ConfigReader;
-use crate::syntax::table::{Section, changes, variables_of};
-pub use crate::syntax::urls::ClickHouseAddress;
-use crate::syntax::urls::EMBEDDED;
-
-pub(crate) const SECTIONS: [&str; 15] = [
-    "cloud", "pulsar", "broker", "cluster", "http", "tls", "lane", "sink", "history", "backup", "control", "join",
-    "models", "trace", "log",
-];
+pub use crate::urls::ClickHouseAddress;
+use crate::urls::EMBEDDED;
+use tidegate_config::shared::EPISODES_LANE;
+use tidegate_config::shared::log::Log;
+use tidegate_config::shared::tls::Tls;
+use tidegate_config::syntax::document::Document;
+use tidegate_config::syntax::env::Env;
+use tidegate_config::syntax::reader::{ConfigReader, OtherMode};
+use tidegate_config::syntax::table::{Section, changes, variables_of};
+use tidegate_config::{ConfigErrors, Warning, edge};
 
 /// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]
@@ -57,7 +60,6 @@ pub struct CloudConfig {
     pub control: Control,
     pub join: Join,
     pub models: Models,
-    pub trace: Trace,
     pub log: Log,
 }
 
@@ -80,15 +82,29 @@ impl Default for CloudConfig {
             control: Control::default(),
             join: Join::default(),
             models: Models::default(),
-            trace: Trace::default(),
             log: Log::default(),
         }
     }
 }
 
 impl CloudConfig {
+    /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
+    pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
+        let (config, warnings) = Self::read(&Document::load(path)?, env)?;
+        Ok((Self { file: path.map(Path::to_owned), ..config }, warnings))
+    }
+
+    pub fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
+        let root = document.parse().map_err(ConfigErrors::new)?;
+        let mut reader = ConfigReader::new(document, &root, env);
+        let mut config = Self::read_keys(&mut reader);
+        config.complete(&mut reader, env);
+        let other = OtherMode { file: "edge.toml", sections: &edge::SECTIONS, variables: edge::variables() };
+        reader.finish(config, &other)
+    }
+
     /// Parses each key on its own. Opens no file.
-    pub(crate) fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
+    fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
         let default = Self::default();
         for name in ["alert", "notify"] {
             let text =
@@ -112,13 +128,12 @@ impl CloudConfig {
             control: reader.section(),
             join: reader.section(),
             models: reader.section(),
-            trace: reader.section(),
             log: reader.section(),
         }
     }
 
     /// Fills in what the result of [`Self::read_keys`] implies, and checks the files and the rules between keys.
-    pub(crate) fn complete(&mut self, reader: &mut ConfigReader<'_>, env: &Env) {
+    fn complete(&mut self, reader: &mut ConfigReader<'_>, env: &Env) {
         data_dir::resolve(self, reader);
         broker::resolve_embedded(self, reader, env);
         rules::check(self, reader);
@@ -130,6 +145,11 @@ impl CloudConfig {
     pub fn all_lanes(&self) -> Vec<Lane> {
         let episodes = Lane { name: EPISODES_LANE.to_owned(), partitions: 1 };
         self.lanes.iter().cloned().chain([episodes]).collect()
+    }
+
+    /// Returns the names of [`Self::all_lanes`].
+    pub fn lane_names(&self) -> Vec<String> {
+        self.all_lanes().into_iter().map(|lane| lane.name).collect()
     }
 
     /// Returns the name of the Pulsar subscription for `sink`. Each sink has its own, with an independent position and
@@ -159,7 +179,6 @@ impl CloudConfig {
         lines.extend(changes(&self.control, &default.control));
         lines.extend(changes(&self.join, &default.join));
         lines.extend(changes(&self.models, &default.models));
-        lines.extend(changes(&self.trace, &default.trace));
         lines.extend(changes(&self.log, &default.log));
         lines
     }
@@ -170,7 +189,7 @@ fn or_default<T>(tables: Vec<T>, default: Vec<T>) -> Vec<T> {
 }
 
 /// Returns the names of all environment variables that override keys of `cloud.toml`.
-pub(crate) fn variables() -> Vec<String> {
+pub fn variables() -> Vec<String> {
     [
         variables_of::<Cloud>(),
         variables_of::<Pulsar>(),
@@ -182,8 +201,10 @@ pub(crate) fn variables() -> Vec<String> {
         variables_of::<Control>(),
         variables_of::<Join>(),
         variables_of::<Models>(),
-        variables_of::<Trace>(),
         variables_of::<Log>(),
     ]
     .concat()
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,17 +5,21 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{Cloud, CloudConfig};
-use crate::shared::rules::first_duplicate;
-use crate::syntax::env::Env;
-use crate::syntax::names::PULSAR_NAME;
-use crate::syntax::reader::{ConfigReader, KeyPath};
-use crate::syntax::secret::Secret;
-use crate::syntax::table::{key, section};
-use crate::syntax::units::{DAY, GIB, MIB, SECOND, TIB};
-use crate::syntax::urls::{ADMIN_URL, EMBEDDED, SERVICE_URL, ServiceOrEmbedded, local_url};
-use crate::syntax::value_types::{
+use crate::urls::{EMBEDDED, ServiceOrEmbedded};
+use tidegate_config::shared::rules::first_duplicate;
+use tidegate_config::syntax::env::Env;
+use tidegate_config::syntax::names::PULSAR_NAME;
+use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
+use tidegate_config::syntax::secret::Secret;
+use tidegate_config::syntax::table::{key, section};
+use tidegate_config::syntax::units::{DAY, GIB, MIB, SECOND, TIB};
+use tidegate_config::syntax::urls::{ADMIN_URL, SERVICE_URL, local_url};
+use tidegate_config::syntax::value_types::{
     Address, FilePath, Flag, List, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
 };
+use tidegate_pulsar::admin::Admin;
+use tidegate_pulsar::admin_error::AdminError;
+use tidegate_pulsar::credentials::Credentials;
 
 section! {
     /// `[pulsar]`: the Pulsar cluster that this process consumes events from and manages gateways through.
@@ -49,7 +53,18 @@ section! {
     }
 }
 
+impl From<&Pulsar> for Credentials {
+    fn from(pulsar: &Pulsar) -> Self {
+        Self::of(pulsar.token_file.as_ref(), pulsar.token.as_ref())
+    }
+}
+
 impl Pulsar {
+    /// Creates a client for `admin`, without connecting.
+    pub fn admin_client(&self) -> Result<Admin, AdminError> {
+        Admin::new(&self.admin, &Credentials::from(self), self.ca_file.as_deref())
+    }
+
     /// Returns whether `admin` can be trusted to belong to the cluster of `service`.
     ///
     /// It cannot if `service` was changed and `admin` still has its default. An unrelated server may listen there, and

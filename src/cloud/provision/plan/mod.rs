@@ -16,9 +16,9 @@ use super::capacity;
 use super::conflict::{Conflict, conflicts};
 use super::desired::{ClusterEndpoint, DesiredSetup, Namespace, Topic};
 use super::observe::{Observed, Policies};
-use crate::admin::{Change, Verb, encode};
-use crate::names;
 use tidegate_common::observe::diagnosis::Diagnosis;
+use tidegate_pulsar::admin::{Change, Verb, encode};
+use tidegate_pulsar::names;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProvisionPlan {

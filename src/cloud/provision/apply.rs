@@ -6,11 +6,11 @@ use super::conflict::Conflict;
 use super::desired::{ClusterEndpoint, DesiredError, DesiredSetup};
 use super::observe::{Observed, observe};
 use super::plan::{ProvisionPlan, Step, plan};
-use crate::admin::Admin;
-use crate::admin_error::{AdminError, ErrorClass};
-use crate::credentials::Credentials;
-use crate::names::Shard;
-use tidegate_config::{CloudConfig, cloud};
+use tidegate_cloud_config::{CloudConfig, Pulsar};
+use tidegate_pulsar::admin::Admin;
+use tidegate_pulsar::admin_error::{AdminError, ErrorClass};
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::names::Shard;
 
 /// How long to wait for accepted changes to become visible. Brokers propagate them within a second, and replicators of
 /// busy topics appear within a few.
@@ -142,7 +142,7 @@ pub fn provision(
 }
 
 /// Creates an admin client for each of `clusters`, in the same order.
-pub(super) fn connect(clusters: &[ClusterEndpoint], pulsar: &cloud::Pulsar) -> Result<Vec<Admin>, ProvisionError> {
+pub(super) fn connect(clusters: &[ClusterEndpoint], pulsar: &Pulsar) -> Result<Vec<Admin>, ProvisionError> {
     let credentials = Credentials::from(pulsar);
     let connect = |endpoint: &ClusterEndpoint| {
         let admin = Admin::new(&endpoint.admin, &credentials, pulsar.ca_file.as_deref());

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use super::Cloud;
-use crate::shared::rules::check_readable;
-use crate::syntax::names::LANE_NAME;
-use crate::syntax::reader::{ConfigReader, KeyPath};
-use crate::syntax::table::{key, section};
-use crate::syntax::urls::{MQTT_URL, is_loopback};
-use crate::syntax::value_error::ValueError;
-use crate::syntax::value_types::{FilePath, Optional, Text, ValueType};
+use tidegate_config::shared::rules::check_readable;
+use tidegate_config::syntax::names::LANE_NAME;
+use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
+use tidegate_config::syntax::table::{key, section};
+use tidegate_config::syntax::urls::{MQTT_URL, is_loopback};
+use tidegate_config::syntax::value_error::ValueError;
+use tidegate_config::syntax::value_types::{FilePath, Optional, Text, ValueType};
 
 const TEMPLATE_BYTES_MAX: usize = 256;
 

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::syntax::names::{HOST_NAME, LANE_NAME};
-use crate::syntax::table::{key, section};
-use crate::syntax::units::{DAY, GIB, SECOND};
-use crate::syntax::urls::{COLLECTOR_URL, SourceUrl};
-use crate::syntax::value_types::{Address, Count, FilePath, Flag, List, Optional, Size, Text, Time, TokenFile};
+use crate::urls::SourceUrl;
+use tidegate_config::syntax::names::{HOST_NAME, LANE_NAME};
+use tidegate_config::syntax::table::{key, section};
+use tidegate_config::syntax::units::{DAY, GIB, SECOND};
+use tidegate_config::syntax::value_types::{Address, Count, FilePath, Flag, List, Optional, Size, Text, Time};
 
 section! {
     /// `[http]`: the operator API and web console. If `[tls]` has a certificate, only HTTPS is served.
@@ -116,21 +116,6 @@ section! {
             key(List(SourceUrl, 64)).example("[\"https://models.example/anomaly/\", \"file:///srv/models/\"]");
         /// PEM file with the CA certificates used to verify the servers in `sources`. If not set, the system's CAs are
         /// trusted.
-        ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
-    }
-}
-
-section! {
-    /// `[trace]`: export of OpenTelemetry spans, available in builds with the "otlp" feature. This process adds a span
-    /// when it stores a traced event. Events keep their W3C Trace Context even without this section. See
-    /// docs/reference/observability.md.
-    "trace" => Trace {
-        /// URL of an OpenTelemetry collector that accepts OTLP over HTTP. If not set, no spans are exported.
-        otlp: Option<String> = None, key(Optional(COLLECTOR_URL)).example("\"http://127.0.0.1:4318\"");
-        /// File that contains a bearer token for the collector, or a complete `Authorization` value such as `Basic …`.
-        /// It is reread for every request.
-        token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/etc/tidegate/collector-token\"");
-        /// PEM file with the CA certificates used to verify the collector. If not set, the system's CAs are trusted.
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
     }
 }

@@ -9,8 +9,7 @@ use super::super::broker::BrokerSettings;
 use super::super::desired::{DesiredError, Retention};
 use super::super::observe;
 use super::*;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{Cluster, Lane, PostgresSink, Sink};
+use tidegate_cloud_config::{CloudConfig, Cluster, Lane, PostgresSink, Sink};
 
 fn config(clusters: usize, partitions: u32) -> CloudConfig {
     let mut config = CloudConfig::default();

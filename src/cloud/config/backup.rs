@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::FilesSink;
-use crate::shared::rules::check_readable;
-use crate::syntax::names::{ACCESS_KEY, BACKUP_KEY, REGION};
-use crate::syntax::reader::{ConfigReader, KeyPath};
-use crate::syntax::table::{key, section};
-use crate::syntax::units::{DAY, SECOND};
-use crate::syntax::urls::BucketUrl;
-use crate::syntax::value_types::{FilePath, Optional, Time};
+use crate::names::{ACCESS_KEY, BACKUP_KEY, REGION};
+use crate::urls::BucketUrl;
+use tidegate_config::shared::rules::check_readable;
+use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
+use tidegate_config::syntax::table::{key, section};
+use tidegate_config::syntax::units::{DAY, SECOND};
+use tidegate_config::syntax::value_types::{FilePath, Optional, Time};
 
 section! {
     /// `[backup]`: where the running server keeps an encrypted copy of its configuration, its fleet and its stored

@@ -2,7 +2,7 @@
 
 use super::desired::DesiredSetup;
 use super::observe::Observed;
-use crate::names;
+use tidegate_pulsar::names;
 
 /// A mismatch between the configuration and a cluster that prevents provisioning.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
