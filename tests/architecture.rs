@@ -349,6 +349,27 @@ fn module_with_a_folder_starts_in_its_mod_file() {
     assert!(wrong.is_empty(), "move each of {wrong:?} into its folder, as mod.rs");
 }
 
+/// The compiler allows such a dependency, but a change in the cloud would then rebuild the gateway.
+#[test]
+fn gateway_and_shared_crates_depend_on_no_cloud_crate() {
+    let manifest = |dir: &Path| fs::read_to_string(dir.join("Cargo.toml")).unwrap().parse::<toml::Table>().unwrap();
+    let may_use_cloud = |dir: &Path| ["src/cloud", "src/broker", "src/cli"].iter().any(|top| dir.starts_with(top));
+    let workspace = manifest(Path::new("."));
+    let crates: BTreeMap<&String, &Path> = workspace["workspace"]["dependencies"]
+        .as_table()
+        .unwrap()
+        .iter()
+        .filter_map(|(name, entry)| Some((name, Path::new(entry.get("path")?.as_str()?))))
+        .collect();
+    for dir in crates.values().filter(|dir| dir.starts_with("src") && !may_use_cloud(dir)) {
+        let manifest = manifest(dir);
+        let tables = ["dependencies", "dev-dependencies"].iter().filter_map(|kind| manifest.get(*kind)?.as_table());
+        for used in tables.flat_map(toml::Table::keys).filter_map(|name| crates.get(name)) {
+            assert!(used.starts_with("src") && !may_use_cloud(used), "{} uses {}", dir.display(), used.display());
+        }
+    }
+}
+
 #[test]
 fn no_crate_lies_inside_another() {
     let files = sources(Path::new("src"));

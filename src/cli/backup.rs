@@ -94,7 +94,7 @@ impl SourceArgs {
     }
 
     pub fn open(&self, settings: &Backup) -> Result<OpenBackup, CliError> {
-        let before = self.before.map(Bound::in_local_zone).transpose().map_err(CliError::usage)?;
+        let before = self.before.map(Bound::in_local_zone);
         let store = Store::open(settings).map_err(CliError::usage)?;
         let key = PrivateKey::of_passphrase(passphrase::ask(Path::new(&store.place))?.trim());
         Ok(OpenBackup::open(store, key, before.map(Timestamp::unix_ms))?)

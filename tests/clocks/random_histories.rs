@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use chrono::{DateTime, Datelike as _};
+use jiff::tz::Offset;
 use serde_json::{Value, json};
 
 use crate::cloud::history::{HOUR_MS, time_range};
@@ -251,7 +251,7 @@ impl Plant {
         let chart = self.server.get(&format!("/v1/series?device=oven-plain&{month}")).unwrap();
         assert_eq!(chart["series"][0]["points"][0][1], 1.0, "history has lost the first reading\n{}", self.describe());
 
-        let month_of = |ms| DateTime::from_timestamp_millis(ms).unwrap().month();
+        let month_of = |ms| Offset::UTC.to_datetime(jiff::Timestamp::from_millisecond(ms).unwrap()).month();
         let months = if month_of(self.start_ms) == month_of(self.server_time.true_ms()) { 1 } else { 2 };
         let waiting = self.gateway.backlog().unwrap();
         let stored = export("camera");

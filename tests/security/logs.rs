@@ -145,7 +145,7 @@ async fn event_cannot_inject_terminal_escapes_into_outbox_inspection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn token_in_denied_topic_is_not_logged() {
     let (mut gateway, key) = gateway_with_jwt();
-    let signed = jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600);
+    let signed = jwt(&key, "press-9", jiff::Timestamp::now().as_second() + 3600);
     let mut client = gateway.client(with_password(Options::new("c"), "press-9", &signed)).await;
     assert_eq!(publish(&mut client, &format!("other/{signed}"), "{}").await, 0x87);
     gateway.was_refused("publish", "press-9", "other/[token]");
@@ -155,7 +155,7 @@ async fn token_in_denied_topic_is_not_logged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn credential_in_client_id_reaches_no_log_event_or_session() {
     let (mut gateway, key) = gateway_with_jwt();
-    let (signed, token) = (jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600), token("press-7"));
+    let (signed, token) = (jwt(&key, "press-9", jiff::Timestamp::now().as_second() + 3600), token("press-7"));
     let logins = [
         (signed.clone(), "press-9", signed.as_str()),
         (format!("app:{signed}"), "press-9", signed.as_str()),

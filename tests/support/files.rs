@@ -7,7 +7,6 @@ use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
-use chrono::{DateTime, SecondsFormat};
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::record::Field;
 use serde::Deserialize;
@@ -199,7 +198,9 @@ impl ParquetRow {
         let present = |name: &str| self.text(name).map(|_| string(name));
         let json = |name: &str| self.text(name).map(str::to_owned);
         let nanoseconds = self.number("time").unwrap() * 1_000_000 + self.number("time_nanos").unwrap_or(0);
-        let time = DateTime::from_timestamp_nanos(nanoseconds).to_rfc3339_opts(SecondsFormat::AutoSi, true);
+        let digits =
+            [0, 3, 6].into_iter().find(|digits| nanoseconds % 10_i64.pow(9 - digits) == 0).unwrap_or(9) as usize;
+        let time = format!("{:.digits$}", jiff::Timestamp::from_nanosecond(nanoseconds.into()).unwrap());
         let gateway = self.text("gateway").filter(|gateway| !gateway.is_empty());
         let fields = [
             ("position", present("position")),

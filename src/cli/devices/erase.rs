@@ -98,10 +98,9 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
 }
 
 fn request_of(args: &EraseArgs) -> Result<ErasureRequest, CliError> {
-    let in_local_zone = |bound: Bound| bound.in_local_zone().map_err(CliError::usage);
     let now = Timestamp::from_unix_ms(Clock::system().unix_ms());
-    let from = args.from.map(in_local_zone).transpose()?;
-    let to = args.to.map(in_local_zone).transpose()?.map_or(now, |to| to.min(now));
+    let from = args.from.map(Bound::in_local_zone);
+    let to = args.to.map(Bound::in_local_zone).map_or(now, |to| to.min(now));
     if from.is_some_and(|from| from >= to) {
         return Err(CliError::usage("the time range is empty; let it start before its end, and in the past"));
     }

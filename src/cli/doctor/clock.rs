@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use chrono::DateTime;
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
 use ureq::Body;
 use ureq::http::Response;
 
@@ -122,14 +123,14 @@ fn skew(clock: &Clock, ask: impl FnOnce() -> Option<String>) -> Option<i64> {
     let started = Instant::now();
     let date = ask()?;
     let half_way = i64::try_from(started.elapsed().as_millis() / 2).ok()?;
-    let theirs = DateTime::parse_from_rfc2822(&date).ok()?.timestamp_millis();
+    let theirs = DateTimeParser::new().parse_timestamp(&date).ok()?.as_millisecond();
     // The `Date` header has whole seconds, so on average 500 ms are truncated.
     Some(theirs + 500 - (clock.unix_ms() - half_way))
 }
 
 fn text(unix_ms: i64) -> String {
-    DateTime::from_timestamp_millis(unix_ms)
-        .map_or_else(|| format!("{unix_ms} ms since 1970"), |time| time.format("%Y-%m-%d %H:%M:%S UTC").to_string())
+    Timestamp::from_millisecond(unix_ms)
+        .map_or_else(|_| format!("{unix_ms} ms since 1970"), |time| time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string())
 }
 
 #[cfg(test)]

@@ -109,7 +109,7 @@ pub fn run(args: &ExportArgs) -> Result<(), CliError> {
     if format == "xlsx" || args.step.is_some() || args.time_zone.is_some() {
         return run_in_zone(args, format);
     }
-    copy_to_output(args, format, args.range(|bound| bound.in_local_zone().map_err(CliError::usage))?)
+    copy_to_output(args, format, args.range(|bound| Ok(bound.in_local_zone()))?)
 }
 
 fn run_in_zone(args: &ExportArgs, format: &str) -> Result<(), CliError> {

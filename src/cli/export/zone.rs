@@ -1,6 +1,6 @@
 //! The time zone of an export.
 
-use jiff::civil::{Date, DateTime};
+use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{ToSpan as _, ZonedDateTime};
 
@@ -28,7 +28,6 @@ impl Zone {
         match bound {
             Bound::Exact(time) => Ok(time),
             Bound::Civil(time) => {
-                let time: DateTime = time.to_string().parse().map_err(CliError::usage)?;
                 Ok(Timestamp::from_unix_ms(self.rules.to_timestamp(time).map_err(CliError::usage)?.as_millisecond()))
             }
         }
@@ -49,6 +48,14 @@ impl Zone {
 fn machine_zone() -> String {
     match std::env::var("TZ") {
         Ok(name) if !name.is_empty() && !name.ends_with("/localtime") => name.trim_start_matches(':').to_owned(),
-        _ => iana_time_zone::get_timezone().unwrap_or_else(|_| "UTC".to_owned()),
+        _ => system_zone().unwrap_or_else(|| "UTC".to_owned()),
     }
+}
+
+fn system_zone() -> Option<String> {
+    if let Some(name) = TimeZone::system().iana_name() {
+        return Some(name.to_owned());
+    }
+    // If /etc/localtime is a copy and no link, only this file has the name.
+    Some(std::fs::read_to_string("/etc/timezone").ok()?.trim().to_owned())
 }

@@ -18,8 +18,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use chrono::{DateTime, Utc};
 use clap::{ArgGroup, Args};
+use jiff::Timestamp;
 use zeroize::Zeroizing;
 
 use self::staging::{Place, Staging};
@@ -220,7 +220,7 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
 }
 
 /// Creates the CA, the certificate and the secrets that the running process uses.
-fn create_service_keys(args: &InitArgs, dir: &Path, now: DateTime<Utc>) -> Result<(), CliError> {
+fn create_service_keys(args: &InitArgs, dir: &Path, now: Timestamp) -> Result<(), CliError> {
     // Commands on the server verify the certificate at the loopback address.
     let loopback = if args.is_ipv6() { "::1" } else { "127.0.0.1" };
     let mut hosts = vec![args.name.clone(), loopback.to_owned()];

@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use chrono::DateTime;
+use jiff::SignedDuration;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
 use crate::shared::error::CliError;
+use tidegate_common::event::time::UNIX_START;
 use tidegate_common::security::certificates::Expiry;
 
 /// Formats a table with one row per `.pem` certificate in `dir`, sorted by file name.
@@ -56,11 +57,12 @@ fn row(path: &Path, name: &Path, now_s: i64) -> Option<Row> {
         Some(usage) if usage.value.client_auth => "device",
         _ => "other",
     };
-    let until = DateTime::from_timestamp(expiry.not_after_s, 0)?;
+    // A certificate that never expires has the last second of the year 9999 (RFC 5280 §4.1.2.5).
+    let until = UNIX_START.checked_add(SignedDuration::from_secs(expiry.not_after_s)).ok()?;
     Some(Row {
         file: name.display().to_string(),
         kind,
-        until: until.format("%Y-%m-%d").to_string(),
+        until: until.date().to_string(),
         days: expiry.days_left(now_s),
         // A third-party certificate may contain control characters, which must not reach the terminal.
         subject: certificate.subject().to_string().replace(char::is_control, "?"),

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
 
 use super::signed_items::short_id;
 use crate::shared::args::ConfigArgs;
@@ -47,7 +47,7 @@ pub struct Signer {
     pub previous: Option<TrustBundle>,
     /// The last bundle that one of `keys` has signed.
     pub trusted: Option<TrustBundle>,
-    now: DateTime<Utc>,
+    now: Timestamp,
     is_confirmed: bool,
 }
 
@@ -84,7 +84,7 @@ impl Signer {
     pub fn numbered(&self, new: TrustBundle, wants_new_epoch: bool) -> TrustBundle {
         let previous = self.previous.as_ref();
         let is_spare = self.keys.iter().any(|key| previous.unwrap_or(&new).spare_roots().contains(key.public()));
-        let now_ms = u64::try_from(self.now.timestamp_millis()).unwrap_or(0);
+        let now_ms = u64::try_from(self.now.as_millisecond()).unwrap_or(0);
         let checked = self.trusted.as_ref().filter(|_| self.keys.len() == 1);
         new.numbered(Signing { previous, checked, is_spare, wants_new_epoch, now_ms })
     }

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use chrono::{Days, Local, NaiveDate, NaiveDateTime, TimeDelta, TimeZone as _};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use jiff::ToSpan as _;
+use jiff::civil::{Date, DateTime};
+use jiff::tz::TimeZone;
 
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
@@ -92,12 +94,12 @@ pub fn condition(text: &str) -> Result<(String, String), ArgumentError> {
 
 /// Parses the start of a range of time into RFC 3339. Without a zone, a time is in this machine's.
 pub fn range_start(text: &str) -> Result<String, ArgumentError> {
-    Ok(Bound::start(text)?.in_local_zone()?.to_string())
+    Ok(Bound::start(text)?.in_local_zone().to_string())
 }
 
 /// Like [`range_start`], but a date includes that whole day.
 pub fn range_end(text: &str) -> Result<String, ArgumentError> {
-    Ok(Bound::end(text)?.in_local_zone()?.to_string())
+    Ok(Bound::end(text)?.in_local_zone().to_string())
 }
 
 /// One end of a range of time.
@@ -105,7 +107,7 @@ pub fn range_end(text: &str) -> Result<String, ArgumentError> {
 pub enum Bound {
     Exact(Timestamp),
     /// A date and a time without a zone.
-    Civil(NaiveDateTime),
+    Civil(DateTime),
 }
 
 impl Bound {
@@ -119,21 +121,21 @@ impl Bound {
     }
 
     /// A date stands for the midnight that is `days_later` days after its start.
-    fn parse(text: &str, days_later: u64) -> Result<Self, ArgumentError> {
+    fn parse(text: &str, days_later: i64) -> Result<Self, ArgumentError> {
         let exact = Timestamp::parse(text).ok().or_else(|| time_ago_ms(text).map(Timestamp::from_unix_ms));
         exact.map(Self::Exact).or_else(|| civil_time(text, days_later).map(Self::Civil)).ok_or(ArgumentError::Time)
     }
 
     /// Takes a time without a zone to be in this machine's.
-    pub fn in_local_zone(self) -> Result<Timestamp, ArgumentError> {
+    pub fn in_local_zone(self) -> Timestamp {
         let civil = match self {
-            Self::Exact(time) => return Ok(time),
+            Self::Exact(time) => return time,
             Self::Civil(civil) => civil,
         };
-        let local = |civil: NaiveDateTime| Local.from_local_datetime(&civil).earliest();
-        // Summer time skips an hour, and in some countries midnight with it.
-        let time = local(civil).or_else(|| local(civil + TimeDelta::hours(1))).ok_or(ArgumentError::Time)?;
-        Ok(Timestamp::from_unix_ms(time.timestamp_millis()))
+        // Only the first and the last days of the calendar fail, such as 9999-12-31.
+        let limit = if civil.year() < 0 { jiff::Timestamp::MIN } else { jiff::Timestamp::MAX };
+        let time = TimeZone::system().to_timestamp(civil).unwrap_or(limit);
+        Timestamp::from_unix_ms(time.as_millisecond())
     }
 }
 
@@ -143,11 +145,11 @@ fn time_ago_ms(text: &str) -> Option<i64> {
     Some(Clock::system().unix_ms().saturating_sub(duration_ms))
 }
 
-fn civil_time(text: &str, days_later: u64) -> Option<NaiveDateTime> {
-    if let Ok(date) = NaiveDate::parse_from_str(text, "%Y-%m-%d") {
-        return date.checked_add_days(Days::new(days_later))?.and_hms_opt(0, 0, 0);
+fn civil_time(text: &str, days_later: i64) -> Option<DateTime> {
+    if let Ok(date) = Date::strptime("%Y-%m-%d", text) {
+        return Some(date.saturating_add(days_later.days()).into());
     }
-    let parse = |format| NaiveDateTime::parse_from_str(&text.replacen(' ', "T", 1), format).ok();
+    let parse = |format: &str| DateTime::strptime(format, text.replacen(' ', "T", 1)).ok();
     parse("%Y-%m-%dT%H:%M").or_else(|| parse("%Y-%m-%dT%H:%M:%S"))
 }
 

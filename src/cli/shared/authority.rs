@@ -3,7 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use chrono::{DateTime, Datelike as _, Duration, Utc};
+use jiff::civil::Date;
+use jiff::tz::Offset;
+use jiff::{SignedDuration, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     date_time_ymd,
@@ -63,10 +65,11 @@ pub fn is_issued_by(certificate: &[u8], authority: &[u8]) -> bool {
 }
 
 /// Returns the time from which a new certificate is valid.
-pub fn now(clock: &Clock) -> Result<DateTime<Utc>, CliError> {
-    let now = DateTime::from_timestamp_millis(clock.unix_ms()).unwrap_or_default();
+pub fn now(clock: &Clock) -> Result<Timestamp, CliError> {
+    let now = Timestamp::from_millisecond(clock.unix_ms()).unwrap_or_default();
     // A clock that was never set would issue certificates that have already expired.
-    if now.timestamp() < MIN_PLAUSIBLE_MS / 1000 {
+    if now.as_second() < MIN_PLAUSIBLE_MS / 1000 {
+        let now = now.strftime("%Y-%m-%d %H:%M:%S%.f UTC");
         return Err(CliError::temporary(format!(
             "the system clock reads {now}, so the certificate would be invalid; set the clock first"
         )));
@@ -75,14 +78,16 @@ pub fn now(clock: &Clock) -> Result<DateTime<Utc>, CliError> {
 }
 
 /// Makes the certificate valid for `days` days from now. Validity starts yesterday, to tolerate clocks that are behind.
-fn set_validity(params: &mut CertificateParams, now: DateTime<Utc>, days: i64) {
-    let day = |at: DateTime<Utc>| {
-        // Month and day numbers always fit in a `u8`.
-        let small = |n: u32| u8::try_from(n).unwrap_or(1);
-        date_time_ymd(at.year(), small(at.month()), small(at.day()))
-    };
-    params.not_before = day(now - Duration::days(1));
-    params.not_after = day(now + Duration::days(days));
+fn set_validity(params: &mut CertificateParams, now: Timestamp, days: i64) {
+    let midnight =
+        |date: Date| date_time_ymd(date.year().into(), date.month().unsigned_abs(), date.day().unsigned_abs());
+    params.not_before = midnight(date_after(now, -1));
+    params.not_after = midnight(date_after(now, days));
+}
+
+/// Returns the date in UTC that is `days` days after `now`.
+fn date_after(now: Timestamp, days: i64) -> Date {
+    Offset::UTC.to_datetime(now).date().saturating_add(SignedDuration::from_hours(24 * days))
 }
 
 /// The private certificate authority stored in a key directory (`ca.pem` and `ca.key`).
@@ -94,7 +99,7 @@ pub struct CertificateAuthority {
 
 impl CertificateAuthority {
     /// Creates a CA in `dir`, and overwrites one that is there.
-    pub fn create(dir: &Path, now: DateTime<Utc>) -> Result<Self, CliError> {
+    pub fn create(dir: &Path, now: Timestamp) -> Result<Self, CliError> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -154,9 +159,9 @@ impl CertificateAuthority {
         mut params: CertificateParams,
         days: i64,
         force: bool,
-        now: DateTime<Utc>,
+        now: Timestamp,
     ) -> Result<String, CliError> {
-        if let Some(problem) = self.expiry.validity_error(now.timestamp()) {
+        if let Some(problem) = self.expiry.validity_error(now.as_second()) {
             return Err(CliError::usage(format!(
                 "{problem} (to replace the CA, create one in another directory and give its ca.pem to all devices)"
             )));
@@ -176,7 +181,7 @@ impl CertificateAuthority {
             )));
         }
         // A certificate must not outlive its CA.
-        let days = days.min(self.expiry.days_left(now.timestamp()));
+        let days = days.min(self.expiry.days_left(now.as_second()));
         set_validity(&mut params, now, days);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
@@ -187,7 +192,7 @@ impl CertificateAuthority {
             replace(key_file, key.serialize_pem().as_bytes(), 0o600)?;
         }
         replace(certificate_file, certificate.pem().as_bytes(), 0o644)?;
-        Ok(format!("{} ({days} days)", (now + Duration::days(days)).format("%Y-%m-%d")))
+        Ok(format!("{} ({days} days)", date_after(now, days)))
     }
 
     /// Returns the key if it matches the certificate and this CA signed the certificate.

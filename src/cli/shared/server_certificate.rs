@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
 use x509_parser::extensions::GeneralName;
 
 use super::authority::{
@@ -86,7 +86,7 @@ impl ServerCertificate {
     }
 
     /// Issues the certificate again, for `hosts` and with the same key.
-    pub fn reissue(&self, hosts: &[String], now: DateTime<Utc>) -> Result<(), CliError> {
+    pub fn reissue(&self, hosts: &[String], now: Timestamp) -> Result<(), CliError> {
         let _lock = self.lock()?;
         self.sign(hosts, DAYS_DEFAULT, now).map(drop)
     }
@@ -105,7 +105,7 @@ impl ServerCertificate {
         }
         let now = authority::now(clock)?;
         let lifetime_s = current.not_after_s - current.not_before_s;
-        let left_s = current.not_after_s - now.timestamp();
+        let left_s = current.not_after_s - now.as_second();
         // A certificate cannot outlive its CA.
         let can_extend = authority.not_after_s - current.not_after_s > DAY_S;
         // Such a certificate was issued while the clock was wrong.
@@ -119,14 +119,14 @@ impl ServerCertificate {
         self.sign(&self.hosts(), days, now).map(Some)
     }
 
-    fn sign(&self, hosts: &[String], days: i64, now: DateTime<Utc>) -> Result<String, CliError> {
+    fn sign(&self, hosts: &[String], days: i64, now: Timestamp) -> Result<String, CliError> {
         let missing = || CliError::usage(format!("{} has no {CA_FILE}; restore it", self.dir().display()));
         let authority = CertificateAuthority::load(self.dir())?.ok_or_else(missing)?;
         authority.sign(&self.files, server_params(hosts)?, days, false, now)
     }
 
     /// Creates a CA, and a certificate with a new key. Nothing uses them until [`Self::commit_new_ca`].
-    pub fn prepare_new_ca(&self, hosts: &[String], now: DateTime<Utc>) -> Result<CaCertificate, CliError> {
+    pub fn prepare_new_ca(&self, hosts: &[String], now: Timestamp) -> Result<CaCertificate, CliError> {
         let dir = self.dir().join(PREPARED_DIR);
         let prepared = CertificateFiles::named(&dir, "server");
         CertificateAuthority::create(&dir, now)?.sign(&prepared, server_params(hosts)?, DAYS_DEFAULT, true, now)?;

@@ -1,6 +1,6 @@
 //! UTC timestamps with nanosecond precision, formatted as RFC 3339 as CloudEvents requires. `[pure]`
 
-use chrono::{DateTime, SecondsFormat};
+use jiff::civil::{DateTime, date};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Extension attribute that preserves the sender's original timestamp when it is not usable as the event time.
@@ -28,6 +28,9 @@ pub const CLOCK_ATTRIBUTES: [&str; 4] = [CLOCK, ORIGINAL_TIME, RECEIVED_TIME, WI
 /// Start of the year 1900 in milliseconds since the Unix epoch. ClickHouse cannot store earlier times.
 const EVENT_TIME_MS_MIN: i64 = -2_208_988_800_000;
 
+/// The start of Unix time. Dates reach the end of the year 9999, which `jiff::Timestamp` does not.
+pub const UNIX_START: DateTime = date(1970, 1, 1).at(0, 0, 0, 0);
+
 /// Nanoseconds since the Unix epoch, which covers the years 1678 to 2262.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(i64);
@@ -35,7 +38,7 @@ pub struct Timestamp(i64);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimeError {
     #[error("time {text:?} is not an RFC 3339 time such as 2026-01-31T12:00:00Z: {reason}")]
-    Malformed { text: String, reason: chrono::ParseError },
+    Malformed { text: String, reason: &'static str },
     #[error("time {0:?} is outside the years 1678 to 2262")]
     OutOfRange(String),
 }
@@ -60,10 +63,15 @@ impl Timestamp {
     }
 
     /// Parses an RFC 3339 time with any UTC offset. The error message is meant for the sender.
+    ///
+    /// The parser of jiff 1.1 has other rules: it accepts much of ISO 8601, and rejects fractions of over nine digits.
     pub fn parse(text: &str) -> Result<Self, TimeError> {
-        let time = DateTime::parse_from_rfc3339(text)
-            .map_err(|reason| TimeError::Malformed { text: text.to_owned(), reason })?;
-        time.timestamp_nanos_opt().map(Self).ok_or_else(|| TimeError::OutOfRange(text.to_owned()))
+        let malformed = |reason| TimeError::Malformed { text: text.to_owned(), reason };
+        let (local_s, rest) = parse_seconds(text).ok_or_else(|| malformed("the date or time of day is invalid"))?;
+        let (fraction_ns, rest) = parse_fraction(rest).ok_or_else(|| malformed("no digit follows the point"))?;
+        let offset_s = parse_offset(rest).ok_or_else(|| malformed("it must end in Z or an offset such as +01:00"))?;
+        let ns = i128::from(local_s - offset_s) * 1_000_000_000 + i128::from(fraction_ns);
+        i64::try_from(ns).map(Self).map_err(|_| TimeError::OutOfRange(text.to_owned()))
     }
 
     /// Converts `count` units of `unit_ns` nanoseconds since the Unix epoch into the time of an event. Returns `None`
@@ -89,8 +97,14 @@ impl Timestamp {
 
 impl std::fmt::Display for Timestamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let time = DateTime::from_timestamp_nanos(self.0);
-        f.write_str(&time.to_rfc3339_opts(SecondsFormat::AutoSi, true))
+        let time = jiff::Timestamp::from_nanosecond(self.0.into()).map_err(|_| std::fmt::Error)?;
+        let digits = match self.0 % 1_000_000_000 {
+            0 => 0,
+            ns if ns % 1_000_000 == 0 => 3,
+            ns if ns % 1_000 == 0 => 6,
+            _ => 9,
+        };
+        write!(f, "{time:.digits$}")
     }
 }
 
@@ -106,6 +120,53 @@ impl<'de> Deserialize<'de> for Timestamp {
     }
 }
 
+/// Parses a leading `2026-01-31T12:00:00`. Returns its Unix seconds as if it were in UTC, and the remaining text.
+fn parse_seconds(text: &str) -> Option<(i64, &str)> {
+    let (start, rest) = text.split_at_checked(19)?;
+    let bytes = start.as_bytes();
+    if [bytes[4], bytes[7], bytes[13], bytes[16]] != *b"--::" || !matches!(bytes[10], b'T' | b't' | b' ') {
+        return None;
+    }
+    let field = |at| two_digits(bytes, at);
+    let year = 100 * i16::from(field(0)?) + i16::from(field(2)?);
+    let minute = DateTime::new(year, field(5)?, field(8)?, field(11)?, field(14)?, 0, 0).ok()?;
+    // A leap second counts as the first second of the next minute.
+    let second = field(17).filter(|second| *second <= 60)?;
+    Some((minute.duration_since(UNIX_START).as_secs() + i64::from(second), rest))
+}
+
+/// Parses an optional leading `.25`. Returns its whole nanoseconds, and the remaining text.
+fn parse_fraction(text: &str) -> Option<(u32, &str)> {
+    let Some(text) = text.strip_prefix('.') else { return Some((0, text)) };
+    let length = text.bytes().take_while(u8::is_ascii_digit).count();
+    let digits = &text[..length.min(9)];
+    let value: u32 = digits.parse().ok()?;
+    Some((value * 10_u32.pow(9 - digits.len() as u32), &text[length..]))
+}
+
+/// Parses `Z` or an offset such as `+01:00` into seconds east of UTC.
+fn parse_offset(text: &str) -> Option<i64> {
+    if text == "Z" || text == "z" {
+        return Some(0);
+    }
+    // Some locales write Unicode's minus sign.
+    let bytes = text.strip_prefix(['+', '-', '\u{2212}'])?.as_bytes();
+    if bytes.len() != 5 || bytes[2] != b':' {
+        return None;
+    }
+    let hours = two_digits(bytes, 0).filter(|hours| *hours < 24)?;
+    let minutes = two_digits(bytes, 3).filter(|minutes| *minutes < 60)?;
+    let seconds = 3600 * i64::from(hours) + 60 * i64::from(minutes);
+    Some(if text.starts_with('+') { seconds } else { -seconds })
+}
+
+fn two_digits(bytes: &[u8], at: usize) -> Option<i8> {
+    match bytes.get(at..at + 2)? {
+        [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => Some((10 * (tens - b'0') + (ones - b'0')).cast_signed()),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -118,6 +179,34 @@ mod tests {
         assert_eq!(Timestamp::from_unix_ms(-1).unix_ms(), -1);
         assert!(Timestamp::parse("yesterday").unwrap_err().to_string().contains("yesterday"));
         assert!(Timestamp::parse("0001-01-01T00:00:00Z").unwrap_err().to_string().contains("1678"));
+    }
+
+    #[test]
+    fn timestamp_accepts_rfc_3339_and_no_other_iso_form() {
+        for (text, utc) in [
+            ("2026-01-31 12:00:00z", "2026-01-31T12:00:00Z"),
+            ("2026-01-31t12:00:00.0001-00:30", "2026-01-31T12:30:00.000100Z"),
+            ("2026-01-31T12:00:00.1234567899\u{2212}01:00", "2026-01-31T13:00:00.123456789Z"),
+            ("2016-12-31T23:59:60.5Z", "2017-01-01T00:00:00.500Z"),
+            ("1969-12-31T23:59:59.999Z", "1969-12-31T23:59:59.999Z"),
+        ] {
+            assert_eq!(Timestamp::parse(text).unwrap().to_string(), utc);
+        }
+        for text in [
+            "20260131T120000Z",
+            "2026-01-31T12:00Z",
+            "2026-02-29T12:00:00Z",
+            "2026-01-31T24:00:00Z",
+            "2026-01-31T12:00:61Z",
+            "2026-01-31T12:00:0ü",
+            "2026-01-31T12:00:00.Z",
+            "2026-01-31T12:00:00,5Z",
+            "2026-01-31T12:00:00+0100",
+            "2026-01-31T12:00:00+24:00",
+            "2026-01-31T12:00:00Z[UTC]",
+        ] {
+            assert!(matches!(Timestamp::parse(text), Err(TimeError::Malformed { .. })), "{text}");
+        }
     }
 
     #[test]

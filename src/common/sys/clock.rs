@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use chrono::{DateTime, Datelike as _, Timelike as _};
+use jiff::Timestamp;
+use jiff::civil::{DateTime, date};
+use jiff::tz::TimeZone;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::sys::duration::signed_millis;
@@ -49,13 +51,18 @@ pub struct LocalTime {
 impl LocalTime {
     /// Returns `unix_ms` in the machine's time zone (`TZ`, /etc/localtime), or `None` if it is not plausible.
     pub fn of(unix_ms: i64) -> Option<Self> {
-        let time = DateTime::from_timestamp_millis(unix_ms)?.with_timezone(&chrono::Local);
-        (unix_ms >= EARLIEST_MS).then(|| Self {
-            day: time.num_days_from_ce(),
-            month: 12 * time.year() + time.month0() as i32, // at most 11
-            day_of_month: time.day0() as u8,                // at most 30
-            minute: (60 * time.hour() + time.minute()) as u16, // at most 1439
-        })
+        let time = Timestamp::from_millisecond(unix_ms).ok()?;
+        (unix_ms >= EARLIEST_MS).then(|| Self::of_civil(TimeZone::system().to_datetime(time)))
+    }
+
+    fn of_civil(time: DateTime) -> Self {
+        let days_before = time.date().duration_since(date(1, 1, 1)).as_hours() / 24;
+        Self {
+            day: days_before as i32 + 1, // at most 3,652,059
+            month: 12 * i32::from(time.year()) + i32::from(time.month()) - 1,
+            day_of_month: time.day() as u8 - 1,
+            minute: 60 * time.hour() as u16 + time.minute() as u16,
+        }
     }
 }
 
@@ -346,6 +353,13 @@ pub fn describe_offset(ahead_ms: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A gateway saves these numbers with its data usage.
+    #[test]
+    fn local_days_and_months_keep_their_numbers() {
+        let time = LocalTime::of_civil(date(1970, 1, 1).at(23, 59, 0, 0));
+        assert_eq!(time, LocalTime { day: 719_163, month: 23_640, day_of_month: 0, minute: 1439 });
+    }
 
     #[test]
     fn test_clock_returns_the_time_that_was_set() {

@@ -103,7 +103,7 @@ impl ConfigErrors {
         &self.problems
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn messages(&self) -> Vec<String> {
         self.problems.iter().map(ToString::to_string).collect()
     }

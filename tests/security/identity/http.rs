@@ -12,7 +12,7 @@ use crate::support::mqtt::{Options, Reply};
 
 /// Returns the Unix time `seconds` from now.
 fn at(seconds: i64) -> i64 {
-    chrono::Utc::now().timestamp() + seconds
+    jiff::Timestamp::now().as_second() + seconds
 }
 
 fn basic(user: &str, password: &str) -> String {

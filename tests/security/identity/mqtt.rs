@@ -20,7 +20,7 @@ use crate::support::mqtt::{self, Client, Options, Reply};
 #[tokio::test(flavor = "multi_thread")]
 async fn mqtt_accepts_every_credential_type_and_denies_others_with_reason() {
     let (mut gateway, key) = gateway_with_jwt();
-    let far = chrono::Utc::now().timestamp() + 600;
+    let far = jiff::Timestamp::now().as_second() + 600;
     let signed = jwt(&key, "typed", far);
     let (new, old) = (|| Options::new("c"), || Options::v311("c"));
     for (options, reason) in [

@@ -92,7 +92,7 @@ async fn disabled_device_and_rotated_token_force_reauthentication() {
 async fn expired_token_and_revoked_certificate_end_their_connections() {
     let (mut gateway, key) = gateway_with_jwt();
     // One minute of clock skew is tolerated.
-    let soon = chrono::Utc::now().timestamp() - 60 + 6;
+    let soon = jiff::Timestamp::now().as_second() - 60 + 6;
     let token = jwt(&key, "signed", soon);
     let mut signed = gateway.client(with_password(Options::new("signed"), "", &token)).await;
     assert_eq!(publish(&mut signed, "devices/signed/x", "{}").await, 0);
@@ -207,7 +207,7 @@ async fn commands_and_retained_messages_of_revoked_operator_are_withheld() {
 #[tokio::test(flavor = "multi_thread")]
 async fn device_removed_from_file_stays_denied_until_added_again() {
     let (mut gateway, key) = gateway_with_jwt();
-    let until = chrono::Utc::now().timestamp() + 600;
+    let until = jiff::Timestamp::now().as_second() + 600;
     let certificates = ["shown", "never-listed"].map(|name| (name, gateway.certificate(name)));
     let comes = async |gateway: &Gateway, name: &str| {
         let token = format!("authorization: Bearer {}\r\n", jwt(&key, name, until));

@@ -142,8 +142,8 @@ impl Bundle {
 }
 
 fn name(now_s: u64) -> String {
-    let time = chrono::DateTime::from_timestamp(i64::try_from(now_s).unwrap_or(0), 0).unwrap_or_default();
-    format!("tidegate-support-{}", time.format("%Y%m%d-%H%M%S"))
+    let time = jiff::Timestamp::from_second(i64::try_from(now_s).unwrap_or(0)).unwrap_or_default();
+    format!("tidegate-support-{}", time.strftime("%Y%m%d-%H%M%S"))
 }
 
 fn write(bundle: &Bundle, now_s: u64) -> io::Result<Vec<u8>> {

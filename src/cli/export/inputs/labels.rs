@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use chrono::NaiveDateTime;
+use jiff::civil::DateTime;
 
 use crate::export::zone::Zone;
 use crate::shared::args::Bound;
@@ -135,7 +135,7 @@ fn line_at(csv: &[u8], position: &csv::Position) -> u64 {
 
 fn parse_time(text: &str, zone: &Zone) -> Option<Timestamp> {
     let text = text.replacen(' ', "T", 1);
-    let civil = |format| NaiveDateTime::parse_from_str(&text, format).ok();
+    let civil = |format: &str| DateTime::strptime(format, &text).ok();
     Timestamp::parse(&text)
         .ok()
         .or_else(|| zone.resolve(Bound::Civil(civil("%Y-%m-%dT%H:%M:%S%.f").or_else(|| civil("%Y-%m-%dT%H:%M"))?)).ok())
