@@ -63,7 +63,7 @@ struct Fetch<'a> {
 pub fn run(args: &FetchArgs) -> Result<(), CliError> {
     let unix_ms = |bound: Bound| bound.in_local_zone().unix_ms();
     let now_ms = Clock::system().unix_ms();
-    let range_ms = unix_ms(args.from)..args.to.map_or(Ok(now_ms), unix_ms)?;
+    let range_ms = unix_ms(args.from)..args.to.map_or(now_ms, unix_ms);
     if range_ms.is_empty() {
         return Err(CliError::usage("the range of time is empty; let --from be before --to, and in the past"));
     }
