@@ -59,7 +59,8 @@ export CARGO_PROFILE_DIST_OPT_LEVEL=s
 small='-C llvm-args=-inlinehint-threshold=100'
 # Disables zstd's pre-2016 formats, which a dependency enables and none of our senders use.
 export CFLAGS="${CFLAGS:-} -DZSTD_LEGACY_SUPPORT=0"
-build=(build --locked --profile dist --bin tidegate "${features[@]}" "${symbols[@]}")
+# Without --package, the cloud's crates would turn on features of the gateway's dependencies, such as bundled time zones.
+build=(build --locked --profile dist --package tidegate --bin tidegate "${features[@]}" "${symbols[@]}")
 linker=cc
 need python3=python3
 

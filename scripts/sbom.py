@@ -30,8 +30,8 @@ def crates(triple, features):
     """Returns the components and their direct dependencies, both by reference. The first component is the program."""
     checksums = {(name, version): checksum for name, version, checksum
                  in re.findall(r'name = "(.*)"\nversion = "(.*)"\nsource = .*\nchecksum = "(.*)"', Path("Cargo.lock").read_text())}
-    # Selects the same packages as the build, so that features are unified alike. Cargo prints one tree for each package.
-    trees = output(os.environ.get("CARGO", "cargo"), "tree", "--quiet", "--locked", "--target", triple, *features,
+    # Selects the same package as the build, so that features are unified alike.
+    trees = output(os.environ.get("CARGO", "cargo"), "tree", "--quiet", "--locked", "--package", "tidegate", "--target", triple, *features,
                    "--edges", "normal,no-proc-macro", "--prefix", "depth", "--format", " {p}|{l}")
     if not trees.startswith("0 tidegate v"):
         sys.exit(f"sbom.py: cargo tree starts with {trees[:40]!r} instead of the package tidegate")
