@@ -30,7 +30,6 @@ if [[ " $* " = *" --pulsar "* ]]; then
   need java=openjdk-17-jre-headless mvn=maven curl=curl
   bash deploy/pulsar/pulsar.sh fetch
 fi
-echo "demo: building (the first build takes 4 to 10 minutes on two cores)"
-# A debug build is faster to compile.
-cargo build --locked --package tidegate --package tidegate-demo --bins
-exec "${CARGO_TARGET_DIR:-target}/debug/tidegate-demo" --tidegate "${CARGO_TARGET_DIR:-target}/debug/tidegate" "$@"
+echo "demo: building; the first build takes several minutes"
+cargo build --locked --bin tidegate --example demo
+exec "${CARGO_TARGET_DIR:-target}/debug/examples/demo" "$@"

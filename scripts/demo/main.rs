@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use broker::Broker;
 use clap::Parser;
+use tidegate_support::binary;
 use tidegate_support::http_devices::{HttpDevices, Plan, simulated};
 use tidegate_support::oracle::{Verdict, judge};
 use tidegate_support::process::Tidegate;
@@ -29,9 +30,6 @@ const DRAIN_MAX: Duration = Duration::from_secs(180);
 #[derive(Parser)]
 #[command(name = "demo", about = "Run an edge, a cloud process, a broker and 50 devices, and inject two faults midway")]
 struct Options {
-    /// Path of the tidegate binary
-    #[arg(long, value_name = "FILE")]
-    tidegate: PathBuf,
     /// Use Apache Pulsar instead of the embedded broker
     #[arg(long)]
     pulsar: bool,
@@ -136,8 +134,7 @@ fn start(options: &Options) -> Result<System, String> {
     std::fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     let dir = dir.canonicalize().map_err(|e| e.to_string())?;
     say(if options.pulsar { "starting Apache Pulsar" } else { "starting the embedded broker" });
-    let broker =
-        if options.pulsar { Broker::pulsar(&dir, !options.exit)? } else { Broker::embedded(&options.tidegate, &dir) };
+    let broker = if options.pulsar { Broker::pulsar(&dir, !options.exit)? } else { Broker::embedded(binary(), &dir) };
     let events_dir = dir.join("events");
     let (pulsar, admin) = (broker.service_url(), broker.admin_url());
     let cloud_toml = format!(
@@ -151,14 +148,14 @@ fn start(options: &Options) -> Result<System, String> {
     std::fs::write(&provision, &cloud_toml).map_err(|e| e.to_string())?;
     say("creating the tenant, namespaces, topics and subscription (tidegate broker provision)");
     let provision = provision.to_string_lossy().into_owned();
-    succeed(&options.tidegate, &["broker", "provision", "--config", &provision])?;
+    succeed(binary(), &["broker", "provision", "--config", &provision])?;
     say("starting the cloud process, and letting the edge join");
-    let mut cloud = start_cloud(&options.tidegate, &dir, &cloud_toml)?;
+    let mut cloud = start_cloud(binary(), &dir, &cloud_toml)?;
     cloud.wait_ready(START_MAX);
-    let token = succeed(&options.tidegate, &["gateways", "token", "create", "--config", cloud.config()])?;
+    let token = succeed(binary(), &["gateways", "token", "create", "--config", cloud.config()])?;
     let (edge_file, http) = Tidegate::write_config("edge", &dir, &edge_toml);
-    succeed(&options.tidegate, &["join", token.trim(), "--config", &edge_file.to_string_lossy()])?;
-    let mut edge = Tidegate::start_with_file(&options.tidegate, "edge", edge_file, http);
+    succeed(binary(), &["join", token.trim(), "--config", &edge_file.to_string_lossy()])?;
+    let mut edge = Tidegate::start_with_file(binary(), "edge", edge_file, http);
     edge.wait_ready(START_MAX);
     Ok(System { broker, edge, cloud, events_dir })
 }
