@@ -53,11 +53,12 @@ impl Plant {
         self.server.succeed(&words(line)).trim().to_owned()
     }
 
-    /// Runs a command that must fail, and print `text`.
+    /// Runs a command that must fail and print `text`, and returns all that it printed.
     #[track_caller]
-    pub fn fails(&self, line: &str, text: &str) {
+    pub fn fails(&self, line: &str, text: &str) -> String {
         let (code, output) = self.run(line);
         assert!(code != 0 && output.contains(text), "tidegate {line}: exit code {code}\n{output}");
+        output
     }
 
     /// Repeats a command until it prints `text`, and returns all that it printed. The width of spaces does not count.

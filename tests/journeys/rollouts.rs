@@ -1,8 +1,7 @@
 //! An operator sets up, configures, diagnoses and upgrades gateways, and never logs in to one.
 
 use tidegate_fleet::release::processor;
-use tidegate_support::gateway::Gateway;
-use tidegate_support::ports::free_port;
+use tidegate_support::gateway::{Gateway, post_event};
 use tidegate_support::process::release_script;
 use tidegate_support::server::Server;
 
@@ -38,11 +37,15 @@ fn configuration_reaches_all_gateways_and_is_rolled_back() {
 fn configuration_that_cannot_deliver_is_reverted_in_the_first_wave() {
     let short_trial = "[downlink]\ntrial_timeout = '3s'";
     let mut plant = Plant::with(short_trial);
-    let _second = plant.add_gateway(short_trial);
-    let file = plant.file("press.toml", format!("[uplink]\npulsar = ['pulsar+ssl://localhost:{}']", free_port()));
-    plant.fails(&format!("config push {file} {IN_WAVES}"), "1 of 2 gateways received it, 1 failed");
-    plant.post_numbers(0..3);
-    plant.assert_stored(0..3);
+    let second = plant.add_gateway(short_trial);
+    let file = plant.file("press.toml", "[[lane]]\nname = 'telemtry'");
+    let output = plant.fails(&format!("config push {file} {IN_WAVES}"), "1 of 2 gateways received it, 1 failed");
+    assert!(output.contains("within 3 s"), "the trial must find the fault: {output}");
+
+    plant.post_numbers(0..1);
+    plant.assert_stored(0..1);
+    assert_eq!(post_event(&second.url(), "sensor-2", None, "21.5"), Some(202));
+    plant.wait_events("sensor-2", 1);
 }
 
 #[test]

@@ -80,14 +80,14 @@ fn lost_server_is_restored_and_gateways_send_what_the_backup_lacks() {
     plant.server.wait_until("/v1/status", |status| status["backup"]["complete_ms"].as_i64() > Some(now_ms));
     plant.ok("backup verify");
 
-    // The backup's disk is away while the next events arrive.
-    let away = backup.path().with_extension("away");
-    fs::rename(dir, &away).unwrap();
+    // The next events do not reach this backup.
+    plant.server.stop();
+    plant.server.set("backup.dir", "'/mnt/not-mounted'");
+    plant.server.restart();
     plant.post_numbers(5..10);
     plant.assert_stored(0..10);
     plant.server.kill9();
     fs::remove_dir_all(plant.server.dir()).unwrap();
-    fs::rename(&away, dir).unwrap();
 
     let line = ["restore", dir, "--dir", plant.server.dir().to_str().unwrap()];
     let restore = |passphrase| run_with_env(binary(), &[("TIDEGATE_PASSPHRASE", passphrase)], &line);
