@@ -64,11 +64,12 @@ fn overview(top: &clap::Command) -> String {
 }
 
 fn summary(command: &clap::Command) -> String {
-    command.get_about().map(ToString::to_string).unwrap_or_default()
+    command.get_about().map(|about| about.ansi().to_string()).unwrap_or_default()
 }
 
 fn with_paragraphs(command: clap::Command) -> clap::Command {
-    let after = command.get_after_long_help().map(|text| paragraphs(&text.to_string()));
+    // The texts have no styles, and a search for some to remove would slow down every start.
+    let after = command.get_after_long_help().map(|text| paragraphs(&text.ansi().to_string()));
     let command = match after {
         Some(after) => command.after_long_help(after),
         None => command,

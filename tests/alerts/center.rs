@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::support::gateway::Gateway;
 use crate::support::server::Server;
+use crate::support::web;
 
 pub const RULES: &str = "/v1/alerts/rules";
 
@@ -79,7 +80,7 @@ pub fn send(gateway: &Gateway, device: &str, data: &Value) {
         "specversion": "1.0", "id": uuid::Uuid::new_v4().to_string(), "source": "/test", "type": "reading",
         "subject": device, "data": data,
     });
-    let request = ureq::post(format!("{}/v1/events", gateway.url()));
+    let request = web::post(format!("{}/v1/events", gateway.url()));
     request.header("content-type", "application/cloudevents+json").send(event.to_string()).unwrap();
 }
 

@@ -15,6 +15,7 @@ use crate::support::mail::MailServer;
 use crate::support::ports::free_port;
 use crate::support::receiver::Receiver;
 use crate::support::site::PATIENCE;
+use crate::support::web;
 
 /// A server that is killed when dropped.
 struct ServerGuard(Child);
@@ -208,7 +209,7 @@ fn alertmanager_gets_what_fired_while_it_was_down_unless_it_is_silenced() {
     let _running = ServerGuard(command.spawn().expect("Debian: apt-get install prometheus-alertmanager"));
     let wait_active = |labels: Value| {
         eventually(&labels.to_string(), || {
-            let Ok(mut answer) = ureq::get(format!("http://{url}/api/v2/alerts")).call() else { return false };
+            let Ok(mut answer) = web::get(format!("http://{url}/api/v2/alerts")).call() else { return false };
             let alerts = answer.body_mut().read_json::<Vec<Value>>().unwrap();
             alerts.iter().map(|alert| alert["labels"].clone()).collect::<Value>() == labels
         });

@@ -11,6 +11,7 @@ use super::site::{LOCAL, next_episode, post, problems, subscribe};
 use crate::support::gateway::{Gateway, GatewayBuilder};
 use crate::support::outbox::events_in;
 use crate::support::running_time::RunningTime;
+use crate::support::web;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_storage::testing::Mount;
@@ -72,7 +73,7 @@ fn freezer_whose_clock_is_an_hour_slow_fires() {
         "specversion": "1.0", "id": "1", "source": "/freezer", "type": "reading", "subject": "freezer",
         "time": time, "data": {"temp": -5},
     });
-    let request = ureq::post(format!("{}/v1/events", gateway.url())).content_type("application/cloudevents+json");
+    let request = web::post(format!("{}/v1/events", gateway.url())).content_type("application/cloudevents+json");
     request.send(event.to_string()).unwrap();
     assert_eq!(wait_firing(&mut gateway, 1)["open"][0]["since"], time);
 }
@@ -90,7 +91,7 @@ fn dead_probe_and_dead_modbus_device_are_silent_until_they_are_removed() {
     let device = "[[alert]]\nname = \"dead\"\nwhen = \"silent\"\ndevice = \"m*\"\nfor = \"3s\"\n";
     let mut gateway = with_rules(&format!("{probe}{device}{modbus}")).start();
     gateway.wait_for("to find both silent", Duration::from_secs(90), |process| {
-        ureq::post(format!("{}/v1/devices/freezer/events", process.url())).send_json(json!({"temp": null})).unwrap();
+        web::post(format!("{}/v1/devices/freezer/events", process.url())).send_json(json!({"temp": null})).unwrap();
         process.get("/v1/status").is_some_and(|status| status["alerts"]["firing"] == 2)
     });
     let summaries = |episodes: &Value| -> Vec<String> {

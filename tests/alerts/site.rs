@@ -4,12 +4,13 @@ use serde_json::Value;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, Reply};
+use crate::support::web;
 
 /// The topic below which the episodes of local rules are retained.
 pub const LOCAL: &str = "$SYS/tidegate/alerts/local";
 
 pub fn post(gateway: &Gateway, device: &str, data: &Value) {
-    ureq::post(format!("{}/v1/devices/{device}/events", gateway.url())).send_json(data).unwrap();
+    web::post(format!("{}/v1/devices/{device}/events", gateway.url())).send_json(data).unwrap();
 }
 
 pub async fn subscribe(gateway: &Gateway, filter: &str) -> Client {

@@ -11,7 +11,6 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::stored_in;
 use crate::support::files::read_events;
@@ -22,6 +21,7 @@ use crate::support::models::noise;
 use crate::support::oracle::judge;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
+use crate::support::{binary, web};
 use crate::support::{topic, wait_for_count};
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_pulsar::names;
@@ -246,7 +246,7 @@ impl Server {
         pulsar.proxy().slow(256 << 10);
         let command = KillGuard(migrate(pulsar, &["--config", &self.path("cloud.toml")]).spawn().unwrap());
         let url = format!("{}/admin/v2/persistent/{TENANT}/models/pack-press-1/stats", pulsar.admin_url());
-        let stats = || ureq::get(&url).call().ok()?.body_mut().read_json::<Value>().ok();
+        let stats = || web::get(&url).call().ok()?.body_mut().read_json::<Value>().ok();
         wait_for_count("messages of the model", 1, || stats().and_then(|s| s["msgInCounter"].as_u64()).unwrap_or(0));
         drop(command);
         pulsar.proxy().slow(0);

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
 use crate::support::joining::{fake_token, start_gateway};
 use crate::support::lane_producer::PARTITIONS;
 use crate::support::process::{Tidegate, run};
 use crate::support::uplink::{InProcessUplink, config};
+use crate::support::{binary, web};
 use crate::support::{eventually, setup, topic};
 use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
@@ -21,7 +21,7 @@ const WITHIN: Duration = Duration::from_secs(90);
 
 fn post(edge: &Tidegate, numbers: std::ops::Range<u64>) {
     for n in numbers {
-        let request = ureq::post(format!("{}/v1/devices/d{}/events", edge.url(), n % 5));
+        let request = web::post(format!("{}/v1/devices/d{}/events", edge.url(), n % 5));
         request.content_type("application/json").send(json!({ "n": n }).to_string()).unwrap();
     }
 }

@@ -13,6 +13,7 @@ use crate::support::certificates::certificates;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 use crate::support::tokens::{authentication, token};
+use crate::support::web;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -129,12 +130,12 @@ fn a_running_gateway_is_not_disturbed(secured: &SecuredBroker) {
     let mut edge = Tidegate::start(binary(), "edge", dir.path(), &secured.gateway());
     edge.wait_ready(WITHIN);
     let url = edge.url();
-    let post = || ureq::post(format!("{url}/v1/devices/a/events")).content_type("application/json").send("7").unwrap();
+    let post = || web::post(format!("{url}/v1/devices/a/events")).content_type("application/json").send("7").unwrap();
     post();
     edge.wait_drained(WITHIN);
     let running = std::fs::read_to_string(dir.path().join("edge.toml")).unwrap();
     let connects = || {
-        let metrics = ureq::get(format!("{url}/metrics")).call().unwrap().body_mut().read_to_string().unwrap();
+        let metrics = web::get(format!("{url}/metrics")).call().unwrap().body_mut().read_to_string().unwrap();
         metrics.lines().find(|line| line.starts_with("tidegate_uplink_connects_total")).unwrap().to_owned()
     };
     let before = connects();

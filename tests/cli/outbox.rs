@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::binary;
 use crate::support::process::{Tidegate, run};
+use crate::support::web;
 
 const LANES: &str = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"telemetry\"\n";
 
@@ -40,7 +41,7 @@ fn outbox_export_and_import_move_events_to_another_gateway_once() {
     edge.wait_ready(Duration::from_secs(30));
     let post = |path: &str, body: &str| {
         let url = format!("{}/v1/devices/{path}", edge.url());
-        ureq::post(url).header("content-type", "application/x-ndjson").send(body).unwrap();
+        web::post(url).header("content-type", "application/x-ndjson").send(body).unwrap();
     };
     let lines: String = (0..3000).map(|n| format!("{{\"n\":{n},\"x\":1.50}}\n")).collect();
     post("a/events", &lines);
@@ -109,7 +110,7 @@ fn damaged_outbox_export_names_losses_and_exports_the_rest() {
     edge.wait_ready(Duration::from_secs(30));
     for n in 0..50 {
         let url = format!("{}/v1/devices/a/events", edge.url());
-        ureq::post(url).header("content-type", "application/json").send(format!("{{\"n\":{n}}}")).unwrap();
+        web::post(url).header("content-type", "application/json").send(format!("{{\"n\":{n}}}")).unwrap();
     }
     assert_eq!(edge.terminate(Duration::from_secs(30)), Some(0));
     let store = dir.join("data/outbox/telemetry/00000000000000000001/db");

@@ -11,7 +11,7 @@ use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options};
 use crate::support::process::Tidegate;
-use crate::support::provision;
+use crate::support::{provision, web};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -33,7 +33,7 @@ impl Gateway {
     fn post_typed(&self, device: &str, ty: &str, n: u32) -> serde_json::Value {
         let url = format!("{}/v1/devices/{device}/events?type={ty}", self.process.url());
         let mut answer =
-            ureq::post(&url).header("content-type", "application/json").send(format!("{{\"n\":{n}}}")).unwrap();
+            web::post(&url).header("content-type", "application/json").send(format!("{{\"n\":{n}}}")).unwrap();
         answer.body_mut().read_json().unwrap()
     }
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::binary;
 use crate::support::ports::free_port;
+use crate::support::{binary, web};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -65,7 +65,7 @@ impl Manager {
 
 /// Posts an event and waits for the response without a timeout.
 fn post(http: &str) -> u16 {
-    let request = ureq::post(format!("http://{http}/v1/devices/d/events")).header("content-type", "application/json");
+    let request = web::post(format!("http://{http}/v1/devices/d/events")).header("content-type", "application/json");
     request.send("{\"n\":1}").unwrap().status().as_u16()
 }
 
@@ -96,7 +96,7 @@ fn systemd_is_notified_of_start_reload_watchdog_and_stop() {
 
 /// The value of a metric without labels.
 fn metric(http: &str, name: &str) -> f64 {
-    let text = ureq::get(format!("http://{http}/metrics")).call().unwrap().body_mut().read_to_string().unwrap();
+    let text = web::get(format!("http://{http}/metrics")).call().unwrap().body_mut().read_to_string().unwrap();
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     value.unwrap_or_else(|| panic!("no {name} in {text}"))
 }

@@ -12,6 +12,7 @@ use tidegate_fleet::artifact::Sha256Digest;
 
 use super::binary;
 use crate::support::process::Tidegate;
+use crate::support::web;
 
 /// Marker contained in every planted secret.
 const SECRET: &str = "s3cr3t";
@@ -87,7 +88,7 @@ fn support_bundle_contains_no_planted_secret() {
     let mut edge = Tidegate::start(binary(), "edge", dir.path(), &gateway);
     edge.wait_ready(Duration::from_secs(30));
     let secret_event = format!("\"{SECRET}-event\"");
-    ureq::post(format!("{}/v1/devices/a/events", edge.url()))
+    web::post(format!("{}/v1/devices/a/events", edge.url()))
         .content_type("application/json")
         .send(&secret_event)
         .unwrap();

@@ -4,17 +4,17 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::process::run_with_env;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
 use crate::support::site::PATIENCE;
+use crate::support::{binary, web};
 
 const DAY_MS: i64 = 86_400_000;
 
 fn post(gateway: &Gateway) {
-    ureq::post(format!("{}/v1/devices/oven/events", gateway.url())).send_json(json!({ "heat": 180 })).unwrap();
+    web::post(format!("{}/v1/devices/oven/events", gateway.url())).send_json(json!({ "heat": 180 })).unwrap();
 }
 
 #[test]

@@ -12,6 +12,7 @@ use crate::support::models::noise;
 use crate::support::provision::{config_for, provision};
 use crate::support::running_time::RunningTime;
 use crate::support::site::PATIENCE;
+use crate::support::web;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -22,7 +23,7 @@ fn fill(gateway: &Gateway) {
             let data = STANDARD.encode(noise(batch * 100 + n + 1, 1000));
             json!({ "specversion": "1.0", "id": format!("{batch}.{n}"), "source": "/a", "type": "b", "data": data })
         };
-        let request = ureq::post(format!("{}/v1/events", gateway.url()));
+        let request = web::post(format!("{}/v1/events", gateway.url()));
         let request = request.header("content-type", "application/cloudevents-batch+json");
         request.send((0..100).map(event).collect::<Value>().to_string()).unwrap();
     }

@@ -10,6 +10,7 @@ use crate::support::gateway::Gateway;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
 use crate::support::site::PATIENCE;
+use crate::support::web;
 use tidegate_common::event::Timestamp;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -63,7 +64,7 @@ impl Fleet {
         let first = self.posted_ms.len();
         let lines: String = (first..first + count).map(|n| format!("{}\n", json!({"n": n}))).collect();
         let before_ms = self.gateway_time.true_ms();
-        let request = ureq::post(format!("{}/v1/devices/meter/events", self.gateway.url()));
+        let request = web::post(format!("{}/v1/devices/meter/events", self.gateway.url()));
         assert_eq!(request.content_type("application/x-ndjson").send(lines).unwrap().status(), 202);
         self.posted_ms.resize(first + count, before_ms..=self.gateway_time.true_ms());
     }
@@ -201,7 +202,7 @@ fn device_whose_clock_is_an_hour_slow_is_reported() {
         })
     };
     let events = json!([event("slow", Some(Timestamp::from_unix_ms(now_ms - HOUR_MS))), event("right", None)]);
-    let request = ureq::post(format!("{}/v1/events", gateway.url())).content_type("application/cloudevents-batch+json");
+    let request = web::post(format!("{}/v1/events", gateway.url())).content_type("application/cloudevents-batch+json");
     assert_eq!(request.send(events.to_string()).unwrap().status(), 202);
 
     let devices = server.wait_until("/v1/devices", |page| page["total"] == 2);

@@ -9,6 +9,7 @@ use crate::support::gateway::{Gateway, GatewayBuilder};
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
 use crate::support::site::PATIENCE;
+use crate::support::web;
 
 const DAY_MS: i64 = 86_400_000;
 const VIEW: &str = "/v1/gateways/press-7";
@@ -77,7 +78,7 @@ impl TokenIssuer {
         let claims = json!({ "sub": "pump", "exp": expires_ms / 1000 });
         let key = self.0.serialize_der();
         let token = sign_es256(&key, &claims);
-        let agent = ureq::Agent::from(ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build());
+        let agent = ureq::Agent::from(web::config().proxy(None).http_status_as_error(false).build());
         let request = agent.post(format!("{url}/v1/devices/pump/events"));
         let request = request.header("authorization", format!("Bearer {token}"));
         request.header("content-type", "application/json").send("{}").unwrap().status().as_u16()

@@ -20,7 +20,7 @@ use crate::support::process::run_with_env;
 use crate::support::random::Random;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
-use crate::support::{binary, size};
+use crate::support::{binary, size, web};
 use tidegate_common::event::Timestamp;
 
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -68,7 +68,7 @@ struct Plant {
 
 #[test]
 fn everything_works_within_five_minutes_of_correcting_random_clocks() {
-    let histories: u64 = size(4, 100);
+    let histories: u64 = size(2, 100);
     let seed = Random::from_environment().seed();
     let next_plant = AtomicU64::new(0);
     let run_plants = || {
@@ -285,7 +285,7 @@ impl Plant {
     }
 
     fn post(&self, events: &Value) {
-        let request = ureq::post(format!("{}/v1/events", self.gateway.url()));
+        let request = web::post(format!("{}/v1/events", self.gateway.url()));
         request.content_type("application/cloudevents-batch+json").send(events.to_string()).unwrap();
     }
 

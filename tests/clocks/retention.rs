@@ -11,6 +11,7 @@ use crate::support::files::{event_files, is_parquet, read_lines};
 use crate::support::postgres::Postgres;
 use crate::support::running_time::RunningTime;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
+use crate::support::web;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const DAY_MS: i64 = 86_400_000;
@@ -52,7 +53,7 @@ impl TimedSite {
         let events_before = self.stored_events();
         self.events += 1;
         let url = format!("{}/v1/devices/oven/events", self.site.gateways[0].url());
-        ureq::post(url).send_json(json!({ "heat": self.events })).unwrap();
+        web::post(url).send_json(json!({ "heat": self.events })).unwrap();
         self.site.wait(0, "/v1/audit", |audit| audit["totals"]["delivered"] == self.events);
         let is_converted = || event_files(&self.lane()).is_ok_and(|files| files.iter().all(|file| is_parquet(file)));
         self.site.wait(0, "/v1/status", |_| self.stored_events() > events_before && is_converted());

@@ -6,7 +6,6 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::cloud::Cloud;
@@ -17,6 +16,7 @@ use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
+use crate::support::{binary, web};
 use pulsar::producer::Message;
 use serde_json::json;
 
@@ -100,7 +100,7 @@ struct Listener(BufReader<Box<dyn Read>>);
 impl Listener {
     /// Returns once the subscription is active.
     fn connect(cloud: &Cloud, path: &str) -> Self {
-        let body = ureq::get(format!("{}{path}", cloud.url())).call().unwrap().into_body();
+        let body = web::get(format!("{}{path}", cloud.url())).call().unwrap().into_body();
         let mut listener = Self(BufReader::new(Box::new(body.into_reader())));
         let mut line = String::new();
         listener.0.read_line(&mut line).unwrap();
@@ -404,7 +404,7 @@ impl Small {
             )
         };
         let body: String = (0..100).map(line).collect();
-        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
         let answer = agent
             .post(format!("{}/v1/events", self.edge.url()))
             .header("content-type", "application/x-ndjson")

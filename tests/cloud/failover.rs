@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::live_stream::client::Listener;
-use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::cloud::{Cloud, files_in};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
@@ -18,6 +17,7 @@ use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Running, Tidegate, run};
 use crate::support::random::Random;
+use crate::support::{binary, web};
 use crate::support::{eventually, setup, size, wait_for_count};
 use tidegate_pulsar::murmur;
 
@@ -27,7 +27,7 @@ const BATCH: u64 = 1000;
 const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
 
 fn stored_by(cloud: &Cloud) -> f64 {
-    let metrics = ureq::get(cloud.url() + "/metrics").call().unwrap().body_mut().read_to_string().unwrap();
+    let metrics = web::get(cloud.url() + "/metrics").call().unwrap().body_mut().read_to_string().unwrap();
     let line = metrics
         .lines()
         .find(|line| line.starts_with("tidegate_cloud_stored_total{lane=\"telemetry\",sink=\"postgres\"}"));
@@ -62,7 +62,7 @@ fn start_gateways(dir: &Path, broker: &Broker) -> Vec<Tidegate> {
 
 /// Posts the events with these numbers to a gateway, retrying until each is accepted.
 fn post(url: &str, numbers: Range<u64>) {
-    let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+    let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
     for from in numbers.clone().step_by(BATCH as usize) {
         let event = |n: u64| {
             json!({

@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::site::{CloudOptions, Site};
+use crate::support::web;
 
 /// Only a cause other than time can end a wait of this length within a test.
 const METERED: &str = "[uplink]\nprofile = \"metered\"\nlinger = \"10min\"\n";
@@ -14,7 +15,7 @@ fn post_lingering(gateway: &mut Gateway, events: u64) {
     let link = |status: &Value| status["lanes"][0]["link"].clone();
     gateway.wait_status("an idle lane", |s| link(s)["state"] == "up" && s["lanes"][0]["backlog_events"] == 0);
     for n in 0..events {
-        let request = ureq::post(format!("{}/v1/devices/press/events", gateway.url()));
+        let request = web::post(format!("{}/v1/devices/press/events", gateway.url()));
         request.content_type("application/json").send(format!("{{\"n\":{n}}}")).unwrap();
     }
     gateway.wait_status("lingering events", |status| link(status)["lingering"] == events);

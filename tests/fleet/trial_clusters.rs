@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
-use crate::support::eventually;
 use crate::support::fake_cloud::{FakeCloud, ReportedDecision, assignment, versioned};
 use crate::support::gateway::Gateway;
 use crate::support::ports::free_ports;
 use crate::support::proxy::Proxy;
 use crate::support::site::Site;
+use crate::support::{eventually, web};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Assignment, InboxMessage, Mode, ModelAssignment, Sha256Digest};
 use tidegate_fleet::report::{ModelOutcome, Outcome};
@@ -72,7 +72,7 @@ async fn uplink_sends_no_events_to_pushed_address_of_a_different_pulsar_cluster(
     let (outcome, _, detail) = site.outcome(both).await;
     assert_eq!(outcome, Outcome::Committed, "{detail}");
     // A large event takes the lane off the control link's connection.
-    let request = ureq::post(format!("{}/v1/devices/camera/events", site.gateways[0].url()));
+    let request = web::post(format!("{}/v1/devices/camera/events", site.gateways[0].url()));
     request.content_type("application/json").send(format!("{:?}", "x".repeat(100_000))).unwrap();
     eventually("failed attempts of the lane", SOON, || proxy.refused(), |refused| *refused == 4).await;
 

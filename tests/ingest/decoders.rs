@@ -12,6 +12,7 @@ use tidegate_common::sys::hex::to_hex;
 use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options, PATIENCE, Reply, duplicate};
+use crate::support::web;
 
 const MAPPINGS: &str = "[[mapping]]\ntopic = \"spBv1.0/#\"\npayload = \"sparkplug-b\"\n\
                         [[mapping]]\ntopic = \"lines/#\"\npayload = \"influx\"\n";
@@ -35,7 +36,7 @@ impl Gateway {
 
     /// Posts `text/plain`, and returns the status and the body of the response.
     fn post_text(&self, path: &str, header: (&str, &str), body: impl AsRef<[u8]>) -> (u16, String) {
-        let request = ureq::post(format!("{}{path}", self.process.url())).config().http_status_as_error(false).build();
+        let request = web::post(format!("{}{path}", self.process.url())).config().http_status_as_error(false).build();
         let request = request.header("content-type", "text/plain; charset=utf-8").header(header.0, header.1);
         let mut response = request.send(body.as_ref()).unwrap();
         (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
@@ -300,7 +301,7 @@ fn many_fields() -> Vec<u8> {
 async fn assert_others_are_served(gateway: &Gateway, mut other: Client) {
     for _ in 0..10 {
         other.publish_and_wait("lines/other", LINES).await;
-        ureq::get(format!("{}/healthz", gateway.process.url())).call().unwrap();
+        web::get(format!("{}/healthz", gateway.process.url())).call().unwrap();
     }
     let stored = || gateway.process.get("/v1/status").unwrap()["lanes"][0]["last_seq"].as_u64().unwrap();
     assert!(stored() < 20 + FLOOD, "the flood came first");

@@ -6,9 +6,9 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
+use crate::support::{binary, web};
 use crate::support::{pulsar_client, setup, wait_for_count};
 use serde_json::{Value, json};
 
@@ -44,8 +44,7 @@ impl Reply {
 }
 
 fn call(edge: &Tidegate, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
-    let agent: ureq::Agent =
-        ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(SOON)).build().into();
+    let agent: ureq::Agent = web::config().http_status_as_error(false).timeout_global(Some(SOON)).build().into();
     let mut request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", edge.url()));
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -134,7 +133,7 @@ fn local_client_without_token_may_send_events_but_no_commands() {
     let dir = tempfile::tempdir().unwrap();
     let edge = edge(dir.path(), "");
     let plain = |method: &str, path: &str| {
-        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
         let request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", edge.url()));
         let request = request.header("content-type", "application/json").body("{\"name\":\"reboot\"}").unwrap();
         let mut answer = agent.run(request).unwrap();

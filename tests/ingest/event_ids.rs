@@ -5,12 +5,13 @@ use std::process::Command;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::Options;
+use crate::support::web;
 
 /// Sends events by HTTP and MQTT in turn, stops the gateway, and returns their IDs as numbers.
 async fn ids_of_one_run(gateway: &mut Gateway) -> Vec<u128> {
     let mut client = gateway.client(Options::v311("oven")).await;
     for _ in 0..10 {
-        ureq::post(format!("{}/v1/devices/oven/events", gateway.url())).send_json(21.5).unwrap();
+        web::post(format!("{}/v1/devices/oven/events", gateway.url())).send_json(21.5).unwrap();
         client.publish_and_wait("devices/oven/telemetry", "21.5").await;
     }
     let events = gateway.stop_and_read_events().await;

@@ -10,6 +10,7 @@ use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options};
 use crate::support::outbox::events_in;
+use crate::support::web;
 
 const MAPPINGS: &str = r#"
 [[mapping]]
@@ -55,7 +56,7 @@ async fn subject_from_a_field_needs_the_same_permission_as_one_from_a_topic() {
         client.publish_and_wait(topic, payload).await;
     }
     for (id, status) in [("press-7", 403), ("oven", 204)] {
-        let request = ureq::post(format!("{}/v1.0/publish/pubsub/one", gateway.url()));
+        let request = web::post(format!("{}/v1.0/publish/pubsub/one", gateway.url()));
         let request = request.config().http_status_as_error(false).build();
         let request = request.header("authorization", format!("Bearer {}", token("hub")));
         let body = json!({"id": id, "name": "q"}).to_string();

@@ -3,13 +3,14 @@
 use serde_json::json;
 
 use crate::support::gateway::Gateway;
+use crate::support::web;
 
 /// Unknown, repeated, empty, nameless, badly encoded and unencoded parameters.
 const FOREIGN: &str = "event=up&event=join&empty=&flag&=1&&latin=%E4%FF&%FF=%zz&list[]={a|b}&a=b=c?d;e";
 
 /// Returns the status and the body of the response.
 fn send(gateway: &Gateway, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> (u16, String) {
-    let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+    let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
     let mut request = ureq::http::Request::builder().method(method).uri(gateway.url() + path);
     for (name, value) in headers {
         request = request.header(*name, *value);

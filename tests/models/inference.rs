@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::keys::ARTIFACT;
 use crate::support::keys::key;
 use crate::support::mqtt::{Client, Options};
 use crate::support::outbox::events_in;
 use crate::support::process::{Tidegate, run};
+use crate::support::{binary, web};
 use tidegate_common::event::Event;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::hash::Hash;
@@ -120,7 +120,7 @@ impl Gateway {
              \"subject\":\"press\",\"data\":{{\"a\":{a},\"b\":{b}}}}}"
         );
         let url = format!("{}/v1/events", self.process.url());
-        ureq::post(&url).header("content-type", "application/cloudevents+json").send(body).unwrap();
+        web::post(&url).header("content-type", "application/cloudevents+json").send(body).unwrap();
     }
 
     fn wait_logged(&mut self, what: &str) {

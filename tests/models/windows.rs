@@ -16,7 +16,7 @@ use crate::support::process::run;
 use crate::support::python::python;
 use crate::support::random::Random;
 use crate::support::server::Server;
-use crate::support::{binary, size};
+use crate::support::{binary, size, web};
 use tidegate_common::event::Timestamp;
 use tidegate_models::store::active::ActiveRecord;
 
@@ -150,7 +150,7 @@ fn install(server: &Server, data_dir: &Path, link: &str, version: &str, columns:
 }
 
 fn post(url: &str, body: &str) -> Result<(), ureq::Error> {
-    ureq::post(url).header("content-type", "application/cloudevents-batch+json").send(body).map(drop)
+    web::post(url).header("content-type", "application/cloudevents-batch+json").send(body).map(drop)
 }
 
 /// A gateway waits only some seconds for its models, and then stores events without scores.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, Reply};
+use crate::support::web;
 use serde_json::{Value, json};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -12,7 +13,7 @@ const SOON: Duration = Duration::from_secs(30);
 impl Gateway {
     fn send_command(&self, command: &Value) {
         let url = format!("{}/v1/devices/d/commands", self.process.url());
-        let request = ureq::post(&url).header("content-type", "application/json");
+        let request = web::post(&url).header("content-type", "application/json");
         let sent = request.header("authorization", self.process.bearer()).send(command.to_string()).unwrap();
         assert_eq!(sent.status(), 201);
     }
@@ -42,7 +43,7 @@ impl Gateway {
             next(&mut client).await;
         }
         // A read is answered once the journal is on disk.
-        ureq::get(format!("{}/v1/devices/marker/commands?wait=0s", self.process.url())).call().unwrap();
+        web::get(format!("{}/v1/devices/marker/commands?wait=0s", self.process.url())).call().unwrap();
     }
 }
 

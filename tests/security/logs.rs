@@ -16,6 +16,7 @@ use crate::support::gateway::Gateway;
 use crate::support::mqtt::Options;
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
+use crate::support::web;
 
 /// A line break, a terminal code in both of its forms, a line separator and a change of direction.
 const FORGERY: &str = "\nFORGED\u{1b}[1m\u{9b}1m\u{2028}\u{202e}";
@@ -97,7 +98,7 @@ fn unauthenticated_client_cannot_cause_a_cloud_log_line_per_request() {
         format!("[pulsar]\nservice = \"pulsar://127.0.0.1:{port}\"\n[[sink]]\nkind = \"files\"\ndir = {events:?}\n");
     let mut cloud = Tidegate::start(binary(), "cloud", dir.path(), &config);
     let url = cloud.url();
-    cloud.wait_for("to listen", SOON, |_| ureq::get(format!("{url}/healthz")).call().is_ok());
+    cloud.wait_for("to listen", SOON, |_| web::get(format!("{url}/healthz")).call().is_ok());
     for n in 0..200 {
         let answer = ureq::delete(format!("{url}/v1/gateways/press-{n}")).call();
         assert!(matches!(answer, Err(ureq::Error::StatusCode(401 | 403 | 429))), "{answer:?}");

@@ -15,7 +15,6 @@ use tidegate_pulsar::wire::{Address, Connector, requests};
 use tokio::sync::mpsc;
 
 use crate::security::access_table;
-use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::joining::{fake_token, start_gateway};
@@ -24,6 +23,7 @@ use crate::support::python::python;
 use crate::support::server::SecuredPulsar;
 use crate::support::setup;
 use crate::support::tokens::{authentication, token};
+use crate::support::{binary, web};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -78,7 +78,7 @@ fn start(dir: &Path, gateway: &str, broker: &Broker) -> Tidegate {
 }
 
 fn post(edge: &Tidegate) {
-    let post = ureq::post(format!("{}/v1/devices/d/events", edge.url())).header("content-type", "application/json");
+    let post = web::post(format!("{}/v1/devices/d/events", edge.url())).header("content-type", "application/json");
     post.send("{}").unwrap();
 }
 

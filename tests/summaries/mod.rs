@@ -9,8 +9,8 @@ mod tables;
 use serde_json::{Value, json};
 
 use crate::alerts::center::Center;
-use crate::support::files;
 use crate::support::gateway::Gateway;
+use crate::support::{files, web};
 use tidegate_common::event::Timestamp;
 
 /// Returns a `[[summary]]` table for the devices `pump-*`.
@@ -28,7 +28,7 @@ pub fn event(device: &str, time_ms: i64, data: &Value) -> Value {
 /// Sends `events` in batches, which the gateway must accept.
 pub fn send(gateway: &Gateway, events: &[Value]) {
     for batch in events.chunks(500) {
-        let request = ureq::post(format!("{}/v1/events", gateway.url()));
+        let request = web::post(format!("{}/v1/events", gateway.url()));
         request.header("content-type", "application/cloudevents-batch+json").send(json!(batch).to_string()).unwrap();
     }
 }

@@ -11,6 +11,7 @@ use super::files::read_values;
 use super::joining::{Admission, start_cloud};
 use super::lane_producer::PARTITIONS;
 use super::process::{Tidegate, pause_since};
+use crate::web;
 
 /// Shutdown timeout, longer than the process's own.
 const STOP_MAX: Duration = Duration::from_secs(30);
@@ -132,7 +133,7 @@ impl Cloud {
 
     /// Returns the JSON at `path` regardless of status, or `None` without a response.
     pub fn get(&self, path: &str) -> Option<Value> {
-        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
         agent.get(format!("{}{path}", self.url())).call().ok()?.body_mut().read_json().ok()
     }
 

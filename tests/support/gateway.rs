@@ -19,6 +19,7 @@ use super::mqtt::{Client, Options};
 use super::outbox::events_in;
 use super::ports::free_port;
 use super::process::{Tidegate, run};
+use crate::web;
 
 /// Timeout for a start, a stop or a reload. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -313,7 +314,7 @@ impl GatewayBuilder {
 
 /// Posts `body` as an event of `device`, and returns the status, or `None` without a response.
 pub fn post_event(url: &str, device: &str, token: Option<&str>, body: &str) -> Option<u16> {
-    let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).timeout_global(Some(PATIENCE));
+    let config = web::config().proxy(None).http_status_as_error(false).timeout_global(Some(PATIENCE));
     let request = ureq::Agent::from(config.build()).post(format!("{url}/v1/devices/{device}/events"));
     let request =
         token.iter().fold(request, |request, token| request.header("authorization", format!("Bearer {token}")));

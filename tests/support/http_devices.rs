@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crate::web;
 use parking_lot::Mutex;
 
 /// Load parameters of the simulated devices.
@@ -122,11 +123,8 @@ pub fn device_name(prefix: &str, d: usize) -> String {
 
 fn device(plan: &Plan, d: usize, shared: &Shared) {
     let name = device_name(&plan.prefix, d);
-    let agent: ureq::Agent = ureq::Agent::config_builder()
-        .timeout_global(Some(Duration::from_secs(20)))
-        .http_status_as_error(false)
-        .build()
-        .into();
+    let agent: ureq::Agent =
+        web::config().timeout_global(Some(Duration::from_secs(20))).http_status_as_error(false).build().into();
     let url = format!("{}/v1/devices/{name}/events", plan.url);
     let mut mine = DeviceLedger::default();
     'events: for n in 1..=plan.events_per_device {

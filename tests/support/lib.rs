@@ -57,6 +57,7 @@ pub mod tokens;
 pub mod topic;
 pub mod trial;
 pub mod uplink;
+pub mod web;
 pub mod witness;
 
 use std::ops::Range;

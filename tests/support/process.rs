@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::ports::free_port;
+use crate::web;
 
 /// Returns `TIDEGATE_TEST_BINARY` if set, otherwise `built`. The variable can name a release build, or a script that
 /// runs a cross build in an emulator.
@@ -17,7 +18,7 @@ pub fn program(built: &Path) -> PathBuf {
 /// Returns the pause before the next look at something that has been awaited since `begun`. It grows with the wait,
 /// because each look takes processor time from what is awaited.
 pub fn pause_since(begun: Instant) -> Duration {
-    (begun.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(100))
+    (begun.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(200))
 }
 
 /// A child process that is killed when dropped.
@@ -146,6 +147,9 @@ impl Tidegate {
             .arg("--config")
             .arg(&self.config)
             .args(arguments)
+            // No test needs this machine's CA certificates, and a debug build is slow to parse them.
+            .env("SSL_CERT_FILE", "/dev/null")
+            .env_remove("SSL_CERT_DIR")
             .envs(self.env.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("log file"))
@@ -193,13 +197,12 @@ impl Tidegate {
 
     /// GET `path` as JSON; `None` when it does not answer with 200.
     pub fn get(&self, path: &str) -> Option<serde_json::Value> {
-        let agent: ureq::Agent =
-            ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(20))).build().into();
+        let agent: ureq::Agent = web::config().timeout_global(Some(Duration::from_secs(20))).build().into();
         agent.get(format!("{}{path}", self.url())).call().ok()?.body_mut().read_json().ok()
     }
 
     pub fn metrics(&self) -> String {
-        ureq::get(format!("{}/metrics", self.url())).call().unwrap().body_mut().read_to_string().unwrap()
+        web::get(format!("{}/metrics", self.url())).call().unwrap().body_mut().read_to_string().unwrap()
     }
 
     /// Returns the value of the metrics line that starts with `line`.
@@ -221,7 +224,7 @@ impl Tidegate {
     /// Waits until GET /readyz answers 200. Panics with the log's tail after `bound`.
     pub fn wait_ready(&mut self, bound: Duration) {
         let url = format!("{}/readyz", self.url());
-        self.wait_for("to become ready", bound, |_| ureq::get(&url).call().is_ok());
+        self.wait_for("to become ready", bound, |_| web::get(&url).call().is_ok());
     }
 
     /// Waits until no lane has a backlog.
@@ -235,7 +238,7 @@ impl Tidegate {
         status["lanes"].as_array()?.iter().map(|l| l["backlog_events"].as_u64()).sum()
     }
 
-    /// Polls `done` every 20 to 100 ms; panics with the log's tail after `bound` or when the process ends.
+    /// Polls `done` every 20 to 200 ms; panics with the log's tail after `bound` or when the process ends.
     pub fn wait_for(&mut self, what: &str, bound: Duration, done: impl Fn(&Self) -> bool) {
         let begun = Instant::now();
         while !done(self) {

@@ -19,6 +19,7 @@ use super::certificates::certificates;
 use super::ports::free_ports;
 use super::process::{Tidegate, run, run_with_env};
 use super::tokens;
+use crate::web;
 
 /// Timeout for a start, a stop or a state of the API. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -261,8 +262,10 @@ impl Server {
     /// Waits until the JSON at `path` satisfies `wanted`, and returns it.
     pub fn wait_until(&mut self, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let begun = std::time::Instant::now();
+        // One connection serves all looks, because a TLS handshake costs more than most pages.
+        let agent = self.agent();
         loop {
-            let page = self.get(path);
+            let page = get(&agent, &format!("{}{path}", self.url()), &self.bearer());
             if let Some(page) = page.clone().filter(&wanted) {
                 return page;
             }
@@ -305,7 +308,7 @@ impl DerefMut for Server {
 
 /// Returns a client that trusts only `ca_file`, and returns error statuses as responses.
 pub fn agent(ca_file: &Path) -> ureq::Agent {
-    let config = ureq::Agent::config_builder().tls_config(tls::web(Some(ca_file)).unwrap()).proxy(None);
+    let config = web::config().tls_config(tls::web(Some(ca_file)).unwrap()).proxy(None);
     config.http_status_as_error(false).timeout_global(Some(Duration::from_secs(20))).build().into()
 }
 

@@ -19,6 +19,7 @@ use super::joining::{Admission, fake_token, start_cloud_revoking};
 use super::keys::{ARTIFACT, CONTROLLER, ROOT, key, signed_document, write_key};
 use super::process::{Tidegate, pause_since, run};
 use super::provision::{config_for, provision};
+use crate::web;
 
 /// Timeout for any step. Only a hang exceeds it.
 pub const PATIENCE: Duration = Duration::from_secs(120);
@@ -255,5 +256,5 @@ pub fn operator_request(method: &str, url: &str, bearer: &str, content_type: &st
 }
 
 fn agent() -> ureq::Agent {
-    ureq::Agent::config_builder().http_status_as_error(false).build().into()
+    web::config().http_status_as_error(false).build().into()
 }

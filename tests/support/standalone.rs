@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::ports::free_ports;
 use crate::process::pause_since;
-use crate::{binary, scratch_dir};
+use crate::{binary, scratch_dir, web};
 
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -90,13 +90,13 @@ impl Workspace {
 
     pub fn post(&self, temperature: u32) -> Value {
         let url = format!("http://127.0.0.1:{}/v1/devices/sensor-1/events", self.ports[0]);
-        ureq::post(url).send_json(json!({ "temperature": temperature })).unwrap().body_mut().read_json().unwrap()
+        web::post(url).send_json(json!({ "temperature": temperature })).unwrap().body_mut().read_json().unwrap()
     }
 
     /// Waits until the audit counts `events` as delivered.
     pub fn wait_audited(&mut self, events: u64) {
         let url = format!("http://127.0.0.1:{}/v1/audit", self.ports[3]);
-        let audit = || ureq::get(&url).call().ok()?.body_mut().read_json::<Value>().ok();
+        let audit = || web::get(&url).call().ok()?.body_mut().read_json::<Value>().ok();
         self.wait("the audit", |_| audit().is_some_and(|audit| audit["streams"][0]["delivered"] == events));
     }
 }

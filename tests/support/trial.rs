@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::gateway::Gateway;
+use crate::web;
 use tidegate_downlink::trial::TrialRecord;
 use tidegate_downlink::trial::slots::Slots;
 
@@ -130,7 +131,7 @@ impl Device {
         let (stopped, count) = (stop.clone(), accepted.clone());
         let thread = std::thread::Builder::new().name("device".to_owned()).spawn(move || {
             let agent: ureq::Agent =
-                ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(10))).build().into();
+                web::config().timeout_global(Some(Duration::from_secs(10))).build().into();
             for n in 1_u64.. {
                 let body = format!("{{\"specversion\":\"1.0\",\"id\":\"d-{n}\",\"source\":\"d\",\"type\":\"reading\",\"data\":{{\"n\":{n}}}}}");
                 loop {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::gateway::Gateway;
 use crate::support::server::Server;
+use crate::support::web;
 use tidegate_common::sys::files;
 use tidegate_storage::testing::{FaultyDisk, Mount};
 
@@ -17,7 +18,7 @@ const EVENTS: u64 = 100;
 const MIB: u64 = 1 << 20;
 
 fn post(gateway: &Gateway, text: &str) {
-    ureq::post(format!("{}/v1/devices/sensor-1/events", gateway.url())).send_json(json!({ "text": text })).unwrap();
+    web::post(format!("{}/v1/devices/sensor-1/events", gateway.url())).send_json(json!({ "text": text })).unwrap();
 }
 
 /// Starts a gateway whose data directory is `root`.

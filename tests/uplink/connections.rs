@@ -7,11 +7,11 @@ use pulsar::message::proto::ProducerAccessMode;
 use tidegate_pulsar::wire::{Address, Connector, requests};
 
 use crate::support::broker::{Broker, Options};
-use crate::support::eventually;
 use crate::support::namespace::is_in_namespace;
 use crate::support::provision::{config_for, provision};
 use crate::support::site::Site;
 use crate::support::uplink::{InProcessUplink, config};
+use crate::support::{eventually, web};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -24,7 +24,7 @@ async fn lane_shares_the_control_links_connection_until_it_has_a_large_event() {
     let (gateway, proxy) = (&mut site.gateways[0], site.broker.proxy());
     gateway.wait_status("the control link", |status| status["downlink"]["link"]["state"] == "up");
     for (bytes, connections) in [(100, 1), (100_000, 2)] {
-        let request = ureq::post(format!("{}/v1/devices/press/events", gateway.url()));
+        let request = web::post(format!("{}/v1/devices/press/events", gateway.url()));
         request.content_type("application/json").send(format!("{:?}", "x".repeat(bytes))).unwrap();
         gateway.wait_status("delivery", |status| status["lanes"][0]["backlog_events"] == 0);
         eventually("the connections", SOON, || proxy.connections(), |open| *open == others + connections).await;

@@ -15,6 +15,7 @@ use crate::support::models::noise;
 use crate::support::namespace::is_in_namespace;
 use crate::support::provision::{config_for, provision};
 use crate::support::site::{PATIENCE, Site};
+use crate::support::web;
 
 const LIMIT: u64 = 1 << 20;
 const LIMIT_KEY: &str = "max_per_day = \"1MiB\"\n";
@@ -34,7 +35,7 @@ fn overfill(gateway: &Gateway) {
             let data = STANDARD.encode(noise(batch * 100 + n + 1, 1000));
             json!({ "specversion": "1.0", "id": format!("{batch}.{n}"), "source": "/a", "type": "b", "data": data })
         };
-        let request = ureq::post(format!("{}/v1/events", gateway.url()));
+        let request = web::post(format!("{}/v1/events", gateway.url()));
         let request = request.header("content-type", "application/cloudevents-batch+json");
         request.send((0..100).map(event).collect::<Value>().to_string()).unwrap();
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::joining::{fake_token, start_gateway};
 use crate::support::process::{Tidegate, run};
 use crate::support::uplink::{InProcessUplink, config};
+use crate::support::{binary, web};
 use crate::support::{eventually, setup, topic};
 use tidegate_config::edge::Standby;
 
@@ -100,7 +100,7 @@ fn control_link_follows_uplink_failover() {
     assert!([&east, &west].iter().all(|broker| found.contains(&format!("{} (", broker.service_url()))), "{found}");
 
     east.kill9();
-    let post = ureq::post(format!("{}/v1/devices/d/events", edge.url())).header("content-type", "application/json");
+    let post = web::post(format!("{}/v1/devices/d/events", edge.url())).header("content-type", "application/json");
     post.send("{\"n\":1}").unwrap();
     edge.wait_for("to use the second", WITHIN, |edge| is_at(edge, "west") && edge.backlog() == Some(0));
     assert_eq!(topic::read(&west.service_url(), "persistent://tidegate/telemetry/telemetry", 1)[0].data, "{\"n\":1}");

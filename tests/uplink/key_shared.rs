@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::process::Tidegate;
 use crate::support::python::python;
+use crate::support::{binary, web};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 /// All devices of a gateway go to one worker, so it takes several gateways to use several workers.
@@ -26,7 +26,7 @@ fn post(gateway: &Tidegate, name: u64, numbers: std::ops::Range<u64>) {
         json!({"specversion": "1.0", "id": n.to_string(), "source": "urn:test", "type": "reading", "subject": subject})
     };
     for part in numbers.map(event).collect::<Vec<_>>().chunks(200) {
-        let request = ureq::post(format!("{}/v1/events", gateway.url()));
+        let request = web::post(format!("{}/v1/events", gateway.url()));
         request.content_type("application/cloudevents-batch+json").send(json!(part).to_string()).unwrap();
     }
 }

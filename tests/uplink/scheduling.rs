@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::process::Tidegate;
 use crate::support::setup;
 use crate::support::uplink::{InProcessUplink, config, event};
+use crate::support::{binary, web};
 use tidegate_common::event::Event;
 use tidegate_config::edge::{Compression, Lane};
 
@@ -150,7 +150,7 @@ fn backlog_drains_within_its_predicted_time() {
             })
         };
         let events: Vec<_> = (first..first + 1000).map(event).collect();
-        let request = ureq::post(format!("{}/v1/events", edge.url()));
+        let request = web::post(format!("{}/v1/events", edge.url()));
         let request = request.header("content-type", "application/cloudevents-batch+json");
         request.send(serde_json::Value::from(events).to_string()).unwrap();
     }

@@ -17,7 +17,7 @@ use crate::support::outbox::events_in;
 use crate::support::random::Random;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
-use crate::support::size;
+use crate::support::{size, web};
 use tidegate_common::event::Timestamp;
 use tidegate_storage::testing::power_cuts::Recording;
 
@@ -75,7 +75,7 @@ impl History {
             event["time"] = json!(Timestamp::from_unix_ms(OWN_START_MS + reading.at.all * 60_000 + number).to_string());
         }
         let url = format!("{}/v1/events", self.gateway.url());
-        move || ureq::post(&url).content_type("application/cloudevents+json").send(event.to_string()).is_ok()
+        move || web::post(&url).content_type("application/cloudevents+json").send(event.to_string()).is_ok()
     }
 
     fn post(&mut self, reading: Reading) {

@@ -12,6 +12,7 @@ use pulsar::message::proto::{
 
 use super::strangers::silent_connections;
 use crate::support::broker::Broker;
+use crate::support::web;
 use tidegate_pulsar::wire::{frame, requests};
 
 const TOPIC: &str = "persistent://public/default/readings";
@@ -105,7 +106,7 @@ fn message(send: CommandSend) -> Vec<u8> {
 fn admin(broker: &Broker, method: &str, path: &str, body: &str) -> (u16, String) {
     let url = format!("{}/admin/v2/{path}", broker.admin_url());
     let request = ureq::http::Request::builder().method(method).uri(url).header("content-type", "application/json");
-    let agent = ureq::Agent::config_builder().http_status_as_error(false).build().new_agent();
+    let agent = web::config().http_status_as_error(false).build().new_agent();
     let mut response = agent.run(request.body(body).unwrap()).unwrap();
     (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
 }

@@ -8,18 +8,18 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 
 use serde_json::{Value, json};
 
-use crate::support::binary;
 use crate::support::files::read_events;
 use crate::support::ports::free_ports;
 use crate::support::standalone::{LISTEN, PATIENCE, Workspace, temporary_dir};
+use crate::support::{binary, web};
 use tidegate_storage::testing::Mount;
 
 fn post(url: &str, body: Value) -> Value {
-    ureq::post(url).send_json(body).unwrap().body_mut().read_json().unwrap()
+    web::post(url).send_json(body).unwrap().body_mut().read_json().unwrap()
 }
 
 fn get(url: &str) -> Value {
-    ureq::get(url).call().unwrap().body_mut().read_json().unwrap()
+    web::get(url).call().unwrap().body_mut().read_json().unwrap()
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn standalone_broker_requires_the_printed_token() {
     let out = workspace.read("out");
     let command = out.split_once("Token: tidegate ").unwrap().1.split_once("  #").unwrap().0;
     let token = String::from_utf8(workspace.command(command).output().unwrap().stdout).unwrap();
-    let stats = || ureq::get(format!("{url}/stats")).header("authorization", format!("Bearer {}", token.trim())).call();
+    let stats = || web::get(format!("{url}/stats")).header("authorization", format!("Bearer {}", token.trim())).call();
     stats().unwrap();
 
     workspace.stop("-INT");

@@ -13,6 +13,7 @@ use crate::support::cloud::files_in;
 use crate::support::ports::free_ports;
 use crate::support::postgres::Postgres;
 use crate::support::process::program;
+use crate::support::web;
 
 struct Standalone {
     child: Child,
@@ -39,11 +40,11 @@ impl Standalone {
     fn post(&self, events: Range<usize>) {
         let url = format!("http://{}/v1/devices/sensor/events", self.gateway);
         events
-            .for_each(|event| assert_eq!(ureq::post(&url).send_json(json!({ "event": event })).unwrap().status(), 202));
+            .for_each(|event| assert_eq!(web::post(&url).send_json(json!({ "event": event })).unwrap().status(), 202));
     }
 
     fn get(&self, path: &str) -> Result<Value, String> {
-        let response = ureq::get(format!("http://{}{path}", self.cloud)).call();
+        let response = web::get(format!("http://{}{path}", self.cloud)).call();
         response.and_then(|mut response| response.body_mut().read_json()).map_err(|e| e.to_string())
     }
 

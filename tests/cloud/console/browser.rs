@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::ports::free_port;
-use crate::support::{nodejs, size};
+use crate::support::{nodejs, size, web};
 
 /// Page timeout, generous enough for a shared machine.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -66,7 +66,7 @@ impl Browser {
         let url = format!("http://{}", SocketAddr::from(([127, 0, 0, 1], port)));
         let mut browser = Self { driver, url, profile };
         let begun = Instant::now();
-        while ureq::get(format!("{}/status", browser.url)).call().is_err() {
+        while web::get(format!("{}/status", browser.url)).call().is_err() {
             assert!(begun.elapsed() < PATIENCE, "chromedriver does not answer");
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -103,7 +103,7 @@ impl Browser {
     /// Returns WebDriver's value, or its description of the error.
     fn try_call(&self, method: &str, path: &str, body: &Value) -> Result<Value, Value> {
         let agent: ureq::Agent =
-            ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).http_status_as_error(false).build().into();
+            web::config().timeout_global(Some(PATIENCE)).http_status_as_error(false).build().into();
         let body = if method == "POST" { body.to_string() } else { String::new() };
         let request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", self.url));
         let mut answer = agent.run(request.body(body).unwrap()).unwrap();

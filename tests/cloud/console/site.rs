@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use crate::support::broker::Broker;
 use crate::support::site::CloudOptions;
 use crate::support::site::Site;
+use crate::support::web;
 
 pub fn start_site() -> Site {
     let options = CloudOptions { sink: "commit_after = \"50ms\"", ..CloudOptions::default() };
@@ -27,7 +28,7 @@ impl Site {
             "specversion": "1.0", "id": "1", "source": format!("/test/{:?}", std::time::Instant::now()),
             "type": "reading", "subject": device, "data": data,
         });
-        let answer = ureq::post(format!("{}/v1/events", self.gateways[0].url()))
+        let answer = web::post(format!("{}/v1/events", self.gateways[0].url()))
             .header("content-type", "application/cloudevents+json")
             .send(event.to_string());
         assert_eq!(answer.unwrap().status(), 202);

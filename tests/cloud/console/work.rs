@@ -13,6 +13,7 @@ use super::browser::{Browser, ENTER};
 use crate::cloud::history::now_ms;
 use crate::support::gateway::Gateway;
 use crate::support::server::Server;
+use crate::support::web;
 
 const MINUTE_MS: i64 = 60_000;
 
@@ -96,7 +97,7 @@ impl Day {
                 "specversion": "1.0", "id": content_type, "source": "/camera", "type": "picture", "subject": "camera",
                 "datacontenttype": content_type, "data_base64": STANDARD.encode(data),
             });
-            let request = ureq::post(format!("{}/v1/events", self.gateway.url()));
+            let request = web::post(format!("{}/v1/events", self.gateway.url()));
             let request = request.header("content-type", "application/cloudevents+json");
             assert_eq!(request.send(event.to_string()).unwrap().status(), 202);
         }

@@ -19,6 +19,7 @@ use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
 use crate::support::files::{event_files, is_parquet};
 use crate::support::lane_producer::PARTITIONS;
+use crate::support::web;
 use tidegate_common::event::Timestamp;
 
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -113,7 +114,7 @@ fn wait_history(cloud: &mut Cloud, events: u64) {
 
 /// Returns the lines of the NDJSON export that `query` selects, sorted.
 fn export(cloud: &Cloud, query: &str) -> Vec<String> {
-    let mut response = ureq::get(format!("{}/v1/export?format=ndjson&{query}", cloud.url())).call().unwrap();
+    let mut response = web::get(format!("{}/v1/export?format=ndjson&{query}", cloud.url())).call().unwrap();
     sorted_lines(&response.body_mut().with_config().limit(u64::MAX).read_to_string().unwrap())
 }
 

@@ -10,21 +10,22 @@ use crate::support::broker::Broker;
 use crate::support::random::Random;
 use crate::support::receiver::Receiver;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
+use crate::support::size;
 use tidegate_common::event::Timestamp;
 
 const HIGH_PRESSURE: &str = "[[alert]]\nname = \"high-pressure\"\ndevice = \"pump-*\"\nseries = \"bar\"\nabove = 3\n";
 
 #[test]
 fn after_kills_history_equals_a_rebuild_and_no_alert_is_lost() {
-    const ROUNDS: usize = 12;
     const BACKLOG: usize = 600;
+    let rounds: usize = size(4, 12);
     let (receiver, mut random, start_ms) = (Receiver::start(), Random::from_environment(), now_ms());
     let sink = "commit_after = \"50ms\"\nrotate_bytes = \"64KiB\"";
     let mut site =
         Site::with_cloud(Broker::shared(), "history-kills", CloudOptions { sink, ..CloudOptions::default() });
     site.add_gateway("press-7", "20s", HIGH_PRESSURE);
     site.configure_alerts(&[], &[receiver.entry("webhook")]);
-    for round in 0..ROUNDS {
+    for round in 0..rounds {
         // Quarters add up exactly, in whatever order.
         let old = |_| {
             let data = json!({"bar": random.below(40) as f64 / 4.0, "state": random.below(3).to_string() + "x"});
@@ -48,7 +49,7 @@ fn after_kills_history_equals_a_rebuild_and_no_alert_is_lost() {
     }
     let charts = |site: &Site| {
         // Each round has two readings of a pump, and the start and the end of its episode.
-        site.wait_history(ROUNDS * (BACKLOG + 4));
+        site.wait_history(rounds * (BACKLOG + 4));
         [12, 110, 700].map(|hours| {
             let [from, to] = [start_ms - hours * HOUR_MS, start_ms].map(Timestamp::from_unix_ms);
             site.get(0, &format!("/v1/series?device=old&from={from}&to={to}"))["series"].take()
@@ -56,8 +57,8 @@ fn after_kills_history_equals_a_rebuild_and_no_alert_is_lost() {
     };
     let kept = charts(&site);
     let counted: u64 = kept[2][0]["points"].as_array().unwrap().iter().map(|point| point[4].as_u64().unwrap()).sum();
-    assert_eq!(counted, (ROUNDS * BACKLOG) as u64, "seed {}", random.seed());
-    for round in 0..ROUNDS {
+    assert_eq!(counted, (rounds * BACKLOG) as u64, "seed {}", random.seed());
+    for round in 0..rounds {
         let is_it = |alert: &Value| {
             alert["labels"]["device"] == format!("pump-{round}")
                 && alert["status"] == "resolved"

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
+use crate::support::web;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 
@@ -71,7 +72,7 @@ impl Gateway {
             format!(r#"{{{head},"subject":{},"data":{data}}}"#, json!(device))
         };
         for batch in readings.into_iter().map(event).collect::<Vec<_>>().chunks(200) {
-            let request = ureq::post(format!("{}/v1/events", self.url()));
+            let request = web::post(format!("{}/v1/events", self.url()));
             let request = request.header("content-type", "application/cloudevents-batch+json");
             assert_eq!(request.send(format!("[{}]", batch.join(","))).unwrap().status(), 202);
         }
@@ -81,7 +82,7 @@ impl Gateway {
 impl Site {
     /// Returns the rows of the export that `query` selects. Their texts must have no commas.
     pub fn exported_readings(&self, query: &str) -> Vec<ExportedReading> {
-        let mut response = ureq::get(format!("{}/v1/export?{query}", self.clouds[0].url())).call().unwrap();
+        let mut response = web::get(format!("{}/v1/export?{query}", self.clouds[0].url())).call().unwrap();
         let csv = response.body_mut().read_to_string().unwrap();
         let to_reading = |line: &str| {
             let fields: Vec<&str> = line.split(',').collect();

@@ -12,7 +12,6 @@ use crate::support::random::Random;
 use crate::support::site::Site;
 use crate::support::size;
 
-const DEVICES: usize = 100;
 const SERIES_PER_DEVICE: usize = 10;
 const EVENTS_PER_DEVICE: usize = 40;
 /// The events arrive in rounds. History has read one round before the next is sent.
@@ -56,7 +55,7 @@ fn steps_of_random_series_equal_a_computation_from_their_export() {
     let mut random = Random::from_environment();
     let site = start_site("random-series", "");
     let start_ms = now_ms() - OLDEST_MS;
-    let devices: Vec<String> = (0..DEVICES).map(|n| format!("{}-{n:03}", ["brief", "lasting"][n % 2])).collect();
+    let devices: Vec<String> = (0..size(30, 100)).map(|n| format!("{}-{n:03}", ["brief", "lasting"][n % 2])).collect();
     let events: Vec<Event> = devices.iter().flat_map(|device| random_events(&mut random, device, start_ms)).collect();
     send_in_rounds(&site, &events);
 
@@ -82,7 +81,7 @@ fn steps_of_random_series_equal_a_computation_from_their_export() {
         assert_eq!(chart["series"].as_array().map(Vec::len), Some(SERIES_PER_DEVICE), "{chart}");
         compared_steps += compare_chart(&chart, &readings, &whole, INDIA_OFFSET_MS);
     }
-    assert!(compared_steps > 10 * DEVICES * SERIES_PER_DEVICE, "only {compared_steps} steps");
+    assert!(compared_steps > 10 * devices.len() * SERIES_PER_DEVICE, "only {compared_steps} steps");
 }
 
 fn below(random: &mut Random, bound: usize) -> usize {

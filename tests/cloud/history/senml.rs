@@ -7,6 +7,7 @@ use crate::support::broker::Broker;
 use crate::support::cloud::stored_in;
 use crate::support::mqtt::{Options, packet, text};
 use crate::support::site::{CloudOptions, Site};
+use crate::support::web;
 
 const SENML: &str = "application/senml+json";
 
@@ -19,7 +20,7 @@ fn senml_of_every_protocol_is_stored_as_json_and_drawn_with_its_base_fields() {
     let pack = json!([{"bn": "oven/", "bt": base_s, "bv": 200, "bu": "Cel", "n": "t", "v": 1.5, "t": 60}]);
 
     let post = |device: &str, content_type: &str, body: &Value| {
-        let request = ureq::post(format!("{}/v1/devices/{device}/events", gateway.url()));
+        let request = web::post(format!("{}/v1/devices/{device}/events", gateway.url()));
         request.header("content-type", content_type).send(body.to_string()).unwrap();
     };
     post("plain", SENML, &pack);

@@ -6,13 +6,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::subscribers::{site, stream_of};
-use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
 use crate::support::eventually;
 use crate::support::lane_producer::LaneProducer;
 use crate::support::process;
 use crate::support::provision::config_for;
+use crate::support::{binary, web};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_topics::{Cluster, OutgoingMessage, PipelinedWriter};
@@ -106,7 +106,7 @@ async fn replay_can_be_paused_resumed_and_stopped() {
     send(&mut gateway, 1..400).await;
     cloud.wait_delivered(2 * 399);
     let send = |method: &str, path: &str, body: Value| {
-        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
         let url = format!("{}{path}", cloud.url());
         let answer = match method {
             "DELETE" => agent.delete(url).header("authorization", cloud.bearer()).call(),

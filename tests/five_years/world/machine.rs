@@ -11,11 +11,11 @@ use tidegate_edge::upgrade::state::Stage;
 use super::disk::Disk;
 use super::{PATIENCE, processes};
 use crate::five_years::truth::{max_batch_of, name_of};
-use crate::support::binary;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, pause_since};
 use crate::support::proxy::Proxy;
 use crate::support::running_time::RunningTime;
+use crate::support::{binary, web};
 
 /// The script of a release sets this variable to its version.
 pub const RELEASE_VARIABLE: &str = "FIVE_YEARS_RELEASE";
@@ -115,7 +115,7 @@ impl Machine {
     pub fn post(&self, event: &Value) -> bool {
         let begun = Instant::now();
         loop {
-            let request = ureq::post(format!("{}/v1/events", self.process.url()));
+            let request = web::post(format!("{}/v1/events", self.process.url()));
             match request.content_type("application/cloudevents+json").send(event.to_string()) {
                 Ok(_) => return true,
                 Err(ureq::Error::StatusCode(503)) => return false,

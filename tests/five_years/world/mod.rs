@@ -16,12 +16,12 @@ use ureq::tls::TlsConfig;
 
 use self::disk::Disk;
 pub use self::machine::{Machine, RELEASE_VARIABLE};
-use crate::support::binary;
 use crate::support::files::read_lines;
 use crate::support::process::run_with_env;
 use crate::support::receiver::Receiver;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
+use crate::support::{binary, web};
 
 /// Longer than by default, because each round costs processor time.
 pub const BACKUP_INTERVAL: Duration = Duration::from_secs(180);
@@ -198,5 +198,5 @@ pub fn copy_dir(from: &Path, to: &Path) {
 fn agent_for_any_date() -> ureq::Agent {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider).disable_verification(true).build();
-    ureq::Agent::config_builder().tls_config(tls).proxy(None).timeout_global(Some(PATIENCE)).build().into()
+    web::config().tls_config(tls).proxy(None).timeout_global(Some(PATIENCE)).build().into()
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::{Site, post};
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options, Reply};
+use crate::support::web;
 
 impl Site {
     /// Waits until the devices of `gateway` have exactly these states, in the order of their names.
@@ -20,7 +21,7 @@ impl Site {
 
 /// Fetches a configuration as its device does. Returns `None` if there is none.
 pub(super) fn fetch(gateway: &Gateway, device: &str) -> Option<String> {
-    let mut response = ureq::get(format!("{}/v1/devices/{device}/config", gateway.url())).call().ok()?;
+    let mut response = web::get(format!("{}/v1/devices/{device}/config", gateway.url())).call().ok()?;
     Some(response.body_mut().read_to_string().unwrap())
 }
 
@@ -53,7 +54,7 @@ fn configuration_waits_for_gateway_and_device_and_returns_after_a_new_disk() {
     // Neither an operator nor a dashboard is the device.
     let gateway = &site.gateways[0];
     let url = format!("{}/v1/devices/c/config", gateway.url());
-    ureq::get(&url).header("authorization", gateway.bearer()).call().unwrap();
+    web::get(&url).header("authorization", gateway.bearer()).call().unwrap();
     assert_eq!(receive(gateway, "devices/+/config", 3), ["1"; 3]);
     let overwritten = ureq::put(&url).header("authorization", gateway.bearer()).send("9");
     assert!(matches!(overwritten, Err(ureq::Error::StatusCode(403))), "{overwritten:?}");
@@ -83,7 +84,7 @@ fn configuration_waits_for_gateway_and_device_and_returns_after_a_new_disk() {
     let token = site.ok("gateways replace gw-0");
     let mut new = Gateway::builder().hardware("spare").join(&token).start();
     new.wait_joined();
-    assert!(ureq::get(format!("{}/v1/devices/a/config?wait=60s", new.url())).call().is_ok());
+    assert!(web::get(format!("{}/v1/devices/a/config?wait=60s", new.url())).call().is_ok());
     site.wait_config_states("gw-0", &["fetched", "waits-for-device"]);
 
     site.ok("gateways remove gw-0");

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::{PATIENCE, Site, post};
 use crate::support::gateway::Gateway;
+use crate::support::web;
 
 #[test]
 fn devices_are_added_and_blocked_from_the_center() {
@@ -64,7 +65,7 @@ fn commands_are_sent_listed_and_cancelled_through_the_cloud() {
     let url = format!("{}/v1/devices/pump/commands/second/result", site.gateways[0].url());
     let result = std::thread::scope(|scope| {
         let waiting = scope.spawn(|| site.ok("devices command send pump stop --gateway gw-0 --id second --wait 60s"));
-        while !waiting.is_finished() && ureq::post(&url).send("{\"detail\":7}").is_err() {
+        while !waiting.is_finished() && web::post(&url).send("{\"detail\":7}").is_err() {
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
         waiting.join().unwrap()

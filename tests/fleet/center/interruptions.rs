@@ -25,7 +25,7 @@ fn upgrade_with_interruptions(mut site: Site, interrupt: impl Fn(&mut Gateway)) 
     let acknowledged = std::thread::scope(|scope| {
         let load = scope.spawn(|| {
             let is_acknowledged = |n: &u64| {
-                std::thread::sleep(Duration::from_millis(size(20, 5)));
+                std::thread::sleep(Duration::from_millis(size(50, 5)));
                 post(&url, "pump", None, &format!("{{\"n\":{n}}}")) == Some(202)
             };
             (0..).take_while(|_| !is_done.load(Ordering::Relaxed)).filter(is_acknowledged).collect::<BTreeSet<u64>>()

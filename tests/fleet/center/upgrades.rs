@@ -149,6 +149,11 @@ fn a_program_that_hangs_stops_at_the_canary_whatever_other_processes_say() {
         scope.spawn(|| claim_readiness(&name_file));
         site.expect_failure("9.0.1", "did not start within 20s");
     });
+}
+
+#[test]
+fn a_program_that_freezes_in_its_trial_stops_at_the_canary() {
+    let mut site = Site::start(2, "upgrade_trial = \"14s\"");
     site.publish("9.0.2", script("9.0.2", "(sleep 4; kill -STOP $$) &"), "");
     site.expect_failure("9.0.2", "its last lines: ");
 }

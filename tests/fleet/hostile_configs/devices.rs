@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt_devices::{self, MqttDevices};
+use crate::support::web;
 use crate::support::witness::WitnessedMessage;
 use parking_lot::Mutex;
 
@@ -165,8 +166,7 @@ impl Poster {
         let (stopped, known) = (stop.clone(), accepted.clone());
         let (url, gateway) = (format!("{url}/v1/events"), gateway.to_owned());
         let thread = std::thread::Builder::new().name("poster".to_owned()).spawn(move || {
-            let agent: ureq::Agent =
-                ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(10))).build().into();
+            let agent: ureq::Agent = web::config().timeout_global(Some(Duration::from_secs(10))).build().into();
             for n in 1_u64.. {
                 let (id, data) = (format!("{gateway}-{n}"), format!("{{\"n\":{n},\"gateway\":\"{gateway}\"}}"));
                 let post = || {

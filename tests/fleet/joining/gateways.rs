@@ -6,12 +6,12 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::binary;
 use crate::support::files::read_events;
 use crate::support::gateway::{Gateway, GatewayBuilder};
 use crate::support::process::{Tidegate, pause_since, run};
 use crate::support::server::{HOST, Server};
 use crate::support::site::PATIENCE;
+use crate::support::{binary, web};
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::join::{Greeting, JoinRefusal, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind};
 use tidegate_pulsar::names;
@@ -33,7 +33,7 @@ fn start(builder: GatewayBuilder) -> Gateway {
 fn post(gateway: &Gateway, events: usize) {
     for _ in 0..events {
         let url = format!("{}/v1/devices/sensor-1/events", gateway.url());
-        assert_eq!(ureq::post(url).content_type("application/json").send(DATA).unwrap().status(), 202);
+        assert_eq!(web::post(url).content_type("application/json").send(DATA).unwrap().status(), 202);
     }
 }
 
@@ -398,7 +398,7 @@ fn removed_gateway_loses_topics_and_permissions_and_frees_its_name() {
     let (role, superuser) = (server.role_of("press-7"), server.succeed(&["broker", "access", "token", "admin"]));
     let topics = |server: &Server| {
         let url = format!("http://127.0.0.1:{}/admin/v2/persistent/tidegate/control", server.local_port);
-        let request = ureq::get(url).header("authorization", format!("Bearer {}", superuser.trim()));
+        let request = web::get(url).header("authorization", format!("Bearer {}", superuser.trim()));
         request.call().unwrap().body_mut().read_json::<Vec<String>>().unwrap().len()
     };
     assert_eq!((topics(&server), server.has_permissions("press-7", &role)), (2, true));

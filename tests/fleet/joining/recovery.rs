@@ -19,6 +19,7 @@ use crate::support::process::{Tidegate, pause_since};
 use crate::support::proxy::Proxy;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
+use crate::support::web;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -201,7 +202,7 @@ async fn owner_has_the_gateways_back_within_a_day_of_running_time() {
         timed
             .gateway
             .wait_for("to leave the thief", PATIENCE, |process| process.log().contains("configuration reloaded"));
-        let request = ureq::post(format!("{}/v1/devices/after-return/events", timed.gateway.url()));
+        let request = web::post(format!("{}/v1/devices/after-return/events", timed.gateway.url()));
         request.header("content-type", "application/json").send("{}").unwrap();
         let last = timed.gateway.stored();
         owner.wait_until(&format!("/v1/audit?gateway={}", timed.gateway.name), |audit| {

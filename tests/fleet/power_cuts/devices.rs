@@ -20,6 +20,7 @@ use crate::support::mqtt_devices::{self, MqttDevices};
 use crate::support::mqtt_oracle::missing_downstream;
 use crate::support::mqtt_subscriber::{ReceivedMessages, Subscriber};
 use crate::support::random::Random;
+use crate::support::web;
 use tidegate_common::sys::clock::Clock;
 
 pub const FREEZER: &str = "freezer-000";
@@ -165,7 +166,7 @@ fn run_pumps(http: SocketAddr, seed: u64, acknowledged: &Mutex<Vec<Sent>>, is_st
 
 fn post_until_acknowledged(http: SocketAddr, batch: &Value) {
     let begun = Instant::now();
-    let request = || ureq::post(format!("http://{http}/v1/events")).content_type("application/cloudevents-batch+json");
+    let request = || web::post(format!("http://{http}/v1/events")).content_type("application/cloudevents-batch+json");
     while let Err(error) = request().send(batch.to_string()) {
         // After `outbox.dedup_window`, the gateway would rightly store the events again.
         assert!(begun.elapsed() < Duration::from_secs(600), "{error}");

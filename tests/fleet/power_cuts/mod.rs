@@ -29,7 +29,7 @@ use crate::alerts::crashes::oracle::RULES;
 use crate::summaries::crashes::oracle::SERIES_TABLES;
 use crate::support::ports::free_ports;
 use crate::support::random::Random;
-use crate::support::{binary, size};
+use crate::support::{binary, size, web};
 use tidegate_storage::testing::VirtualMachine;
 
 const GATEWAY: &str = "site";
@@ -133,7 +133,7 @@ impl Site {
 }
 
 fn get(port: u16, path: &str) -> Option<String> {
-    let request = ureq::get(format!("http://127.0.0.1:{port}{path}")).config().proxy(None);
+    let request = web::get(format!("http://127.0.0.1:{port}{path}")).config().proxy(None);
     let response = request.timeout_global(Some(Duration::from_secs(20))).build().call();
     response.ok()?.body_mut().read_to_string().ok()
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{SOON, binary};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
-use crate::support::{size, wait_for_count};
+use crate::support::{size, wait_for_count, web};
 
 /// Number of concurrent programs, each of which saves its keys in turn.
 const PROGRAMS: u64 = 8;
@@ -26,8 +26,7 @@ struct KeyProgress {
 
 /// Saves increasing numbers until `stop`. Each call writes two keys, which must never differ.
 fn program(url: String, id: u64, stop: Arc<AtomicBool>, saved: Arc<AtomicU64>) -> Vec<KeyProgress> {
-    let agent: ureq::Agent =
-        ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(SOON)).build().into();
+    let agent: ureq::Agent = web::config().http_status_as_error(false).timeout_global(Some(SOON)).build().into();
     let mut known = vec![KeyProgress::default(); KEYS as usize];
     for n in 1.. {
         if stop.load(Ordering::Relaxed) {

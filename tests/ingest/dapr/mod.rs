@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
+use crate::support::{binary, web};
 use crate::support::{nodejs, setup, topic};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -72,7 +72,7 @@ fn dapr_apps_have_isolated_keys_and_identities() {
     );
     let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(SOON);
-    let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+    let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
     let url = |path: &str| format!("{}/v1.0/{path}", edge.url());
     let post = |token: &str, path: &str, body: &str| {
         let request = agent.post(url(path)).header("dapr-api-token", token).content_type("application/json");

@@ -6,6 +6,7 @@ use tidegate_common::sys::clock::Clock;
 
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{Client, Options};
+use crate::support::web;
 
 const BATCH: &str = "application/cloudevents-batch+json";
 
@@ -15,7 +16,7 @@ fn start() -> Gateway {
 
 impl Gateway {
     fn post_events(&self, content_type: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value) {
-        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
         let request = agent.post(format!("{}/v1/events", self.url())).header("content-type", content_type);
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let mut answer = request.send(body).unwrap();

@@ -11,6 +11,7 @@ use crate::support::cloud::Cloud;
 use crate::support::lane_producer::PARTITIONS;
 use crate::support::python::python;
 use crate::support::raw_producer::{Checksum, RawProducer};
+use crate::support::web;
 
 /// Starts a cloud, and returns it with the first partition of its lane.
 fn start(broker: &Broker, tenant: &str, dir: &tempfile::TempDir) -> (Cloud, String) {
@@ -41,7 +42,7 @@ fn cloud_stores_each_kind_of_python_pulsar_client_message_as_one_event() {
     let sent = Command::new(python()).args([script, &broker.service_url(), &topic]).output().unwrap();
     assert!(sent.status.success(), "{sent:?}");
     wait_stored(&mut cloud, 26);
-    let request = ureq::post(format!("{}/v1/replays", cloud.url())).header("authorization", cloud.bearer());
+    let request = web::post(format!("{}/v1/replays", cloud.url())).header("authorization", cloud.bearer());
     let mut answer = request.send_json(json!({"target": "download"})).unwrap();
     let replayed = answer.body_mut().with_config().limit(64 << 20).read_to_string().unwrap();
     cloud.stop();

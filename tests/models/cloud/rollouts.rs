@@ -9,11 +9,11 @@ use tidegate_fleet::inputs::ModelInputs;
 use tidegate_fleet::manifest::{Format, Manifest};
 
 use super::site::{manifest, start_site, weights};
-use crate::support::binary;
 use crate::support::keys::ARTIFACT;
 use crate::support::keys::key;
 use crate::support::site::PATIENCE;
 use crate::support::site::Site;
+use crate::support::{binary, web};
 
 struct ModelRollouts {
     site: Site,
@@ -187,8 +187,8 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
                          \"data\":{{\"a\":20,\"b\":1}}}}"
                     );
                     let kind = "application/cloudevents+json";
-                    ureq::post(&url).header("content-type", kind).send(body).unwrap();
-                    std::thread::sleep(Duration::from_millis(20));
+                    web::post(&url).header("content-type", kind).send(body).unwrap();
+                    std::thread::sleep(Duration::from_millis(60));
                 }
             });
         }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::harness::MqttServer;
 use crate::support::mqtt::{Client, Options, Reply, packet, text};
+use crate::support::web;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_takeover_disconnects_the_first_connection_with_reason_code() {
@@ -135,7 +136,7 @@ async fn http_events_reach_local_mqtt_subscribers() {
     let mut client = Client::connect(edge.mqtt, Options::new("a")).await;
     client.subscribe("http/#", 1).await;
     let url = format!("{}/v1/devices/d-1/events?type=reading", edge.process.url());
-    tokio::task::spawn_blocking(move || ureq::post(&url).content_type("application/json").send("{}").unwrap())
+    tokio::task::spawn_blocking(move || web::post(&url).content_type("application/json").send("{}").unwrap())
         .await
         .unwrap();
     match client.next().await {

@@ -12,6 +12,7 @@ use super::harness::{SOON, binary, text, tidegate};
 use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::run;
+use crate::support::web;
 
 /// A gateway process configured by a file, with overrides from the environment.
 struct Edge(Child);
@@ -29,7 +30,7 @@ impl Edge {
             .unwrap();
         let edge = Self(child);
         let begun = Instant::now();
-        while ureq::get(format!("http://{http}/readyz")).call().is_err() {
+        while web::get(format!("http://{http}/readyz")).call().is_err() {
             assert!(begun.elapsed() < SOON, "not ready");
             thread::sleep(Duration::from_millis(50));
         }

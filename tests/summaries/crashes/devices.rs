@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::oracle::Sent;
 use crate::support::mqtt::{Options, PATIENCE, Reply, packet, parse, split, text};
 use crate::support::random::Random;
+use crate::support::web;
 use tidegate_common::event::Timestamp;
 
 /// The time at which the slow clocks start. It is years behind.
@@ -105,7 +106,7 @@ impl Request {
             return publish(mqtt, &self.events[0].event).is_ok();
         }
         let batch: Value = self.events.iter().map(|sent| sent.event.clone()).collect();
-        let request = ureq::post(format!("{url}/v1/events")).content_type("application/cloudevents-batch+json");
+        let request = web::post(format!("{url}/v1/events")).content_type("application/cloudevents-batch+json");
         request.send(batch.to_string()).is_ok()
     }
 }

@@ -11,7 +11,7 @@ use toml::{Table, Value};
 
 use super::super::process::Tidegate;
 use super::{Options, Ports, Server};
-use crate::binary;
+use crate::{binary, web};
 
 /// The limit for a start and for a stop. Both take milliseconds on an idle machine.
 const WITHIN: Duration = Duration::from_secs(60);
@@ -71,7 +71,7 @@ impl Drop for Embedded {
 /// Waits for any answer of the admin API; a broker that wants a token answers with 401.
 fn wait_ready(process: &mut Tidegate) {
     let url = format!("{}/admin/v2/clusters", process.url());
-    let ask = || ureq::get(&url).config().http_status_as_error(false).timeout_global(Some(WITHIN)).build().call();
+    let ask = || web::get(&url).config().http_status_as_error(false).timeout_global(Some(WITHIN)).build().call();
     process.wait_for("to answer", WITHIN, |_| ask().is_ok());
 }
 

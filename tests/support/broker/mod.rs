@@ -15,6 +15,7 @@ use self::embedded::Embedded;
 use self::real::Pulsar;
 use super::ports::free_ports;
 use super::proxy::Proxy;
+use crate::web;
 
 pub struct Broker {
     /// Comes first, so that the process ends before its directory is deleted. `None` if another process runs it.
@@ -288,7 +289,7 @@ impl Broker {
             "GET" => return self.get(&url),
             "DELETE" => ureq::delete(&url).force_send_body(),
             "PUT" => ureq::put(&url),
-            "POST" => ureq::post(&url),
+            "POST" => web::post(&url),
             other => panic!("method {other}"),
         };
         if let Some(token) = &self.admin_token {
@@ -303,7 +304,7 @@ impl Broker {
     }
 
     fn get(&self, url: &str) -> String {
-        let mut request = ureq::get(url);
+        let mut request = web::get(url);
         if let Some(token) = &self.admin_token {
             request = request.header("authorization", format!("Bearer {token}"));
         }

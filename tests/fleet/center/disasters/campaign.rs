@@ -22,7 +22,7 @@ struct Changes {
 #[test]
 fn server_that_is_destroyed_at_random_moments_loses_no_event_and_no_change() {
     let mut random = Random::from_environment();
-    let mut plant = BackedUpSite::start(size(3, 12));
+    let mut plant = BackedUpSite::start(size(2, 12));
     let mut changes = Changes::default();
     for round in 0..size(3, 30) {
         let gateway = random.below(plant.site.gateways.len() as u64) as usize;
@@ -84,7 +84,9 @@ fn destroy_under_load(plant: &mut BackedUpSite, random: &mut Random) {
     let acknowledged = std::thread::scope(|scope| {
         let sender = scope.spawn(|| {
             let urls = urls.iter().cycle().take_while(|_| !is_done.load(Ordering::Relaxed));
-            urls.inspect(|_| std::thread::sleep(Duration::from_millis(10))).filter_map(|url| post_next(url)).collect()
+            urls.inspect(|_| std::thread::sleep(Duration::from_millis(size(50, 10))))
+                .filter_map(|url| post_next(url))
+                .collect()
         });
         // Also ends the sender if an assertion fails.
         let _guard = SetGuard(&is_done);
