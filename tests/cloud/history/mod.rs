@@ -57,9 +57,14 @@ pub fn time_range(range_ms: &Range<i64>) -> String {
 
 pub fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
     let begun = Instant::now();
-    while !is_done() {
+    loop {
+        let looked_at = Instant::now();
+        if is_done() {
+            return;
+        }
         assert!(begun.elapsed() < PATIENCE, "still waiting for {what}");
-        std::thread::sleep(Duration::from_millis(50));
+        // A look that runs the program must leave time for what it awaits.
+        std::thread::sleep((2 * looked_at.elapsed()).clamp(Duration::from_millis(50), Duration::from_secs(1)));
     }
 }
 
