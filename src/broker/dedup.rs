@@ -196,7 +196,7 @@ mod tests {
             dedup.store(&format!("{n}.a"), 1, n, Some(2));
         }
         for n in 40_000..60_000 {
-            dedup.store(&format!("thief.{n:0500}"), 1, n, None);
+            dedup.store(&format!("thief.{}{n}", "0".repeat(495)), 1, n, None);
         }
         assert_eq!(
             ["honest.a", "honest.b", "new.a", "3.a"].map(|name| dedup.last(name)),

@@ -15,7 +15,7 @@ use tidegate_common::sys::tasks::Tasks;
 /// Interval for saving cursors. After a crash, the entries acknowledged in this time are delivered again.
 const TICK: Duration = Duration::from_millis(500);
 
-const RETENTION_EVERY: Duration = Duration::from_secs(5);
+const RETENTION_EVERY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 5 });
 
 /// Minimum pause between two searches for space, each of which looks at all topics.
 const RECLAIM_PAUSE: Duration = Duration::from_millis(10);

@@ -27,7 +27,7 @@ pub const OUTPUT_BYTES_MAX: usize = 512 << 10;
 const COPY_BYTES_MAX: usize = 1 << 10;
 
 /// Time in which a client must respond when another one asks for its place (Pulsar's default).
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 5 });
 
 /// The request ID of a command that the broker sends unasked.
 pub const UNASKED: u64 = u64::MAX;

@@ -19,7 +19,7 @@ use tidegate_common::sys::files;
 
 /// Number of retries of an unreadable sector. The pauses double, and add up to 6.3 s.
 const RETRIES_MAX: u32 = 6;
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const FIRST_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
 
 /// Name of the file that checks the disk. It exists only during the check.
 const PROBE: &str = "disk-probe";

@@ -388,7 +388,8 @@ mod tests {
         assert!(first.is_some());
         assert!(DirLock::take(dir.path()).unwrap().is_none());
         drop(first);
-        assert!(DirLock::take(dir.path()).unwrap().is_some());
+        // A process that another test is starting can hold the lock for a moment.
+        assert!(DirLock::claim(dir.path()).unwrap().is_some());
     }
 
     #[test]
@@ -401,7 +402,8 @@ mod tests {
         let lock = DirLock::take(dir.path()).unwrap();
         let LockHolder::Process(pid) = LockHolder::of(dir.path()).unwrap() else { panic!("nobody") };
         assert!(pid.is_none_or(|pid| pid == std::process::id()));
-        drop(lock);
+        // Closing is not enough while a process that another test is starting shares the file.
+        lock.unwrap()._file.unlock().unwrap();
         assert_eq!(LockHolder::of(dir.path()).unwrap(), LockHolder::Nobody);
         let locks = "1: POSIX  ADVISORY  WRITE 7 08:01:42 0 EOF\n2: -> FLOCK  ADVISORY  WRITE 8 08:01:42 0 EOF\n\
                      3: FLOCK  ADVISORY  WRITE 708 08:01:42 0 EOF\n4: FLOCK  ADVISORY  WRITE 0 08:01:43 0 EOF\n";

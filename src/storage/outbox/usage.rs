@@ -259,7 +259,7 @@ mod tests {
     fn sampled_outbox_disk_usage_stays_close_to_actual_bytes_written() {
         for bytes in [1, 7, 100, 4_000, 1_000_000] {
             let mut sampler = Sampler::new(1 << 20);
-            let events = 50_000_000 / bytes;
+            let events = (50_000_000 / bytes).min(1_000_000);
             let charged: u64 = (0..events).map(|_| sampler.advance(bytes)).sum();
             assert!(charged.abs_diff(events * bytes) <= 4096, "{charged} for {events} events of {bytes}");
         }

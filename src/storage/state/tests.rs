@@ -249,7 +249,7 @@ fn one_program_cannot_fill_the_whole_key_value_store() {
 fn key_value_store_rejects_oversized_bulk_delete_and_keeps_every_key() {
     let (keys, long) = (11_000, Arc::<str>::from("n".repeat(NAME_BYTES_MAX)));
     let write = |n: usize, action| Write {
-        key: Key { app: long.clone(), store: long.clone(), name: format!("{n:0>NAME_BYTES_MAX$}").into() },
+        key: Key { app: long.clone(), store: long.clone(), name: format!("{n:05}{}", &long[5..]).into() },
         condition: Condition::Always,
         action,
     };

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::stream::RUNS_MAX as RUNS_OF_STREAM_MAX;
 use super::*;
+use tidegate_common::testing::size;
 
 fn arrival(partition: u32) -> EventArrival {
     EventArrival { partition, at_ms: 5, is_redelivery: false }
@@ -164,12 +165,13 @@ fn audit_at_its_memory_limit_caps_gaps_tracked_for_each_new_stream() {
 
 #[test]
 fn audit_limits_streams_per_gateway() {
+    let runs = size(RUNS_OF_STREAM_MAX + 100, 2 * RUNS_OF_STREAM_MAX, STREAMS_MAX);
     let mut audit = LaneAudit::default();
     let unchecked = |audit: &mut LaneAudit| {
         let bad = |n: usize| format!("bad.{n}.c");
-        (0..STREAMS_MAX).filter(|n| audit.observe(&bad(*n), 2, arrival(0)) == Verdict::Unchecked).count()
+        (0..runs).filter(|n| audit.observe(&bad(*n), 2, arrival(0)) == Verdict::Unchecked).count()
     };
-    assert_eq!(unchecked(&mut audit), STREAMS_MAX - RUNS_OF_STREAM_MAX);
+    assert_eq!(unchecked(&mut audit), runs - RUNS_OF_STREAM_MAX);
     let mut bytes = Vec::new();
     audit.snapshot(&mut bytes);
     audit = LaneAudit::restore(&bytes).unwrap();
@@ -179,10 +181,16 @@ fn audit_limits_streams_per_gateway() {
     }
 }
 
+/// Returns an audit, and the number of streams that still fit. The shorter sizes only pretend to have the others.
+fn audit_with_room() -> (LaneAudit, usize) {
+    let room = size(1000, 1000, STREAMS_MAX);
+    (LaneAudit { open: STREAMS_MAX - room, ..LaneAudit::default() }, room)
+}
+
 #[test]
 fn events_beyond_audit_stream_limit_are_stored_unchecked() {
-    let mut audit = LaneAudit::default();
-    for i in 0..STREAMS_MAX {
+    let (mut audit, room) = audit_with_room();
+    for i in 0..room {
         audit.observe(&format!("n{i}.b.c"), 1, arrival(0));
     }
     assert_eq!(audit.observe("one.too.many", 1, arrival(0)), Verdict::Unchecked);
@@ -192,13 +200,14 @@ fn events_beyond_audit_stream_limit_are_stored_unchecked() {
 
 #[test]
 fn audit_detects_duplicates_of_new_gateway_despite_stream_flood() {
-    let mut audit = LaneAudit::default();
+    let (mut audit, room) = audit_with_room();
     let invent = |audit: &mut LaneAudit, streams: std::ops::Range<usize>| {
         streams.for_each(|i| assert_ne!(audit.observe(&format!("odd{i}.b.c"), 1, arrival(0)), Verdict::Duplicate));
     };
-    invent(&mut audit, 0..STREAMS_MAX);
+    invent(&mut audit, 0..room);
     (1..=100).for_each(|seq| assert_eq!(audit.observe("new.b.c", seq, arrival(0)), Verdict::Unchecked));
-    invent(&mut audit, STREAMS_MAX..2 * STREAMS_MAX);
+    // The flood is larger than the cache of unchecked streams.
+    invent(&mut audit, room..room + size(21_000, 21_000, STREAMS_MAX));
     assert_eq!(audit.observe("new.b.c", 100, arrival(0)), Verdict::Duplicate);
     assert_eq!(audit.observe("new.b.c", 101, arrival(0)), Verdict::Unchecked);
 }

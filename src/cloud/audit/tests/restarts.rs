@@ -7,7 +7,9 @@ use crate::stream::{PARTIAL_RUNS_KEPT, RUNS_KEPT};
 use crate::*;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
-const RESTARTS: u64 = 5_000;
+fn restarts() -> u64 {
+    size(1_100, 5_000, 5_000)
+}
 
 /// Returns the run with this number, from 1. It has the events `2 * number - 1` and `2 * number`.
 fn run(number: u64) -> RunProgress {
@@ -52,24 +54,24 @@ fn delivered_runs(count: u64) -> LaneAudit {
 
 #[test]
 fn old_reports_that_are_read_again_change_no_count() {
-    let mut audit = delivered_runs(RESTARTS);
-    for newest in (1..=RESTARTS).step_by(17).chain([RESTARTS]) {
+    let mut audit = delivered_runs(restarts());
+    for newest in (1..=restarts()).step_by(17).chain([restarts()]) {
         audit.report("g", &report(newest, 2 * newest, None));
     }
-    assert_eq!(counts(&audit), [2 * RESTARTS, 0, 0, 0, 0]);
+    assert_eq!(counts(&audit), [2 * restarts(), 0, 0, 0, 0]);
     let Summary { first, last, unknown_ends, unchecked, .. } = summary(&audit);
-    assert_eq!([first, last, unknown_ends as u64, unchecked], [1, 2 * RESTARTS, RESTARTS, 0]);
+    assert_eq!([first, last, unknown_ends as u64, unchecked], [1, 2 * restarts(), restarts(), 0]);
 }
 
 #[test]
 fn restored_old_image_repeats_no_event_and_loses_none() {
-    let mut audit = delivered_runs(RESTARTS);
+    let mut audit = delivered_runs(restarts());
     audit.report("g", &report(10, 0, None));
-    assert_eq!(counts(&audit), [2 * RESTARTS, 0, 0, 0, 0]);
+    assert_eq!(counts(&audit), [2 * restarts(), 0, 0, 0, 0]);
     (1..=10).for_each(|number| deliver(&mut audit, number, Verdict::Duplicate));
     let branch = RunProgress { id: "branch".into(), ..run(11) };
     assert_eq!([21, 22].map(|seq| send(&mut audit, &branch, seq)), [Verdict::New; 2]);
-    assert_eq!(counts(&audit), [2 * RESTARTS + 2, 0, 0, 0, 0]);
+    assert_eq!(counts(&audit), [2 * restarts() + 2, 0, 0, 0, 0]);
 }
 
 #[test]
@@ -82,16 +84,16 @@ fn retired_run_that_grows_on_another_machine_is_tracked_again() {
 #[test]
 fn events_of_offline_runs_wait_until_they_arrive() {
     let mut audit = delivered_runs(10);
-    for number in 11..=RESTARTS {
+    for number in 11..=restarts() {
         if number % 499 == 11 {
             let confirmed = 2 * (number - 1);
-            audit.report("g", &report(RESTARTS, confirmed, None));
-            assert_eq!(counts(&audit), [confirmed, 0, 2 * RESTARTS - confirmed, 0, 0]);
+            audit.report("g", &report(restarts(), confirmed, None));
+            assert_eq!(counts(&audit), [confirmed, 0, 2 * restarts() - confirmed, 0, 0]);
         }
         deliver(&mut audit, number, Verdict::New);
     }
-    audit.report("g", &report(RESTARTS, 2 * RESTARTS, None));
-    assert_eq!((counts(&audit), summary(&audit).unchecked), ([2 * RESTARTS, 0, 0, 0, 0], 0));
+    audit.report("g", &report(restarts(), 2 * restarts(), None));
+    assert_eq!((counts(&audit), summary(&audit).unchecked), ([2 * restarts(), 0, 0, 0, 0], 0));
 }
 
 #[test]
@@ -127,12 +129,12 @@ fn losses_of_retired_runs_explain_no_other_gap() {
 fn audit_rebuilt_from_stored_events_holds_thousands_of_runs() {
     let mut audit = LaneAudit::default();
     for verdict in [Verdict::New, Verdict::Duplicate] {
-        for seq in 1..=2 * RESTARTS {
+        for seq in 1..=2 * restarts() {
             let name = format!("g.{}.l", run(seq.div_ceil(2)).id);
             assert_eq!(audit.observe(&name, seq, arrival(0)), verdict);
         }
     }
-    assert_eq!(counts(&audit), [2 * RESTARTS, 0, 0, 0, 0]);
+    assert_eq!(counts(&audit), [2 * restarts(), 0, 0, 0, 0]);
 }
 
 #[test]

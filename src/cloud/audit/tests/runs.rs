@@ -149,12 +149,12 @@ fn audit_reopens_closed_stream_on_new_event_but_not_on_repeated_report() {
 
 #[test]
 fn streams_beyond_audit_limit_stay_unchecked_until_others_close() {
-    let mut audit = LaneAudit::default();
-    (0..STREAMS_MAX).for_each(|n| _ = audit.observe(&format!("odd{n}.a.l"), 1, arrival(0)));
+    let (mut audit, room) = audit_with_room();
+    (0..room).for_each(|n| _ = audit.observe(&format!("odd{n}.a.l"), 1, arrival(0)));
     let unchecked = |audit: &LaneAudit| audit.summaries().find(|(name, _)| *name == OTHERS).map(|(_, s)| s.unchecked);
     assert!(audit.report("g", &progress(&[("a", 2)], 2, &[])));
     assert_eq!((audit.observe("g.a.l", 3, arrival(0)), unchecked(&audit)), (Verdict::Unchecked, Some(3)));
-    assert_eq!(audit.apply(AuditAction::Close, |gateway| gateway.starts_with("odd")), (STREAMS_MAX as u64, 0));
+    assert_eq!(audit.apply(AuditAction::Close, |gateway| gateway.starts_with("odd")), (room as u64, 0));
     assert_eq!((audit.observe("g.a.l", 4, arrival(0)), audit.size.runs), (Verdict::New, 1));
     assert_eq!((audit.apply(AuditAction::Accept, |gateway| gateway == OTHERS), unchecked(&audit)), ((1, 3), Some(0)));
 }

@@ -380,14 +380,16 @@ mod tests {
 
     #[test]
     fn document_store_never_evicts_documents_in_use() {
+        let scope = LayerDocument::parse("", "").unwrap().scope;
+        let signer = key(1).public().id();
         let mut documents = trusting(1, 2);
         let known = |n: usize| DocumentInfo {
-            scope: LayerDocument::parse("", "").unwrap().scope,
+            scope: scope.clone(),
             sha256: Sha256Digest::of(&n.to_le_bytes()),
             version: n as u64,
             expires: None,
             bytes: 0,
-            signer: key(1).public().id(),
+            signer,
             keys: Vec::new(),
             by: String::new(),
             at_ms: 0,

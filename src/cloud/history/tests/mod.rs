@@ -179,9 +179,11 @@ fn unit_is_taken_back_and_backlog_does_not_restore_it() {
 fn each_resolution_has_minimum_mean_maximum_and_count() {
     let rig = Rig::new(Settings::default());
     let reading = |minute: i64| event("g", "d", rig.start - 40 * DAY + minute * MINUTE, json!({"bar": minute % 60}));
+    // Only the first two hours of each day, and the last ten hours, have readings.
+    let has_reading = |minute: &i64| minute % 1440 < 120 || *minute >= 40 * 1440 - 600;
     // One file has the even minutes, and one has the odd ones.
-    rig.store((0..40 * 1440).step_by(2).map(reading));
-    rig.store((1..40 * 1440).step_by(2).map(reading));
+    rig.store((0..40 * 1440).step_by(2).filter(has_reading).map(reading));
+    rig.store((1..40 * 1440).step_by(2).filter(has_reading).map(reading));
 
     for (range, step_ms, first_point) in [
         (-10 * HOUR..0, MINUTE, json!([rig.start - 10 * HOUR, 0.0, 0.0, 0.0, 1])),

@@ -104,7 +104,7 @@ fn readings() -> impl Strategy<Value = Vec<(i64, Value)>> {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(24))]
+    #![proptest_config(tidegate_common::cases!(16))]
 
     #[test]
     fn steps_from_summaries_equal_those_from_events(

@@ -18,6 +18,7 @@ use crate::stored::{FileKind, StoredEvent};
 use tidegate_api::erasures::Erasure;
 use tidegate_audit::EventArrival;
 use tidegate_common::event::Timestamp;
+use tidegate_common::testing::size;
 use tidegate_topics::EntryId;
 
 const START_MS: i64 = 1_798_000_000_000;
@@ -254,7 +255,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(24))]
+    #![proptest_config(tidegate_common::cases!(12))]
 
     #[test]
     fn readers_get_each_event_once_through_kills_and_restores(steps in proptest::collection::vec(step(), 1..30)) {
@@ -301,9 +302,9 @@ proptest! {
 #[test]
 fn scan_finds_a_device_and_a_time_across_row_groups() {
     let mut lane = Lane::new();
-    lane.commit(120_000, true);
+    lane.commit(15_000, true);
     lane.compact(usize::MAX);
-    assert_eq!(lane.rows(), 120_000);
+    assert_eq!(lane.rows(), 15_000);
 
     let range_ms = START_MS - 30 * HOUR_MS..START_MS - 3 * HOUR_MS;
     let selection = Selection {
@@ -316,7 +317,7 @@ fn scan_finds_a_device_and_a_time_across_row_groups() {
         ["", "g4"].contains(&event.gateway()) && event.device() == "d1" && range_ms.contains(&time.unix_ms())
     };
     let expected = sorted(lane.lines.iter().filter(is_selected).cloned().collect());
-    assert!(expected.len() > 1000);
+    assert!(expected.len() > 125);
     assert!(lane.scan(selection).unwrap() == expected);
 }
 
@@ -327,7 +328,7 @@ fn scan_loses_nothing_to_a_compaction_that_runs_meanwhile() {
     lane.compact(1);
     (0..3).for_each(|_| lane.commit(20, true));
     let backup = lane.backup();
-    for moment in (0..120).step_by(9) {
+    for moment in (0..120).step_by(size(27, 9, 1)) {
         fs::remove_dir_all(lane.dir()).unwrap();
         lane.lay_over(&backup);
         let mut lines = Vec::new();

@@ -30,7 +30,7 @@ pub const VERSION: &str = "1";
 pub const CHECKSUMS_KEY: &str = "tidegate.checksums";
 
 /// A query for one device reads whole row groups. Smaller ones would make the footer of a fleet's day slow to read.
-const GROUP_ROWS_MAX: usize = 32_768;
+const GROUP_ROWS_MAX: usize = if cfg!(test) { 4096 } else { 32_768 };
 const GROUP_TEXT_BYTES_MAX: usize = 12 << 20;
 /// A query decompresses whole pages.
 const PAGE_BYTES: usize = 512 << 10;

@@ -217,8 +217,9 @@ mod tests {
         let mut features = Features::new(ModelInputs::of(&["mean(v,2)"]), status.clone());
         assert_eq!(row(&mut features, "a", r#"{"v":1}"#), Err(FeatureError::Filling));
         assert_eq!(row(&mut features, "a", r#"{"v":3}"#), Ok(vec![2.0]));
-        let is_refused =
-            |n: &usize| row(&mut features, &format!("{n:01000}"), r#"{"v":1}"#) == Err(FeatureError::Limit);
+        let is_refused = |n: &usize| {
+            row(&mut features, &format!("{}{n:06}", "0".repeat(994)), r#"{"v":1}"#) == Err(FeatureError::Limit)
+        };
         let admitted = (0..100_000).find(is_refused).unwrap();
         assert_eq!(row(&mut features, "a", r#"{"v":5}"#), Ok(vec![4.0]));
         let status = status.lock();

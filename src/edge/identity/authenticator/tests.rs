@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use argon2::{Argon2, Params, PasswordHasher};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::json;
 use tidegate_common::security::jwt::issuer::sign_es256;
@@ -14,6 +15,13 @@ use tidegate_config::edge::IdentityMode;
 fn device(name: &str, password: &str) -> Device {
     let password = Some(secrets::password_hash(password.as_bytes()).unwrap());
     Device { name: name.into(), password, ..Device::default() }
+}
+
+/// Returns a device whose password takes no time to hash and to verify.
+fn cheap_device(name: &str, password: &str) -> Device {
+    let hasher = Argon2::from(Params::new(Params::MIN_M_COST, 1, 1, None).unwrap());
+    let hash = hasher.hash_password_with_salt(password.as_bytes(), &[7; 16]).unwrap();
+    Device { name: name.into(), password: Some(hash.to_string()), ..Device::default() }
 }
 
 fn file(devices: Vec<Device>) -> LoadedDevices {
@@ -60,7 +68,7 @@ async fn while_it_is_judged(gate: &Authenticator, password: &str, devices: Vec<D
 async fn unchanged_device_stays_logged_in_when_others_change() {
     let a = device("a", "right");
     let gate = gate(vec![a.clone()]);
-    let identity = while_it_is_judged(&gate, "right", vec![a, device("b", "x")]).await.unwrap();
+    let identity = while_it_is_judged(&gate, "right", vec![a, cheap_device("b", "x")]).await.unwrap();
     assert!(!identity.is_revoked() && !identity.revoked().is_cancelled());
 }
 
@@ -69,7 +77,7 @@ async fn login_during_devices_file_change_uses_the_new_file() {
     let a = device("a", "right");
     let disabled = Device { disabled: true, ..a.clone() };
     for (after, denied) in [
-        (vec![device("a", "new")], Denied::BadCredential),
+        (vec![cheap_device("a", "new")], Denied::BadCredential),
         (vec![], Denied::BadCredential),
         (vec![disabled], Denied::Disabled),
     ] {
@@ -98,7 +106,7 @@ async fn login_user_name_is_treated_as_token_only_if_known_or_token_prefixed() {
 
 #[tokio::test]
 async fn password_guesser_is_locked_out_despite_valid_logins_to_own_account() {
-    let gate = gate(vec![device("mine", "right"), device("other", "secret")]);
+    let gate = gate(vec![cheap_device("mine", "right"), cheap_device("other", "secret")]);
     let after = gate.state().policy.config.lockout_after;
     for _ in 0..after {
         gate.authenticate(shown("mine", "right")).await.unwrap();

@@ -108,7 +108,7 @@ fn five_percent_model_change_transfers_at_most_fifteen_percent() {
 /// For a repetitive model, one frame per piece compresses worse than one frame for the whole file.
 #[test]
 fn model_transfer_size_is_within_two_percent_of_whole_file_compression() {
-    let eight_bits = quantised(600_000, 2);
+    let eight_bits = quantised(size(300_000, 600_000, 600_000), 2);
     // The same weights as 32-bit floats, as many runtimes store them.
     let floats: Vec<u8> = eight_bits.iter().flat_map(|weight| (f32::from(*weight) * 0.00123).to_le_bytes()).collect();
     let eight_bits: Vec<u8> = eight_bits.iter().map(|weight| weight.to_le_bytes()[0]).collect();

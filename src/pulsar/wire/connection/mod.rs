@@ -584,7 +584,7 @@ pub async fn auth_response(credentials: &Credentials) -> Result<BaseCommand, Lin
 }
 
 /// Returns the time from tokio's clock, which tests can advance.
-fn now() -> Instant {
+pub(super) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 

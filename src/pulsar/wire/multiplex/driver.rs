@@ -18,7 +18,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::CHANNEL_BYTES;
 use super::router::{AbandonedMessages, ChannelNumber, Notice, Router};
-use crate::wire::connection::{Io, OUTPUT_BYTES_MAX, PING_AFTER, SILENCE_MAX, auth_response, check_path, poll_send};
+use crate::wire::connection::{
+    Io, OUTPUT_BYTES_MAX, PING_AFTER, SILENCE_MAX, auth_response, check_path, now, poll_send,
+};
 use crate::wire::keep_alive::{Check, KeepAlive, on_slowest_link};
 use crate::wire::{Connection, Connector, LinkError, frame};
 use tidegate_common::net::{ByteCounter, Changes, Path};
@@ -106,9 +108,9 @@ impl Driver {
             router,
             users: BTreeMap::new(),
             is_unflushed: false,
-            keep_alive: KeepAlive::new(Instant::now()),
+            keep_alive: KeepAlive::new(now()),
             unanswered_bytes: 0,
-            unused_since: Instant::now(),
+            unused_since: now(),
         }
     }
 
@@ -135,7 +137,7 @@ impl Driver {
         loop {
             while let Some(notice) = self.router.route_incoming().map_err(|e| LinkError::protocol(&self.broker, e))? {
                 match notice {
-                    Notice::Pong => drop(self.keep_alive.pong(Instant::now())),
+                    Notice::Pong => drop(self.keep_alive.pong(now())),
                     Notice::Challenge => {
                         frame::command(&mut self.router.to_broker, &auth_response(&self.connector.credentials).await?);
                     }
@@ -160,7 +162,7 @@ impl Driver {
                 () = changes.next() => check_path(self.path, &self.broker)?,
                 moved = poll_fn(|cx| self.poll_io(cx)) => moved?,
                 () = stop.cancelled(), if is_unused => {}
-                () = sleep_until(deadline.into()) => match self.keep_alive.check(Instant::now(), ping_after, silence_max) {
+                () = sleep_until(deadline.into()) => match self.keep_alive.check(now(), ping_after, silence_max) {
                     Check::Alive => {}
                     Check::Ping => self.router.ping(),
                     Check::Dead(silence) => return Err(LinkError::Silent { broker: self.broker.clone(), silence }),
@@ -234,7 +236,7 @@ impl Driver {
         }
         if ready!(poll_append(&mut user.stream, cx, &mut channel.from_user)).unwrap_or(0) == 0 {
             self.users.remove(&number);
-            self.unused_since = Instant::now();
+            self.unused_since = now();
             // A user that a data limit has paused must not pay for the pings of the others.
             if let Some(other) = self.users.values().next() {
                 self.traffic.payer = other.traffic.clone();
@@ -247,7 +249,7 @@ impl Driver {
         self.traffic.payer = user.traffic.clone();
         let bytes = self.router.route_outgoing(number).map_err(|e| LinkError::protocol(&self.broker, e))?;
         if bytes > 0 && self.unanswered_bytes == 0 {
-            self.keep_alive.forgive(Instant::now(), Duration::ZERO);
+            self.keep_alive.forgive(now(), Duration::ZERO);
         }
         self.unanswered_bytes += bytes;
         Poll::Ready(Ok(()))
@@ -266,7 +268,7 @@ impl Driver {
         if read.map_err(|error| LinkError::from_io(&self.broker, &error))? == 0 {
             return Poll::Ready(Err(LinkError::closed_by_peer(&self.broker)));
         }
-        self.keep_alive.received(Instant::now());
+        self.keep_alive.received(now());
         self.reads.fetch_add(1, Ordering::Relaxed);
         self.unanswered_bytes = 0;
         Poll::Ready(Ok(()))

@@ -182,6 +182,7 @@ async fn unanswered_ping_fails_every_channel_of_a_shared_connection() {
     let broker = Broker::bind(Duration::from_millis(50)).await;
     let (mut peer, users) = broker.two_users(&connected()).await;
     assert!(peer.next().await.ping.is_some());
+    tokio::time::pause();
     for user in users {
         let mut user = user.unwrap();
         let event = std::future::poll_fn(|cx| user.poll(cx)).await;

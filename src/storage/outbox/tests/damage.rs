@@ -72,14 +72,15 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
 #[tokio::test]
 async fn flipped_outbox_byte_loses_at_most_one_block() {
     let mut hit = 0;
-    for step in 0..32_u64 {
-        // Covers plain, compressed, encrypted and both, each with a clean and an unclean shutdown.
-        let made = if step % 8 < 2 {
-            config(&["a"])
-        } else {
-            sealed(Sealing { compress: step / 2 % 2 == 1, encrypt: step % 8 > 3 })
-        };
-        let (_dir, config) = stopped_with(step % 2 == 0, made).await;
+    // Covers plain, compressed, encrypted and both, each with a clean and an unclean shutdown.
+    let mut originals = Vec::new();
+    for kind in 0..8 {
+        let made =
+            if kind < 2 { config(&["a"]) } else { sealed(Sealing { compress: kind / 2 % 2 == 1, encrypt: kind > 3 }) };
+        originals.push(stopped_with(kind % 2 == 0, made).await);
+    }
+    for (step, (_, original)) in (0..32_u64).zip(originals.iter().cycle()) {
+        let (_dir, config) = copied(original);
         let path = stores(&config, "a")[0].join("db");
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
         let at = file.metadata().unwrap().len() * step / 32 + step;
@@ -174,8 +175,9 @@ async fn loss_log_entry_without_checksum_hides_no_event() {
 #[tokio::test]
 async fn truncated_zeroed_or_missing_segment_never_causes_sequence_reuse() {
     for clean in [true, false] {
+        let (_dir, original) = stopped(clean).await;
         for part in 0..5 {
-            let (_dir, config) = stopped(clean).await;
+            let (_dir, config) = copied(&original);
             let path = stores(&config, "a")[0].join("db");
             let file = OpenOptions::new().write(true).open(&path).unwrap();
             let len = file.metadata().unwrap().len();
@@ -183,13 +185,13 @@ async fn truncated_zeroed_or_missing_segment_never_causes_sequence_reuse() {
             let lost = check(&config, &format!("cut to {part}/5, clean {clean}")).await;
             assert!(lost > 0);
         }
-        let (_dir, config) = stopped(clean).await;
+        let (_dir, config) = copied(&original);
         let path = stores(&config, "a")[0].join("db");
         let file = OpenOptions::new().write(true).open(&path).unwrap();
         file.write_all_at(&[0; 4096], 20_000).unwrap();
         let lost = check(&config, "a zeroed page").await;
         assert!((1..40).contains(&lost), "{lost}");
-        let (_dir, config) = stopped(clean).await;
+        let (_dir, config) = copied(&original);
         fs::remove_dir_all(&stores(&config, "a")[0]).unwrap();
         assert_eq!(check(&config, "the whole store is gone").await, EVENTS);
     }

@@ -11,7 +11,8 @@ fn sequences(events: &[(Seq, Bytes)]) -> Vec<Seq> {
     events.iter().map(|e| e.0).collect()
 }
 
-#[tokio::test]
+/// Time is paused, because each `read_all` waits in vain for the last event.
+#[tokio::test(start_paused = true)]
 async fn dead_lettered_event_is_not_read_again_after_crash() {
     let (_dir, config) = config(&["a"]);
     let outbox = open(&config);

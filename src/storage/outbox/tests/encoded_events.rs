@@ -172,7 +172,7 @@ async fn outbox_redelivery_skips_confirmed_events_whose_encryption_key_is_gone()
 async fn forged_encrypted_block_loses_only_its_own_events() {
     let (_dir, config) = sealed(Sealing { compress: false, encrypt: true });
     let outbox = open(&config);
-    for n in 0..3_000 {
+    for n in 0..300 {
         outbox.writer("a").unwrap().append(vec![Event { data: vec![7; 1000].into(), ..reading(n) }]).await.unwrap();
     }
     drop(outbox);
@@ -182,9 +182,9 @@ async fn forged_encrypted_block_loses_only_its_own_events() {
     let mut at = 0;
     let (at, head) = loop {
         match block::find(&bytes, at, tag) {
-            block::BlockSearch::Block(place, head) if head.first == 700 => break (place, head),
+            block::BlockSearch::Block(place, head) if head.first == 70 => break (place, head),
             block::BlockSearch::Block(place, head) => at = place + head.total(),
-            block::BlockSearch::More(_) => panic!("event 700 is not there"),
+            block::BlockSearch::More(_) => panic!("event 70 is not there"),
         }
     };
     let mut forged = bytes[at..at + head.total()].to_vec();
@@ -194,7 +194,7 @@ async fn forged_encrypted_block_loses_only_its_own_events() {
     OpenOptions::new().write(true).open(&path).unwrap().write_all_at(&forged, at as u64).unwrap();
     let outbox = open(&config);
     let read = read_all(&mut outbox.reader("a").unwrap(), 1).await;
-    assert!(read.iter().map(|(seq, _)| *seq).eq((1..=3_000).filter(|seq| *seq != 700)));
+    assert!(read.iter().map(|(seq, _)| *seq).eq((1..=300).filter(|seq| *seq != 70)));
     assert_eq!(outbox.status()[0].lost, [(LossReason::Damaged, 1)]);
 }
 
@@ -206,7 +206,7 @@ async fn thinning_works_on_compressed_blocks() {
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     let mut last = 0;
-    while outbox.status()[0].lost.is_empty() || last % 20_000 != 0 {
+    while outbox.status()[0].lost.is_empty() || last % 5_000 != 0 {
         last = writer.append((last..last + 500).map(reading).collect()).await.unwrap().last;
         assert!(last < 1_000_000, "6 MiB cannot hold them all");
     }

@@ -17,8 +17,8 @@ const DEVICES: u64 = 7;
 
 /// Returns an event of varying length that should get sequence number `n`.
 fn event(n: u64) -> Event {
-    let mut data = format!("{n} ").into_bytes();
-    data.resize(500 + usize::try_from(n * 7919 % 1000).unwrap(), b'x');
+    let mut data = format!("{n} ");
+    data += &"x".repeat(500 + usize::try_from(n * 7919 % 1000).unwrap() - data.len());
     Event { subject: Some(format!("dev-{}", n % DEVICES)), ..ours(data) }
 }
 
@@ -271,7 +271,7 @@ async fn eviction_removes_events_of_busy_device_and_spares_quiet_one() {
         let (_dir, config) = small(on_full);
         let mut outbox = open(&config);
         let mut quiet: BTreeSet<Seq> = BTreeSet::new();
-        for round in 0..4 {
+        for round in 0..size(2, 4, 4) {
             let writer = outbox.writer("a").unwrap();
             let first = writer.append(of_device("quiet", 100)).await.unwrap().first;
             quiet.extend(first..first + 100);

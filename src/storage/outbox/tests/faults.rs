@@ -5,8 +5,9 @@ use super::*;
 use crate::native::faults;
 
 pub(super) fn event(n: u64) -> Event {
-    let mut data = format!("{n} ").into_bytes();
-    data.resize(if n.is_multiple_of(5) { 70_000 } else { 300 }, b'x');
+    let mut data = format!("{n} ");
+    let len = if n.is_multiple_of(5) { 70_000 } else { 300 };
+    data += &"x".repeat(len - data.len());
     ours(data)
 }
 

@@ -27,7 +27,8 @@ fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
     dice.below(2);
     let len = if dice.below(50) == 0 { 20_000 + dice.below(60_000) } else { dice.below(400) };
     let mut text = format!("{round} {writer} {count} {index} ");
-    text.extend((0..len).map(|i| char::from(b'a' + u8::try_from(i % 26).unwrap_or(0))));
+    let len = usize::try_from(len).unwrap();
+    text += &"abcdefghijklmnopqrstuvwxyz".repeat(len / 26 + 1)[..len];
     text.into()
 }
 

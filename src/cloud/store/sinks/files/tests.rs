@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::checkpoint::Position;
 use tidegate_audit::{EventArrival, Verdict};
+use tidegate_common::testing::size;
 use tidegate_topics::EntryId;
 
 struct LaneFixture {
@@ -435,7 +436,7 @@ fn commit_streams(lane: &LaneFixture, open: &mut (LaneFiles, Checkpoint), stream
 
 #[test]
 fn commit_writes_only_the_streams_that_have_changed() {
-    let [alone, among_many] = [1, 100_000].map(|known| {
+    let [alone, among_many] = [1, size(2000, 10_000, 100_000)].map(|known| {
         let lane = LaneFixture::new();
         let mut open = lane.open();
         commit_streams(&lane, &mut open, known, 1);

@@ -33,7 +33,7 @@ fn install(store: &mut ModelStore<Sim>, family: &[Published], version: u64) -> R
 
 #[test]
 fn oversized_model_is_rejected_before_any_write() {
-    let family = &FAMILIES[3];
+    let family = family_of(3);
     let (sim, mut store) = store(bytes(&family[0]) - 1);
     let before = sim.bytes();
     let Err(StoreError::NoSpace { needed, staying, .. }) = begin(&mut store, &family[0], &none()) else {
@@ -44,7 +44,7 @@ fn oversized_model_is_rejected_before_any_write() {
 
 #[test]
 fn model_store_keeps_active_previous_and_assigned_versions() {
-    let family = &FAMILIES[3];
+    let family = family_of(3);
     let room = bytes(&family[0]) + bytes(&family[1]) + bytes(&family[2]) + 1000;
     let (_, mut store) = store(room);
     for version in [1, 2] {
@@ -70,7 +70,7 @@ fn model_store_keeps_active_previous_and_assigned_versions() {
 
 #[test]
 fn model_rollback_fails_after_previous_version_is_evicted() {
-    let family = &FAMILIES[3];
+    let family = family_of(3);
     let (_, mut store) = store(bytes(&family[1]) + bytes(&family[2]) + bytes(&family[3]) + 1000);
     for version in [1, 2, 3] {
         let proven = install(&mut store, family, version).unwrap();
@@ -85,7 +85,7 @@ fn model_rollback_fails_after_previous_version_is_evicted() {
 
 #[test]
 fn model_store_with_space_for_two_versions_can_always_update() {
-    let family = &FAMILIES[3];
+    let family = family_of(3);
     let most = family.windows(2).map(|pair| bytes(&pair[0]) + bytes(&pair[1])).max().unwrap();
     let (_, mut store) = store(most + 10);
     for version in 1..=4 {
@@ -109,7 +109,7 @@ fn model_store_with_space_for_two_versions_can_always_update() {
 
 #[test]
 fn evicted_model_version_cannot_be_activated() {
-    let family = &FAMILIES[3];
+    let family = family_of(3);
     let (_, mut store) = store(bytes(&family[0]).max(bytes(&family[1])) + 200);
     let first = install(&mut store, family, 1).unwrap();
     install(&mut store, family, 2).unwrap();
@@ -119,7 +119,8 @@ fn evicted_model_version_cannot_be_activated() {
 #[test]
 fn model_store_evicts_abandoned_partial_downloads_when_another_begins() {
     let hashes = |published: &Published| published.index.entries().iter().map(|e| e.hash).collect::<BTreeSet<Hash>>();
-    let family = FAMILIES.iter().find(|family| !hashes(&family[0]).is_disjoint(&hashes(&family[2]))).unwrap();
+    let family =
+        (0..FAMILIES).map(family_of).find(|family| !hashes(&family[0]).is_disjoint(&hashes(&family[2]))).unwrap();
     let (_, mut store) = store(ROOMY);
     let Some(mut first) = begin(&mut store, &family[0], &none()).unwrap() else { panic!("it is here") };
     assert!(matches!(begin(&mut store, &family[0], &none()), Err(StoreError::Busy { .. })));
@@ -143,7 +144,7 @@ fn model_store_evicts_abandoned_partial_downloads_when_another_begins() {
 
 #[test]
 fn model_version_number_cannot_be_reused_for_other_content() {
-    let family = &FAMILIES[5];
+    let family = family_of(5);
     let (_, mut store) = store(ROOMY);
     install(&mut store, family, 1).unwrap();
     let other = publish(1, b"another model of the same version", &[]);
@@ -162,7 +163,7 @@ proptest! {
         room in 2000_u64..16_000,
         steps in prop::collection::vec((1_u64..=4, any::<bool>(), any::<bool>()), 1..10),
     ) {
-        let family = &FAMILIES[family];
+        let family = family_of(family);
         let (sim, mut store) = store(room);
         for (version, whole, activate) in steps {
             let before = store.model_dir(&name()).unwrap().active();

@@ -21,7 +21,7 @@ fn restart(sim: &Sim) -> (ModelStore<Sim>, Vec<StartupFinding>) {
 
 #[test]
 fn damaged_model_is_detected_and_only_bad_chunks_are_refetched() {
-    let family = &FAMILIES[9];
+    let family = family_of(9);
     let (sim, _) = in_use(family, &[1, 2]);
     sim.damage(&version_dir(2).join("model"), 700);
     let (mut store, found) = restart(&sim);
@@ -37,7 +37,7 @@ fn damaged_model_is_detected_and_only_bad_chunks_are_refetched() {
 
 #[test]
 fn damaged_active_model_is_unavailable_during_repair() {
-    let family = &FAMILIES[9];
+    let family = family_of(9);
     let (sim, _) = in_use(family, &[1, 2]);
     sim.damage(&version_dir(2).join("model"), 5);
     let (mut store, _) = restart(&sim);
@@ -57,7 +57,7 @@ fn damaged_active_model_is_unavailable_during_repair() {
 
 #[test]
 fn truncated_model_falls_back_to_previous_version_at_startup() {
-    let family = &FAMILIES[9];
+    let family = family_of(9);
     let (sim, _) = in_use(family, &[1, 2]);
     sim.create(&version_dir(2).join("model")).unwrap();
     let (mut store, found) = restart(&sim);
@@ -69,7 +69,7 @@ fn truncated_model_falls_back_to_previous_version_at_startup() {
 
 #[test]
 fn model_store_recovers_active_version_when_its_state_file_is_corrupted() {
-    let family = &FAMILIES[9];
+    let family = family_of(9);
     let (sim, _) = in_use(family, &[1, 2]);
     sim.damage(&Path::new(DIR).join("anomaly/active"), 25);
     let (mut store, found) = restart(&sim);
@@ -82,7 +82,7 @@ fn model_store_recovers_active_version_when_its_state_file_is_corrupted() {
 
 #[test]
 fn model_with_revoked_key_is_unusable_until_signed_again() {
-    let family = &FAMILIES[9];
+    let family = family_of(9);
     let (sim, _) = in_use(family, &[1]);
     let (mut store, _) = restart(&sim);
     let downlink = Downlink { artifact_keys: vec![key(5).public().to_string()], ..Downlink::default() };
@@ -98,7 +98,7 @@ fn model_with_revoked_key_is_unusable_until_signed_again() {
 /// Every chunk matches the index, but the index belongs to a different model.
 #[test]
 fn model_download_with_forged_chunk_index_fails_and_leaves_no_files() {
-    let family = &FAMILIES[9];
+    let family = family_of(9);
     let mut lying = family[0].clone();
     lying.index.parts().entries.swap(0, 1);
     assert_eq!(lying.index.check_manifest(lying.signed.manifest()), Ok(()));
@@ -112,7 +112,7 @@ fn model_download_with_forged_chunk_index_fails_and_leaves_no_files() {
 /// The index overstates a chunk's length; nothing may be written beyond the chunk's range.
 #[test]
 fn model_chunk_with_wrong_length_is_not_written() {
-    let family = &FAMILIES[9];
+    let family = family_of(9);
     let mut lying = family[0].clone();
     let (first, second) = (lying.index.parts().entries[0].length, lying.index.parts().entries[1].length);
     (lying.index.parts().entries[0].length, lying.index.parts().entries[1].length) = (first - 1, second + 1);
@@ -133,7 +133,7 @@ fn model_chunk_with_wrong_length_is_not_written() {
 
 #[test]
 fn stray_files_in_model_store_do_not_prevent_startup() {
-    let family = &FAMILIES[9];
+    let family = family_of(9);
     let (sim, _) = in_use(family, &[1]);
     for path in
         ["/models/lock", "/models/readme", "/models/anomaly/7", "/models/anomaly/partial-9", "/models/anomaly/x"]
@@ -157,7 +157,7 @@ proptest! {
         what in prop::sample::select(vec!["model", "index", "manifest"]),
         at: usize,
     ) {
-        let family = &FAMILIES[family];
+        let family = family_of(family);
         let (sim, mut store) = in_use(family, &[1, 2]);
         let dir = if partial {
             let Some(mut assembling) = begin(&mut store, &family[2], &all(family)).unwrap() else { panic!("here") };

@@ -11,7 +11,7 @@ use tidegate_common::testing::{child_argument, child_process, size};
 #[test]
 fn model_store_fetches_activates_and_rolls_back_on_real_files() {
     let dir = tempfile::tempdir().unwrap();
-    let family = &FAMILIES[2];
+    let family = family_of(2);
     let (mut store, found) = ModelStore::open(dir.path(), ROOMY).unwrap();
     assert_eq!(found, []);
     assert!(matches!(ModelStore::open(dir.path(), ROOMY), Err(StoreError::InUse(_))));
@@ -42,7 +42,7 @@ fn say(line: &str) {
 #[ignore = "the child process of active_model_is_intact_after_kill_at_any_moment"]
 fn installing_child_process() {
     let Some(dir) = child_argument() else { return };
-    let family = &FAMILIES[7];
+    let family = family_of(7);
     let (mut store, _) = ModelStore::open(Path::new(&dir), ROOMY).unwrap();
     for round in 0..100_000 {
         for version in 1..=4 {
@@ -91,7 +91,7 @@ fn run_child(dir: &Path, life: Duration) -> Vec<String> {
 #[test]
 fn active_model_is_intact_after_kill_at_any_moment() {
     let dir = tempfile::tempdir().unwrap();
-    let family = &FAMILIES[7];
+    let family = family_of(7);
     let current = dir.path().join("models/anomaly/current/model");
     let (mut activated, mut fetched, mut committed, mut again) = (0, 0, BTreeSet::new(), 0);
     for round in 0..size(18, 60, 600) {

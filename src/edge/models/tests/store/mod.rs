@@ -8,7 +8,7 @@ mod simulated_disk;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 
 use self::simulated_disk::Sim;
 use super::round_trips::file;
@@ -23,13 +23,17 @@ pub fn name() -> ModelName {
     ModelName::parse("anomaly").unwrap()
 }
 
-/// Series of versions, each sharing most of its content with the previous one.
-pub static FAMILIES: LazyLock<Vec<Vec<Published>>> = LazyLock::new(|| {
-    let family = |seed: u64| {
-        let mut bytes = file(seed * 7919 + 1, 1000 + (seed as usize * 613) % 1500, seed as usize * 100 % 900);
+pub const FAMILIES: usize = 16;
+
+/// Returns a series of versions, each sharing most of its content with the previous one.
+pub fn family_of(number: usize) -> &'static [Published] {
+    static PUBLISHED: [OnceLock<Vec<Published>>; FAMILIES] = [const { OnceLock::new() }; FAMILIES];
+    PUBLISHED[number].get_or_init(|| {
+        let seed = number as u64;
+        let mut bytes = file(seed * 7919 + 1, 1000 + (number * 613) % 1500, number * 100 % 900);
         let mut versions = vec![publish(1, &bytes, &[])];
         for version in 2..=4 {
-            let at = (seed as usize * 131 + version as usize * 977) % bytes.len();
+            let at = (number * 131 + version as usize * 977) % bytes.len();
             bytes.splice(at..at, file(seed + version, 200, 0));
             let end = (at / 2 + 150).min(bytes.len());
             bytes.drain(at / 2..end);
@@ -37,9 +41,8 @@ pub static FAMILIES: LazyLock<Vec<Vec<Published>>> = LazyLock::new(|| {
             versions.push(publish(version, &bytes, &kept));
         }
         versions
-    };
-    (0..16).map(family).collect()
-});
+    })
+}
 
 pub fn all(family: &[Published]) -> BTreeSet<Version> {
     family.iter().map(|published| (name(), published.signed.manifest().version)).collect()

@@ -192,7 +192,7 @@ pub fn xorshift(state: &mut u64) -> u64 {
 
 /// Runs a history and checks the invariants after each step.
 fn history(family: usize, steps: &[Happening], luck: u64, planted: Planted) {
-    let family = &FAMILIES[family];
+    let family = family_of(family);
     let sim = Sim::new();
     let store = sim_store(&sim, ROOMY);
     sim.plant(planted);
