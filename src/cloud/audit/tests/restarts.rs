@@ -5,6 +5,7 @@ use super::runs::{counts, summary};
 use crate::retired::RETIRED_MAX as RETIRED_OF_STREAM_MAX;
 use crate::stream::{PARTIAL_RUNS_KEPT, RUNS_KEPT};
 use crate::*;
+use tidegate_common::testing::size;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
 fn restarts() -> u64 {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::arrival;
+use super::{arrival, audit_with_room};
 use crate::*;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use argon2::{Argon2, Params, PasswordHasher};
+use argon2::password_hash::PasswordHasher;
+use argon2::{Argon2, Params};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::json;
 use tidegate_common::security::jwt::issuer::sign_es256;

@@ -145,7 +145,7 @@ impl Driver {
             }
             self.charge();
             let is_unused = self.users.is_empty();
-            if is_unused && joining.is_empty() && (stop.is_cancelled() || self.unused_since.elapsed() >= UNUSED_MAX) {
+            if is_unused && joining.is_empty() && (stop.is_cancelled() || now() - self.unused_since >= UNUSED_MAX) {
                 // A user may join until this moment.
                 joining.close();
             }
