@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
 . scripts/lib/node.sh
-PATH=$TIDEGATE_TEST_NODE/node_modules/.bin:$PATH
+PATH=$PWD/.work/node/node_modules/.bin:$PATH
 
 status=0
 prettier "${1:---check}" --log-level warn 'src/console/**/*.{js,ts,json}' || status=1

@@ -201,7 +201,7 @@ wait_delivered
 ok "killed again: the release is committed, starts and delivers"
 
 broker_token=$(center broker access token admin 2>"$work/command.log") || no "no token for the broker"
-"$TIDEGATE_TEST_PYTHON" tests/support/count.py "pulsar://127.0.0.1:$local_port" persistent://tidegate/telemetry/telemetry "$broker_token" \
+.work/python/bin/python tests/support/count.py "pulsar://127.0.0.1:$local_port" persistent://tidegate/telemetry/telemetry "$broker_token" \
   >"$work/count.log" || no "count.py"
 quietly jq -e "[.messages, .distinct, .highest] == [$last_seq, $last_seq, $last_seq]" "$work/count.log"
 quietly jq -e '[.missing, .out_of_order, .altered] == [0, 0, 0]' "$work/count.log"

@@ -33,4 +33,4 @@ if [ -z "${TIDEGATE_TEST_EARLIER_BINARY:-}" ]; then
   (cd "$earlier/source" && cargo build --locked --all-features --target-dir "$earlier/target")
   export TIDEGATE_TEST_EARLIER_BINARY=$earlier/target/debug/tidegate
 fi
-scripts/test.sh --profile campaign --run-ignored only earlier_build::
+scripts/test.sh --full earlier_build::

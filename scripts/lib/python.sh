@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Source this to set up Python for the tests: the official Pulsar client (for independent verification), Eclipse Paho (MQTT),
 # schemathesis (HTTP API fuzzing), the ClickHouse engine, four readers of exports, pymodbus, pysunspec2 and an SMTP server.
-# Sets TIDEGATE_TEST_PYTHON.
+# They go to .work/python.
 venv="$PWD/.work/python"
 if ! "$venv/bin/python" -c 'import pulsar, paho.mqtt.client, schemathesis, chdb, duckdb, polars, pandas, datafusion, pymodbus, serial, sunspec2, aiosmtpd' >/dev/null 2>&1; then
   if ! python3 -c 'import venv, ensurepip' >/dev/null 2>&1; then
@@ -13,4 +13,3 @@ if ! "$venv/bin/python" -c 'import pulsar, paho.mqtt.client, schemathesis, chdb,
     'schemathesis>=4,<5' 'chdb-core-lite>=26,<27' 'pyarrow>=17' 'duckdb>=2,<3' 'polars>=2,<3' 'pandas>=3,<4' \
     'datafusion>=55,<56' 'pymodbus==3.16.3' 'pyserial>=3.5,<4' 'pysunspec2==1.3.7' 'aiosmtpd>=1.4,<2'
 fi
-export TIDEGATE_TEST_PYTHON="$venv/bin/python"

@@ -1,7 +1,7 @@
 //! Tests scoring with the real binary and real models: over HTTP and MQTT, during version switches, with an invalid
 //! model, and with exports whose answers differ from those of training.
 //!
-//! Run with `cargo test --features inference --test end_to_end models::inference`.
+//! Run with `scripts/test.sh --full models::inference`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

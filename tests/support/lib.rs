@@ -145,6 +145,6 @@ pub fn seeds(count: u64) -> Range<u64> {
 /// Returns the path of a tool that `scripts/test.sh` installs in `.work`. Panics if it does not exist.
 fn installed(tool: &str) -> PathBuf {
     let path = repository().join(".work").join(tool);
-    assert!(path.exists(), "{} is missing; run scripts/test.sh --install", path.display());
+    assert!(path.exists(), "{} is missing; scripts/test.sh --full NAME installs it", path.display());
     path
 }

@@ -27,4 +27,4 @@ runs:
         --volume "$(command -v cargo-deny):/usr/local/bin/cargo-deny"
         --volume "$(command -v helm):/usr/local/bin/helm"
         --volume "$(command -v micromamba):/usr/local/bin/micromamba"
-        rust:bookworm bash -ec "$COMMAND"
+        --env RUSTUP_TOOLCHAIN=1.95.0 rust:1.95.0-bookworm bash -ec "rustup component add clippy rustfmt; $COMMAND"

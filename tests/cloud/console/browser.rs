@@ -205,7 +205,7 @@ impl Browser {
     pub fn assert_accessible(&self, page: &str) {
         if self.run("return 'axe' in window") == false {
             let path = nodejs::modules().join("node_modules/axe-core/axe.min.js");
-            self.run(&std::fs::read_to_string(path).expect("axe-core (scripts/test.sh --install)"));
+            self.run(&std::fs::read_to_string(path).expect("axe-core (scripts/test.sh --full installs it)"));
         }
         // Preloading would only fetch style sheets again, for rules that are not serious.
         let violations = self.run(

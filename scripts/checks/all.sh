@@ -1,0 +1,42 @@
+#!/usr/bin/env bash
+# Runs the checks of the full tier that are no Rust tests. `scripts/test.sh --full` builds their programs, and runs
+# this beside the tests.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. scripts/lib/need.sh
+. scripts/lib/jobs.sh
+need_rust
+built=${CARGO_TARGET_DIR:-target}/debug
+work=$(mktemp -d)
+trap 'kill_jobs; rm -rf "$work"' EXIT
+
+check_dependencies() {
+  need_cargo_deny
+  cargo deny --locked check bans licenses sources
+  if timeout 60 cargo deny fetch db 2>/dev/null; then
+    cargo deny --locked check advisories
+  else
+    echo "advisories: NOT CHECKED, because their database cannot be reached; the long tier checks them"
+  fi
+}
+
+# The tests have all features. This compiles the code with those of the server's program and of the gateway's.
+check_documentation_and_features() {
+  cargo doc --quiet --locked --no-deps --document-private-items
+  cargo check --quiet --locked --bin tidegate --no-default-features --features edge
+}
+
+start_job 'cargo doc and features' check_documentation_and_features
+run_job demo "$built/examples/demo" --exit
+# The checks copy, hash and pack the program many times.
+strip -o "$work/tidegate" "$built/tidegate"
+cp "$built/tidegate-policies" "$work"
+start_job install scripts/checks/install.sh "$work/tidegate"
+for check in deb kubernetes observability; do
+  run_job "$check" "scripts/checks/$check.sh" "$work/tidegate"
+done
+run_job release scripts/checks/release.sh
+run_job console scripts/checks/console.sh
+run_job site scripts/site.sh
+run_job dependencies check_dependencies
+finish_jobs

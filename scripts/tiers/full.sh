@@ -1,0 +1,106 @@
+#!/usr/bin/env bash
+# The full tier of scripts/test.sh. It runs the quick tests with all features, and the others with cargo-nextest, which
+# gives each test a process and a time limit. .config/nextest.toml says which tests belong to it.
+# shellcheck disable=SC2154 # test.sh sets "work"
+
+# Most end-to-end tests wait for servers more than they work.
+readonly TESTS_PER_CPU=5
+
+install_peers() {
+  need java=openjdk-17-jre-headless mvn=maven curl=curl python3=python3 openssl=openssl
+  need mosquitto_pub=mosquitto-clients mke2fs=e2fsprogs ip=iproute2
+  need qemu-storage-daemon=qemu-system-common # power cuts
+  need chromium=chromium chromedriver=chromium-driver
+  need_mosquitto
+  need_postgres
+  has pgbouncer || need_server pgbouncer
+  is_installed libmodbus-dev || need_package libmodbus-dev
+  need jq=jq tinyproxy=tinyproxy-bin faketime=faketime
+  has prometheus-alertmanager || need_server prometheus-alertmanager
+  is_installed squid-openssl || need_server squid-openssl squid
+  . scripts/lib/python.sh
+  . scripts/lib/node.sh
+  deploy/pulsar/pulsar.sh fetch ${TIDEGATE_TEST_PULSAR_VERSION:+--version "$TIDEGATE_TEST_PULSAR_VERSION"}
+}
+
+can_mount() {
+  truncate -s 8M "$work/image" && mke2fs -q -t ext4 "$work/image" && mkdir "$work/mount" &&
+    mount -o loop "$work/image" "$work/mount" && umount "$work/mount"
+}
+
+# Prints the needs that this machine cannot meet, in the words of the tests' #[ignore = "needs …"].
+unmet_needs() {
+  [ "$(id -u)" = 0 ] || echo root
+  can_mount 2>/dev/null || echo mounts
+  unshare --net ip link add name one type veth peer name other 2>/dev/null || echo namespaces
+  [ -c /dev/fuse ] || echo FUSE
+  ip route get 203.0.113.1 >/dev/null 2>&1 || echo 'network interface'
+  [ "$(ulimit -Hn)" = unlimited ] || [ "$(ulimit -Hn)" -ge 10500 ] || echo 'many open files'
+}
+
+# Prints "NAME REASON" for each ignored test. A test program gives the reason when it is asked to run the test.
+ignored_tests() {
+  local program
+  cut -f 1 "$work/programs" | while read -r program; do
+    "$program" --list --ignored | sed -n 's/: test$//p' | xargs -r "$program" --exact |
+      sed -nE 's/^test (\S+) .*\.\.\. ignored,?/\1/p'
+  done
+}
+
+# Reads lines of ignored_tests, and prints a filter that selects these tests.
+to_filter() { echo "test(/^($(cut -d ' ' -f 1 | paste -sd '|'))\$/)"; }
+
+# Installs and builds all that the full and the long tier share.
+prepare() {
+  local targets=(--workspace --all-features --lib --test '*')
+  need_nextest
+  # The processor builds while the network brings the rest. A job could not ask for the password.
+  [ "$(id -u)" = 0 ] || ! can_install || sudo true
+  start_job 'servers and clients' install_peers
+  build_tests cargo build "${targets[@]}" --tests --bins --examples --benches
+  cargo metadata --locked --all-features --format-version 1 >"$work/cargo.json"
+  cargo nextest list --locked "${targets[@]}" --list-type binaries-only --message-format json >"$work/binaries.json"
+  finish_jobs
+  ignored_tests >"$work/ignored"
+  unmet_needs | sed 's/^/ needs .*/' | grep -f - "$work/ignored" >"$work/unmet" || true
+  sed -E 's/^(\S+)/test.sh: NOT RUN on this machine: \1, which/' "$work/unmet" >&2
+}
+
+# nextest PROFILE THREADS FILTER [ARGUMENT …]: uses the programs of `prepare`, so that it never waits for Cargo's lock.
+nextest() {
+  "${AS_TEST[@]}" cargo nextest run --binaries-metadata "$work/binaries.json" --cargo-metadata "$work/cargo.json" \
+    --profile "$1" --test-threads "$2" --run-ignored all --filterset "($3) - $(to_filter <"$work/unmet")" "${@:4}"
+}
+
+# on_shared_pulsar COMMAND …: starts one Pulsar for all tests of the command, because a start costs more than a test.
+on_shared_pulsar() {
+  # Below the ports of tests/support/ports.rs.
+  local port=$((9000 + RANDOM % 90 * 10)) result=0
+  deploy/pulsar/pulsar.sh start --quick --wait 300 --name shared --dir "$work/pulsar" \
+    ${TIDEGATE_TEST_PULSAR_VERSION:+--version "$TIDEGATE_TEST_PULSAR_VERSION"} \
+    --port $port --web-port $((port + 1)) --bookie-port $((port + 2)) >/dev/null
+  TIDEGATE_TEST_BROKER=pulsar TIDEGATE_TEST_SHARED_PULSAR=$port "$@" || result=$?
+  kill_shared_pulsar
+  return "$result"
+}
+
+kill_shared_pulsar() {
+  [ -d "$work/pulsar" ] || return 0
+  deploy/pulsar/pulsar.sh kill --name shared --dir "$work/pulsar" >/dev/null 2>&1 || true
+  rm -rf "$work/pulsar"
+}
+
+# full_tier [NAME …]
+full_tier() {
+  local threads=${NEXTEST_TEST_THREADS:-$(($(nproc) * TESTS_PER_CPU))}
+  prepare
+  if [ $# != 0 ]; then
+    nextest long "$threads" 'not test(/_child_process$/)' --ignore-default-filter "$@"
+    return
+  fi
+  start_job checks nice -n 19 scripts/checks/all.sh
+  start_job 'tests on Pulsar' on_shared_pulsar nextest pulsar 2 'all()'
+  run_job 'quick tests' run_quick_tests
+  run_job 'other tests' nextest full "$threads" "binary(end_to_end) | $(to_filter <"$work/ignored")"
+  finish_jobs
+}

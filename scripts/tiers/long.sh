@@ -1,0 +1,98 @@
+#!/usr/bin/env bash
+# The long tier of scripts/test.sh, in parts that are meant to take under 30 minutes each after the build.
+# docs/explanation/reliability.md describes the campaigns.
+
+# "PART THREADS FILTER". A test belongs to the first part that selects it, so every test runs once at size long.
+readonly TEST_PARTS=(
+  'virtual-machines 2 kind(lib) & test(/::virtual_machine::/)'
+  'power-cuts 2 kind(lib) & test(/power_cut/)'
+  'outbox 3 package(tidegate-storage) & test(/^outbox::tests::(damage|faults|kill)/)'
+  'storage 3 package(tidegate-storage)'
+  'brokers 2 package(/-(broker|mqtt|pulsar)$/)'
+  'cloud-crates 2 kind(lib) & rdeps(tidegate-topics)'
+  'other-crates 2 kind(lib)'
+  'gateway-power-cuts 1 test(/^fleet::power_cuts::/)'
+  'five-years 1 test(/^five_years::/)'
+  'hostile-configs 1 test(/::hostile_configs::/)'
+  'regions 2 test(/::regions::/)'
+  'clusters 2 test(/::(geo_replication|cluster_chaos|cluster_loss|migration|joining::pulsar|pulsar_roles)::/)'
+  'load 2 test(/::(scale|many_subscribers|many_gateways|openapi)::|flood|thousand/)'
+  'links 3 test(/^uplink::/) - test(/::kill_nine::/)'
+  'kills 3 test(/::(kill_nine|kill|interruptions|faults)::/)'
+  'analytics 3 test(/^(alerts|summaries|models)::/)'
+  'restores 3 test(/::(backups|disasters)::/)'
+  'histories 3 test(/::(random_histories|trust_model)::/)'
+  'sinks 3 test(/^cloud::(files|failover|bucket|clickhouse|mqtt_sink)::/)'
+  'cloud 4 test(/^cloud::/)'
+  'inputs 4 test(/^(ingest|mqtt)::/)'
+  'other-tests 6 all()'
+)
+readonly PULSAR_SHARES=8
+
+long_parts() {
+  printf '%s\n' "${TEST_PARTS[@]%% *}" pulsar-2.10.5 pulsar-5.0.1
+  seq -f 'all-on-pulsar-%g' "$PULSAR_SHARES"
+  printf '%s\n' readme systemd libreoffice upgrade anomaly advisories
+}
+
+# run_test_part PART
+run_test_part() {
+  local row name threads filter earlier='none()'
+  for row in "${TEST_PARTS[@]}"; do
+    read -r name threads filter <<<"$row"
+    [ "$name" != "$1" ] || break
+    earlier+=" | ($filter)"
+  done
+  nextest long "$threads" "($filter) - ($earlier)"
+}
+
+# run_part PART
+run_part() {
+  case $1 in
+    gateway-power-cuts)
+      # An emulated debug build would be too slow.
+      scripts/build.sh --edge x86_64
+      TIDEGATE_TEST_GATEWAY_PROGRAM=$PWD/dist/tidegate-edge-x86_64 run_test_part "$1"
+      ;;
+    pulsar-*)
+      export TIDEGATE_TEST_SIZE=full TIDEGATE_TEST_PULSAR_VERSION=${1#pulsar-}
+      if ! deploy/pulsar/pulsar.sh fetch --version "$TIDEGATE_TEST_PULSAR_VERSION"; then
+        # Pulsar 5 needs Java 21, which Debian 12 does not have.
+        [ "$1" = pulsar-5.0.1 ] || return 69
+        echo "test.sh: Pulsar 5.0.1 cannot run here, so the tests use 4.2.4, the newest version for Java 17" >&2
+        TIDEGATE_TEST_PULSAR_VERSION=4.2.4
+      fi
+      on_shared_pulsar nextest other-pulsars 3 'all()'
+      ;;
+    all-on-pulsar-*)
+      export TIDEGATE_TEST_SIZE=full TIDEGATE_TEST_BROKER=pulsar
+      nextest long 3 'binary(end_to_end) - test(/^fleet::power_cuts::/)' --partition "hash:${1##*-}/$PULSAR_SHARES"
+      ;;
+    readme)
+      # Without inference, as a newcomer builds it. The other parts keep their program.
+      export TIDEGATE_TEST_SIZE=quick CARGO_TARGET_DIR=target/readme
+      scripts/demo.sh --exit
+      scripts/test.sh
+      cargo test --locked
+      ;;
+    systemd) scripts/checks/systemd.sh "${CARGO_TARGET_DIR:-target}/debug/tidegate" ;;
+    libreoffice) tests/clients/libreoffice.sh ;;
+    upgrade) scripts/checks/upgrade.sh ;;
+    anomaly) examples/anomaly/run.sh --quick ;;
+    advisories) need_cargo_deny && cargo deny --locked check advisories ;;
+    *) run_test_part "$1" ;;
+  esac
+}
+
+# long_tier [PART …]
+long_tier() {
+  local part parts=("$@")
+  [ $# != 0 ] || mapfile -t parts < <(long_parts)
+  for part in "${parts[@]}"; do
+    grep -qxF -- "$part" <(long_parts) || refuse "unknown part $part"
+  done
+  need qemu-system-x86_64=qemu-system-x86 busybox=busybox-static
+  prepare
+  for part in "${parts[@]}"; do run_job "$part" run_part "$part"; done
+  finish_jobs
+}
