@@ -9,7 +9,6 @@ use tidegate_common::event::Timestamp;
 use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::duration::signed_millis;
-use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
