@@ -103,7 +103,7 @@ impl Drop for S3 {
 fn jars() -> PathBuf {
     let dir = crate::scratch_dir().join("s3proxy-4.1.0");
     let lock = std::fs::File::create(dir.with_extension("lock")).unwrap();
-    lock.lock();
+    lock.lock().unwrap();
     if !dir.join("complete").exists() {
         let pom = concat!(env!("CARGO_MANIFEST_DIR"), "/s3/pom.xml");
         let mut maven = Command::new("mvn");

@@ -1,7 +1,7 @@
 //! Gives history the fleet's `[[series]]` tables, adds labels and alerts to its answers, and applies alert rules to what
 //! it has.
 
-use std::sync::{Arc, TryLockError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::question::{AnswerError, TablesOutcome, TablesQuestion};
@@ -96,7 +96,7 @@ impl DescribedHistory {
 
     pub fn dry_run(&self, rules: &[Rule]) -> Result<DryRun, AnswerError> {
         let turn = self.dry_run_lock.try_lock();
-        if matches!(turn, Err(TryLockError::WouldBlock)) {
+        if turn.is_none() {
             return Err(AnswerError::DryRunInProgress);
         }
         Ok(dry_run::run(&self.history, &self.topic.rule_targets()?, rules, self.clock.unix_ms())?)

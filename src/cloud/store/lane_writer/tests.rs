@@ -3,15 +3,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::LocalBoxFuture;
-use pulsar::message::proto::{KeyValue, MessageMetadata};
 
 use super::testing::{Bench, chunk, message};
 use super::*;
-use crate::metrics::CloudMetrics;
 use crate::sinks;
 use tidegate_cloud_config::FilesSink;
-use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
 impl Bench {

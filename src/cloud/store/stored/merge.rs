@@ -54,6 +54,7 @@ impl<'s> MergedRows<'s> {
     }
 
     /// Returns the next row. After an error, it goes on without the rest of the file that has failed.
+    #[allow(clippy::should_implement_trait)] // an iterator cannot lend its rows
     pub fn next(&mut self) -> Result<Option<Row<'_>>, FileError> {
         if self.unstarted.is_empty() && !self.cursors.is_empty() {
             self.pass_current_row()?;

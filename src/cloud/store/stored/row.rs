@@ -367,6 +367,10 @@ impl Rows {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.cells.is_empty()
+    }
+
     pub fn len(&self) -> usize {
         self.cells.len() / Column::ALL.len()
     }

@@ -264,8 +264,8 @@ impl Scorer {
 
     fn why_not_loaded(&self) -> NotScoringError {
         match self.active.last_load.try_lock().as_deref() {
-            Some(Some(LoadResult { failed: Some((_, error)), .. })) => NotScoringError::Load(error.clone()),
-            Some(None) => NotScoringError::NoVersion,
+            Ok(Some(LoadResult { failed: Some((_, error)), .. })) => NotScoringError::Load(error.clone()),
+            Ok(None) => NotScoringError::NoVersion,
             _ => NotScoringError::Loading,
         }
     }
@@ -288,7 +288,7 @@ impl Scorer {
     pub fn needs_poll(&self) -> bool {
         [(CURRENT, &self.active), (SHADOW, &self.shadow)].into_iter().any(|(link, slot)| {
             let version = version_at(&self.dir.join(link));
-            let Some(last_load) = slot.last_load.try_lock() else { return false };
+            let Ok(last_load) = slot.last_load.try_lock() else { return false };
             version.map_or(last_load.is_some(), |version| self.should_load(version, last_load.as_ref()))
         })
     }

@@ -53,7 +53,7 @@ fn shown<'a>(user: &'a str, password: &'a str) -> PresentedCredentials<'a> {
 
 /// Replaces the devices file and revokes the devices that changed.
 fn change(gate: &Authenticator, devices: Vec<Device>) {
-    let mut state = gate.0.state.write().unwrap();
+    let mut state = gate.0.state.write();
     let (directory, over) = state.directory.next(file(devices));
     *state = Arc::new(AuthSnapshot { directory, keys: None, policy: state.policy.clone() });
     drop(state);

@@ -327,7 +327,7 @@ async fn outbox_inspection_detects_running_process_without_write_access() {
     fs::create_dir(data.join("lock")).unwrap();
     assert!(inspect(data).unwrap().incarnation.is_some());
     let owner = fs::File::open(data.join("lock")).unwrap();
-    owner.lock();
+    owner.lock().unwrap();
     assert!(inspect(data).unwrap_err().0.contains("another running process"));
 }
 
