@@ -233,7 +233,8 @@ fn every_kind_of_state_file_has_a_sample() {
 #[test]
 fn every_alert_is_documented_and_has_a_firing_test() {
     let read = |path: &str| fs::read_to_string(path).unwrap();
-    let (rules, tests) = (read("deploy/prometheus/rules.yml"), read("deploy/prometheus/rules_test.yml"));
+    let rules = read("deploy/prometheus/rules.yml");
+    let tests = read("deploy/prometheus/rules_test.yml") + read("deploy/prometheus/rules_days_test.yml").as_str();
     let alerts: BTreeSet<&str> = rules.split("- alert: ").skip(1).filter_map(|rule| rule.lines().next()).collect();
     assert!(alerts.len() > 15, "only {} alerts were found: are they written otherwise now?", alerts.len());
     let page = read("docs/reference/observability.md");

@@ -112,22 +112,6 @@ tests:
             exp_annotations:
               summary: No cloud process is running
               description: Events wait in the broker until its retention period ends. On Kubernetes, run kubectl get pods and kubectl describe to see why no pod starts.
-  - name: two processes that cannot reach the broker for a day, and two of which one stores
-    interval: 1m
-    input_series:
-      - {series: 'tidegate_cloud_storing{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", lane="telemetry", sink="files"}', values: "1x10 0x1500"}
-      - {series: 'tidegate_cloud_storing{instance="b", pod_template_hash="2", app_kubernetes_io_version="2", lane="telemetry", sink="files"}', values: "0x1510"}
-      - {series: 'tidegate_cloud_storing{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", lane="alarms", sink="files"}', values: "1x10 0x1500"}
-      - {series: 'tidegate_cloud_storing{instance="b", pod_template_hash="2", app_kubernetes_io_version="2", lane="alarms", sink="files"}', values: "0x15 1x1495"}
-    alert_rule_test:
-      - {alertname: TidegateCloudNotStoring, eval_time: 15m, exp_alerts: []}
-      - alertname: TidegateCloudNotStoring
-        eval_time: 24h
-        exp_alerts:
-          - exp_labels: {severity: critical, lane: telemetry, sink: files}
-            exp_annotations:
-              summary: No cloud process is storing lane telemetry in files
-              description: The broker is unreachable or rejects the cloud's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
   - name: a broker that restarted once, and one that keeps disconnecting
     interval: 1m
     input_series:
@@ -142,31 +126,6 @@ tests:
             exp_annotations:
               summary: "b: the consumers of lane telemetry keep restarting"
               description: The broker keeps disconnecting or rejecting them. See /v1/status for the cause.
-  - name: a sink that was added to an old installation, whose pod moves after an hour's outage two days later, and then a real loss
-    interval: 1m
-    input_series:
-      - {series: 'tidegate_cloud_missing{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", lane="telemetry", sink="files"}', values: "0x60 5000x2819 stale"}
-      - {series: 'tidegate_cloud_missing{instance="b", pod_template_hash="2", app_kubernetes_io_version="2", lane="telemetry", sink="files"}', values: "_x2940 0x2 5000x2998 5003x60"}
-    alert_rule_test:
-      - {alertname: TidegateCloudMissing, eval_time: 50m, exp_alerts: []}
-      - alertname: TidegateCloudMissing
-        eval_time: 20h
-        exp_alerts: &missing
-          - exp_labels: {severity: critical, lane: telemetry, sink: files}
-            exp_annotations:
-              summary: More events of lane telemetry are missing from files than a day ago
-              description: GET /v1/audit shows the affected gateways. A new sink, or a second process that writes files to a separate directory, also triggers this alert.
-      - {alertname: TidegateCloudMissing, eval_time: 26h, exp_alerts: []}
-      - {alertname: TidegateCloudMissing, eval_time: 50h, exp_alerts: []}
-      - {alertname: TidegateCloudMissing, eval_time: 72h30m, exp_alerts: []}
-      - {alertname: TidegateCloudMissing, eval_time: 99h, exp_alerts: []}
-      - {alertname: TidegateCloudMissing, eval_time: 99h30m, exp_alerts: *missing}
-  - name: events that are already missing at the first scrape
-    interval: 1m
-    input_series:
-      - {series: 'tidegate_cloud_missing{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", lane="telemetry", sink="files"}', values: "5000x60"}
-    alert_rule_test:
-      - {alertname: TidegateCloudMissing, eval_time: 30m, exp_alerts: *missing}
   - name: a sink that fails once, and one that does not
     interval: 1m
     input_series:

@@ -84,6 +84,8 @@ case $order in
 esac
 STUB
 chmod +x "$work/bin/systemctl"
+# No power is cut here, and flushing every copy of the program would stall the syncs of tests that run beside this check.
+printf '#!/bin/sh\n' | install /dev/stdin "$work/bin/sync"
 export INSTALL_PAUSE=0.2 ROOT=$root MANAGER=$work/manager PATH="$work/bin:$PATH"
 
 # --- test helpers
@@ -115,6 +117,9 @@ program=$root/usr/local/bin/tidegate
 strip -o "$work/v1" "$tidegate" 2>/dev/null || cp "$tidegate" "$work/v1" # a debug program is mostly symbols
 { cat "$work/v1"; echo; } >"$work/v2"
 chmod +x "$work/v2"
+# The installer copies its binary twice. Where no service starts, a wrapper of the real one saves that time.
+# shellcheck disable=SC2016
+printf '#!/bin/sh\nexec %s "$@"\n' "$work/v1" >"$work/small"
 # shellcheck disable=SC2016 # "$@" is for the script that is written
 bad() { # NAME LINE: creates a wrapper of the real binary whose "edge" command runs LINE instead
   printf '#!/bin/sh\ncase $1 in edge) %s ;; *) exec %s "$@" ;; esac\n' "$2" "$work/v1" >"$work/$1"
@@ -126,26 +131,26 @@ bad ends-later "timeout 1.2 $work/v1 \"\$@\"; exit 70"
 printf '#!/bin/sh\ncase $1 in doctor) echo "edge.toml:1:1: no"; exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/picky"
 # shellcheck disable=SC2016
 printf '#!/bin/sh\ncase $* in *cloud*) exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/for-gateways"
-{ head -c 18 "$work/v1"; printf '\363\0'; tail -c +21 "$work/v1"; } >"$work/other-machine" # an ELF file for RISC-V
+{ head -c 18 "$work/v1"; printf '\363\0'; head -c 1M "$work/v1" | tail -c +21; } >"$work/other-machine" # an ELF file for RISC-V
 
 # --- invalid invocations
 
-exits 64 --binary "$work/v1" && says 'missing or invalid --role'
+exits 64 --binary "$work/small" && says 'missing or invalid --role'
 exits 64 --role edge && says 'missing --binary'
 exits 64 --role edge --binary "$work/nothing" --start && says 'no such file'
-exits 64 --role edge --binary "$work/v1" --wait soon && says 'number of seconds'
+exits 64 --role edge --binary "$work/small" --wait soon && says 'number of seconds'
 for prefix in '/opt/my apps' '/opt/100%' '/opt/a|b' '/opt/"a"'; do
-  exits 64 --role edge --binary "$work/v1" --prefix "$prefix" && says 'choose a directory without spaces'
+  exits 64 --role edge --binary "$work/small" --prefix "$prefix" && says 'choose a directory without spaces'
 done
 mkdir "$work/without-service"
-exits 0 --root "$work/without-service" --service none --role edge --binary "$work/v1" --prefix '/opt/my apps' &&
+exits 0 --root "$work/without-service" --service none --role edge --binary "$work/small" --prefix '/opt/my apps' &&
   says "no service was created; start Tidegate as the user tidegate: '/opt/my apps/bin/tidegate' edge "
-exits 64 --role edge --binary "$work/v1" --purge && says 'requires --uninstall'
+exits 64 --role edge --binary "$work/small" --purge && says 'requires --uninstall'
 token=tgjoin1.c2VjcmV0@fleet.example:443
-exits 64 --join "$token" --role cloud --binary "$work/v1" && says 'installs a gateway'
-exits 64 --binary "$work/v1" --init cloud.example && says 'sets up this machine'
-exits 64 --join nonsense --binary "$work/v1" && says 'needs a join token'
-exits 64 "--join=$token" --binary "$work/v1" && says 'after --join and a space'
+exits 64 --join "$token" --role cloud --binary "$work/small" && says 'installs a gateway'
+exits 64 --binary "$work/small" --init cloud.example && says 'sets up this machine'
+exits 64 --join nonsense --binary "$work/small" && says 'needs a join token'
+exits 64 "--join=$token" --binary "$work/small" && says 'after --join and a space'
 exits 64 --role edge --binary "$work/other-machine" --start && says 'does not run on this machine'
 exits 64 --role cloud --binary "$work/for-gateways" --start && says 'this is the program for gateways'
 [ -z "$(ls -A "$root")" ] || no "a rejected invocation left files behind"
@@ -154,15 +159,15 @@ ok "invalid arguments and a binary for another architecture change nothing"
 
 # --- staging: files for a package, nothing is started
 
-exits 0 --role edge --binary "$work/v1" && says 'nothing was started'
+exits 0 --role edge --binary "$work/small" && says 'nothing was started'
 [ ! -e "$MANAGER/orders" ] || ! grep -Ev "^(is-active|show)" "$MANAGER/orders" || no "staging called the service manager"
-same "$program" "$work/v1"
+same "$program" "$work/small"
 [ "$(stat -c %a "$root/etc/tidegate" "$root/etc/tidegate/edge.toml" "$root/var/lib/tidegate" "$program" | xargs)" = "750 640 750 755" ] || no "permissions"
 grep -qx 'data_dir = "/var/lib/tidegate"' "$root/etc/tidegate/edge.toml" || no "data_dir"
 grep -qx 'ExecStart=/usr/local/bin/tidegate edge --config /etc/tidegate/edge.toml' "$root/etc/systemd/system/tidegate-edge.service" || no "unit"
 "$tidegate" doctor config --edge "$root/etc/tidegate/edge.toml" >/dev/null || no "the configuration created from the example is invalid"
 ok "a staged installation has its files, permissions and configuration, and starts nothing"
-exits 0 --join - --binary "$work/v1" <<<"$token" && says 'joins at its next start'
+exits 0 --join - --binary "$work/small" <<<"$token" && says 'joins at its next start'
 [ "$(cat "$root/var/lib/tidegate/join-token") $(stat -c %a "$root/var/lib/tidegate/join-token")" = "$token 600" ] || no "the stored token"
 ! grep -qF "$token" "$work/out" || no "the installer printed the token"
 ok "--join stores the token in an image"
@@ -349,7 +354,7 @@ echo '[uplnk]' >"$root/etc/tidegate/edge.toml"
 ok "OpenRC starts a gateway unless its configuration is invalid"
 
 rm "$root/etc/tidegate/edge.toml"
-exits 0 --role edge --binary "$work/v1" --service openrc
+exits 0 --role edge --binary "$work/small" --service openrc
 for tool in sh find gzip; do ln -s "$(command -v $tool)" "$work/no-logrotate/"; done
 # Simulate an ordinary user, because this script may run as root and the user tidegate may not exist.
 printf '#!/bin/sh\necho 1000\n' >"$work/no-logrotate/id"
@@ -456,7 +461,7 @@ if command -v systemd-analyze >/dev/null 2>&1; then
     score=$(systemd-analyze security --offline=true --threshold=20 --no-pager "$unit" | tail -n 1) || no "$unit: $score; at most 2.0"
     ok "$score"
   done
-  for role in edge cloud; do exits 0 --role $role --binary "$work/v1"; done
+  for role in edge cloud; do exits 0 --role $role --binary "$work/small"; done
   mkdir -p "$root/bin" "$root/usr/lib/systemd"
   cp /bin/sh "$root/bin/"
   cp -r /usr/lib/systemd/system "$root/usr/lib/systemd/" 2>/dev/null || true

@@ -21,12 +21,13 @@ if ! has helm && has micromamba; then
 fi
 has helm || { echo "missing: helm. Install Helm or micromamba, and try again." >&2; exit 64; }
 
-venv=$PWD/.work/kubernetes
-if ! "$venv/bin/python" -c 'import kubernetes_validate' >/dev/null 2>&1; then
-  python3 -c 'import venv, ensurepip' >/dev/null 2>&1 || need_package python3-venv
-  rm -rf "$venv"
-  python3 -m venv "$venv"
-  "$venv/bin/pip" install -q 'kubernetes-validate==1.37.0'
+# A virtual environment and compiled modules would cost more time than the whole check.
+export PYTHONPATH=$PWD/.work/kubernetes
+validate() { python3 "$PYTHONPATH/bin/kubernetes-validate" --quiet --no-warn --strict "$@"; }
+if ! validate --help >/dev/null 2>&1; then
+  need pip3=python3-pip
+  rm -rf "$PYTHONPATH"
+  PIP_ROOT_USER_ACTION=ignore pip3 install -q --disable-pip-version-check --no-compile --target "$PYTHONPATH" 'kubernetes-validate==1.37.0'
 fi
 
 render() { # FILE ARGUMENT…
@@ -57,7 +58,7 @@ grep -q 'needs sinks that processes can share' "$work/refused"
 printf '[[sink]]\nkind = "postgres"\n[[sink]]\nkind = "files"\nshared = true\n' >"$work/sinks"
 helm template tidegate $chart -s templates/cloud-deployment.yaml --set cloud.replicas=3 --set-file "cloud.config=$work/sinks" >"$work/replicas.yml"
 [ "$(grep -c '^kind: StatefulSet\|^  replicas: 3\|ersistentVolumeClaim' "$work/replicas.yml")" = 2 ]
-"$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k 1.25.0 "$work/replicas.yml"
+validate -k 1.25.0 "$work/replicas.yml"
 ok "several replicas need shared sinks, and each gets a volume"
 # wins ROLE LINE: prints the address that overrides a configuration with LINE in [http]
 wins() {
@@ -74,12 +75,12 @@ ok "the configured address is used if the probes can reach it, including on IPv6
 
 # ServiceMonitor belongs to the Prometheus operator and is not in the Kubernetes schemas.
 for version in 1.25.0 1.37.0; do
-  "$venv/bin/kubernetes-validate" --quiet --no-warn --strict -k $version "$work"/{edge-daemonset,cloud-deployment,kubeedge}.yaml
+  validate -k $version "$work"/{edge-daemonset,cloud-deployment,kubeedge}.yaml
   ok "the schemas of Kubernetes $version"
 done
 
 # Extract the embedded configurations, and check names and versions.
-"$venv/bin/python" - "$work" "$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)" <<'PYTHON'
+python3 - "$work" "$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)" <<'PYTHON'
 import glob, json, sys, yaml
 work, version = sys.argv[1:]
 chart = yaml.safe_load(open("deploy/helm/tidegate/Chart.yaml"))
