@@ -266,8 +266,8 @@ impl Inference {
     }
 
     /// Scores events that no outbox stores.
-    #[cfg(test)]
-    pub(crate) fn submit(&self, events: Vec<tidegate_common::event::Event>) -> PendingEvents {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn submit(&self, events: Vec<tidegate_common::event::Event>) -> PendingEvents {
         PendingEvents::submit(events, None, &self.scorers(), &self.0.gateway, self.0.event_bytes_max)
     }
 
