@@ -22,7 +22,7 @@ fn blocks(page: &str, language: &str, workspace: &Workspace) -> Vec<String> {
         page = page.replace(&format!("127.0.0.1:{default}"), &format!("127.0.0.1:{port}"));
     }
     let all = page.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix(language));
-    all.filter(|block| !block.contains("cargo build")).map(|block| block.trim().to_owned()).collect()
+    all.filter(|block| !block.contains("target/debug")).map(|block| block.trim().to_owned()).collect()
 }
 
 /// Runs `script` in Bash, and returns all that it printed. `tidegate` is a script that runs `prelude` first.
