@@ -92,7 +92,7 @@ struct ProgressLog;
 impl Progress for ProgressLog {
     fn planned(&mut self, _: &[ClusterEndpoint], plan: &ProvisionPlan) {
         for remark in &plan.warnings {
-            tracing::warn!("{}", remark.text);
+            tracing::warn!("{remark}");
         }
     }
 
