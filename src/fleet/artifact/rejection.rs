@@ -112,6 +112,7 @@ impl fmt::Display for Rejection {
 }
 
 impl Rejection {
+    #[allow(clippy::too_many_lines)] // a table
     pub fn diagnosis(&self) -> Diagnosis {
         match self {
             Self::TooLarge { bytes, bytes_max } => Diagnosis::new(

@@ -226,6 +226,10 @@ struct OpenPack {
 }
 
 impl OpenPack {
+    fn end_event(&self) -> FetchEvent {
+        FetchEvent::End { reader_id: self.reader_id }
+    }
+
     fn permit(&mut self) {
         self.requests.push_back((Instant::now(), self.requests.is_empty()));
         self.reader.permit();
@@ -439,9 +443,7 @@ impl FetchRun<'_> {
                         Err(error) => self.lost(&mut fetch, error).await?,
                     }
                 }
-                (FetchAction::Permit { reader_id }, Some(open)) if open.ended => {
-                    fetch.handle(FetchEvent::End { reader_id })
-                }
+                (FetchAction::Permit { .. }, Some(open)) if open.ended => fetch.handle(open.end_event()),
                 (FetchAction::Permit { .. }, Some(reading)) => reading.permit(),
                 (FetchAction::Wait { until_ms }, Some(open_pack)) => {
                     match next(&mut open_pack.reader, self.until(until_ms)).await {
@@ -466,7 +468,7 @@ impl FetchRun<'_> {
                             open_pack.finish_message(content, id, locator);
                             fetch.handle(FetchEvent::Message { reader_id, bytes, content });
                             if open_pack.ended {
-                                fetch.handle(FetchEvent::End { reader_id });
+                                fetch.handle(open_pack.end_event());
                             }
                             self.retry.outage.end();
                             self.report_progress(of_bytes.saturating_sub(missing_bytes), of_bytes);
