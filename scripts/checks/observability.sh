@@ -118,7 +118,7 @@ checks=$((checks + 1))
 has promtool || ! can_install || need_server prometheus || true
 if command -v promtool >/dev/null 2>&1; then
   promtool check rules deploy/prometheus/rules.yml >/dev/null
-  (cd deploy/prometheus && GOGC=1000 promtool test rules rules_test.yml rules_days_test.yml >/dev/null)
+  (cd deploy/prometheus && promtool test rules rules_test.yml rules_days_test.yml >/dev/null)
   ok "the alert tests"
   # Wrap the dashboard queries in rules, so that promtool parses them.
   python3 - "$work/queries.yml" <<'PYTHON'
