@@ -17,7 +17,7 @@ fn events_are_stored_in_parquet_files() {
     let plant = Plant::on(Server::init_with(&[("sink", "[{ kind = 'files', rotate_after = '1s' }]")]), "");
     plant.post_numbers(0..3);
     let lane = plant.server.events("telemetry");
-    wait(|| read_parquet_lines(&lane).map(|lines| lines.len()), |count| *count == Ok(3));
+    wait(|| read_parquet_lines(&lane).unwrap_or_default(), |lines| lines.len() == 3);
     plant.assert_stored(0..3);
 }
 
@@ -26,7 +26,7 @@ fn age_limit_deletes_events_and_the_audit_misses_none() {
     let plant = Plant::on(Server::init_with(&[("sink", "[{ kind = 'files', keep_for = '2s' }]")]), "");
     plant.post_numbers(0..3);
     plant.wait_output("audit", "press-7 telemetry 3 3 0 0 0 0");
-    wait(|| read_lines(&plant.server.events("telemetry")), |lines| *lines == Ok(Vec::new()));
+    wait(|| read_lines(&plant.server.events("telemetry")).ok(), |lines| *lines == Some(Vec::new()));
     plant.ok("audit");
 }
 
@@ -70,7 +70,7 @@ fn events_are_stored_in_a_bucket() {
     let keys = format!("dir = {:?}\nrotate_after = '1s'\n{}", dir.path(), bucket.keys());
     let plant = with_sink(&format!("[[sink]]\nkind = 'files'\nname = 'bucket'\n{keys}"));
     plant.post_numbers(0..3);
-    wait(|| read_parquet_lines(&bucket.objects()).map(|lines| lines.len()), |count| *count == Ok(3));
+    wait(|| read_parquet_lines(&bucket.objects()).unwrap_or_default(), |lines| lines.len() == 3);
 }
 
 /// Starts a plant whose operator has added a `[[sink]]` table to `cloud.toml`.
