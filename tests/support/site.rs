@@ -2,7 +2,7 @@
 //!
 //! Helpers that only one area needs are in `impl Site` blocks beside that area's tests.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
