@@ -20,6 +20,7 @@ mod models;
 mod mqtt;
 mod security;
 mod summaries;
+// A module here, and not the crate, because the areas add their own methods to its types.
+#[allow(dead_code)] // some parts serve only the journeys and the benchmarks
+mod support;
 mod uplink;
-
-use tidegate_support as support;

@@ -57,7 +57,8 @@ prepare() {
   # The processor builds while the network brings the rest. A job could not ask for the password.
   [ "$(id -u)" = 0 ] || ! can_install || sudo true
   start_job 'servers and clients' install_peers
-  build_tests cargo build "${targets[@]}" --tests --bins --examples --benches
+  build_tests "${targets[@]}"
+  cargo build --locked --workspace --all-features --bins --examples --bench '*'
   cargo metadata --locked --all-features --format-version 1 >"$work/cargo.json"
   cargo nextest list --locked "${targets[@]}" --list-type binaries-only --message-format json >"$work/binaries.json"
   finish_jobs

@@ -8,9 +8,9 @@ readonly PROGRAMS_AT_ONCE=3 THREADS_PER_CPU=3 THREADS_MAX=16 PROGRAM_TIME_MAX=20
 # threads have the lowest priority. `env` undoes that Bash ignores SIGINT in the background.
 readonly AS_TEST=(nice -n 19 env --default-signal=INT)
 
-# build_tests CARGO COMMAND …: writes "PROGRAM<tab>PACKAGE'S DIRECTORY" for each test program to $work/programs.
+# build_tests [OPTION OF cargo test …]: writes "PROGRAM<tab>PACKAGE'S DIRECTORY" for each test program to $work/programs.
 build_tests() {
-  "$@" --locked --message-format json-render-diagnostics | grep -vF '"kind":["bench"]' |
+  cargo test "$@" --no-run --locked --message-format json-render-diagnostics |
     sed -nE 's|.*"manifest_path":"([^"]*)/Cargo.toml".*"profile":\{[^}]*"test":true\}.*"executable":"([^"]*)".*|\2\t\1|p' |
     sort >"$work/programs"
 }
@@ -55,6 +55,6 @@ run_quick_tests() {
 
 # quick_tier [NAME …]
 quick_tier() {
-  build_tests cargo test --no-run
+  build_tests
   run_quick_tests "$@"
 }

@@ -1,6 +1,5 @@
 //! Tests what the cloud says about a gateway that is gone, the times of problems, and the lane for episodes.
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};

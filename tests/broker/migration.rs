@@ -33,10 +33,6 @@ const EMBEDDED: &str = "service = \"embedded\"";
 /// Prefix of the names of the devices that post events.
 const DEVICE: &str = "sensor-";
 
-fn binary() -> &'static Path {
-    binary()
-}
-
 /// One test, because a Pulsar is slow to start. Each part has its own tenant.
 #[test]
 #[ignore = "needs Pulsar"]

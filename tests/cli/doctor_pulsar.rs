@@ -1,7 +1,7 @@
 //! Tests `tidegate doctor` against a real broker with TLS and tokens: it names each missing setting and shows the
 //! deduplication state.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
 //! Tests the shell completions and man pages generated from the CLI definition.
 
-use std::path::Path;
 use std::process::Command;
 
 use super::binary;

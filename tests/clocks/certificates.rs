@@ -1,7 +1,5 @@
 //! Tests that a wrong date on a gateway or on the server does not keep the two apart.
 
-use std::path::Path;
-
 use serde_json::json;
 
 use crate::support::gateway::Gateway;

@@ -4,7 +4,6 @@
 //! everything must work again without a restart. Nothing may have been deleted early, and no limit exceeded.
 
 use std::fs;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Tests the PostgreSQL sink behind PgBouncer.
 
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::process::Output;
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Tests trace propagation from device to file across real processes and a real broker.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Tests configuration trials with a real gateway and broker. Good documents are committed, bad ones are reverted and
 //! reported, and no event is lost.
 
-use std::path::Path;
 use std::time::Duration;
 
 use crate::support::binary;

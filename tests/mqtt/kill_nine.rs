@@ -3,7 +3,6 @@
 //! Every acknowledged message must be in the topic, as seen by Pulsar's own client. QoS 2 messages must reach the topic
 //! and persistent subscribers exactly once.
 
-use std::path::Path;
 use std::time::Duration;
 
 use crate::support::broker::Broker;

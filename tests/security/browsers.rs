@@ -3,7 +3,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::{Value, json};

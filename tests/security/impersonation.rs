@@ -1,7 +1,5 @@
 //! Tests that no device speaks as another through a mapping, or takes messages and capacity that are meant for another.
 
-use std::path::Path;
-
 use serde_json::Value;
 
 use crate::security::identity::harness::{

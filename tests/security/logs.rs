@@ -1,7 +1,6 @@
 //! Tests that no client can forge or flood the log, control an operator's terminal, or put a credential into either.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;

@@ -33,7 +33,7 @@ impl ClickHouse {
     /// Starts it (again) and waits until it answers.
     pub fn restart(&mut self) {
         assert!(self.server.is_none(), "ClickHouse still runs");
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clickhouse.py");
+        let script = &super::support_file("clickhouse.py");
         let mut command = Command::new(python());
         command.args([script, &self.port.to_string()]).arg(self.dir.path().join("data")).stdin(Stdio::null());
         let log = output_file(&self.dir.path().join("log"));

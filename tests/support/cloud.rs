@@ -11,7 +11,7 @@ use super::files::read_values;
 use super::joining::{Admission, start_cloud};
 use super::lane_producer::PARTITIONS;
 use super::process::{Tidegate, pause_since};
-use crate::web;
+use super::web;
 
 /// Shutdown timeout, longer than the process's own.
 const STOP_MAX: Duration = Duration::from_secs(30);

@@ -29,7 +29,7 @@ pub struct TopicCounts {
 
 /// Reads all of `topic` from the beginning.
 pub fn count(service_url: &str, topic: &str) -> TopicCounts {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/count.py");
+    let script = &super::support_file("count.py");
     let out = Command::new(python()).args([script, service_url, topic]).output().unwrap();
     let text = String::from_utf8_lossy(&out.stdout);
     let errors = String::from_utf8_lossy(&out.stderr);

@@ -19,7 +19,7 @@ use super::mqtt::{Client, Options};
 use super::outbox::events_in;
 use super::ports::free_port;
 use super::process::{Tidegate, run};
-use crate::web;
+use super::web;
 
 /// Timeout for a start, a stop or a reload. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::web;
+use super::web;
 use parking_lot::Mutex;
 
 /// Load parameters of the simulated devices.

@@ -7,8 +7,8 @@ use tidegate_fleet::join::{BatchContent, SharedSecret, TAG_PROPERTY};
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::{Address, Cluster, Connector, Pool};
 
-use crate::gateway::Gateway;
-use crate::raw_producer::{Checksum, RawProducer};
+use super::gateway::Gateway;
+use super::raw_producer::{Checksum, RawProducer};
 
 /// Number of events in a forged batch.
 pub const FORGED: u64 = 100;

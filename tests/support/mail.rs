@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::certificates::certificates;
-use crate::ports::free_ports;
-use crate::process::Running;
-use crate::python::python;
-use crate::repository;
+use super::certificates::certificates;
+use super::ports::free_ports;
+use super::process::Running;
+use super::python::python;
+use super::repository;
 
 pub struct MailServer {
     pub starttls_port: u16,

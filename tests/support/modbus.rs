@@ -31,7 +31,7 @@ impl ModbusDevice {
 
     fn run(script: &str, arguments: &[&str], dir: TempDir) -> Self {
         let mut command = Command::new(python());
-        command.arg(format!("{}/{script}", env!("CARGO_MANIFEST_DIR")));
+        command.arg(super::support_file(script));
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Running(command.spawn().unwrap());
         let (output, (sender, lines)) = (BufReader::new(process.0.stdout.take().unwrap()), mpsc::channel());

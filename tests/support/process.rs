@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::ports::free_port;
-use crate::web;
+use super::web;
 
 /// Returns `TIDEGATE_TEST_BINARY` if set, otherwise `built`. The variable can name a release build, or a script that
 /// runs a cross build in an emulator.
@@ -292,7 +292,7 @@ pub fn run_with_env(binary: &Path, env: &[(&str, &str)], args: &[&str]) -> (i32,
 
 /// Returns a release that names `version`, and runs the shell commands `before`, and then the gateway.
 pub fn release_script(version: &str, before: &str) -> String {
-    let real = program(crate::binary()).display().to_string();
+    let real = program(super::binary()).display().to_string();
     format!("#!/bin/sh\n[ \"$1\" = --version ] && echo tidegate {version} && exit\n{before}\nexec {real} \"$@\"\n")
 }
 

@@ -32,8 +32,8 @@ impl RunningTime {
     /// Builds the library.
     pub fn build() -> Self {
         // The usual temporary directory may forbid programs.
-        let dir = tempfile::tempdir_in(crate::scratch_dir()).unwrap();
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/running_time.c");
+        let dir = tempfile::tempdir_in(super::scratch_dir()).unwrap();
+        let source = &super::support_file("running_time.c");
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(dir.path().join("library.so"));
         assert!(compiler.status().expect("a C compiler").success());

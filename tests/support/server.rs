@@ -19,7 +19,7 @@ use super::certificates::certificates;
 use super::ports::free_ports;
 use super::process::{Tidegate, run, run_with_env};
 use super::tokens;
-use crate::web;
+use super::web;
 
 /// Timeout for a start, a stop or a state of the API. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);

@@ -19,7 +19,7 @@ use super::joining::{Admission, fake_token, start_cloud_revoking};
 use super::keys::{ARTIFACT, CONTROLLER, ROOT, key, signed_document, write_key};
 use super::process::{Tidegate, pause_since, run};
 use super::provision::{config_for, provision};
-use crate::web;
+use super::web;
 
 /// Timeout for any step. Only a hang exceeds it.
 pub const PATIENCE: Duration = Duration::from_secs(120);
@@ -48,7 +48,7 @@ pub struct CloudOptions<'a> {
 impl Site {
     /// Creates the site's directory. The tenant is not provisioned, and no process is started.
     pub fn new(broker: impl Into<Arc<Broker>>, tenant: &str) -> Self {
-        let dir = tempfile::Builder::new().prefix("site-").tempdir_in(crate::scratch_dir()).unwrap();
+        let dir = tempfile::Builder::new().prefix("site-").tempdir_in(super::scratch_dir()).unwrap();
         for (file, seed) in [("root.key", ROOT), ("anna.key", ARTIFACT), ("controller.key", CONTROLLER)] {
             write_key(&dir.path().join(file), seed);
         }

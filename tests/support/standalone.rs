@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::ports::free_ports;
-use crate::process::pause_since;
-use crate::{binary, scratch_dir, web};
+use super::ports::free_ports;
+use super::process::pause_since;
+use super::{binary, scratch_dir, web};
 
 pub const PATIENCE: Duration = Duration::from_secs(60);
 

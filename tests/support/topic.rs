@@ -8,8 +8,6 @@ use serde::Deserialize;
 
 use super::python::python;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/topic.py");
-
 #[derive(Debug, Deserialize)]
 pub struct Message {
     pub key: String,
@@ -20,7 +18,11 @@ pub struct Message {
 
 /// Waits for the first `n` messages of `topic`. With 0, returns all existing messages.
 pub fn read(service_url: &str, topic: &str, n: usize) -> Vec<Message> {
-    let out = Command::new(python()).args([SCRIPT, "read", service_url, topic, &n.to_string()]).output().unwrap();
+    let out = Command::new(python())
+        .arg(super::support_file("topic.py"))
+        .args(["read", service_url, topic, &n.to_string()])
+        .output()
+        .unwrap();
     assert!(out.status.success(), "topic.py read {topic}: {out:?}");
     String::from_utf8_lossy(&out.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -28,7 +30,8 @@ pub fn read(service_url: &str, topic: &str, n: usize) -> Vec<Message> {
 /// Sends `messages`, which must not contain line breaks. See topic.py for `options`.
 pub fn send(service_url: &str, topic: &str, options: &str, messages: &[&str]) {
     let mut child = Command::new(python())
-        .args([SCRIPT, "send", service_url, topic, options])
+        .arg(super::support_file("topic.py"))
+        .args(["send", service_url, topic, options])
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()

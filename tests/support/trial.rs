@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::gateway::Gateway;
-use crate::web;
+use super::web;
 use tidegate_downlink::trial::TrialRecord;
 use tidegate_downlink::trial::slots::Slots;
 

@@ -40,7 +40,7 @@ impl Witness {
 
     /// Like [`Witness::start`], with an optional token.
     pub fn start_as(token: Option<&str>, service_url: &str, topic: &str, output: &Path) -> Self {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("witness.py");
+        let script = super::support_file("witness.py");
         let child = Command::new(python())
             .arg(script)
             .args([service_url, topic])

@@ -1,7 +1,6 @@
 //! Tests repeated failures of the first of two replicating clusters while devices post and the gateway is killed. A
 //! cloud at the second cluster must store every acknowledged event once.
 
-use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

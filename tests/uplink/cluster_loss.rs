@@ -1,7 +1,6 @@
 //! Tests the permanent loss of one of two replicating clusters while it holds confirmed, unreplicated events. Every
 //! acknowledged event must be in the database once.
 
-use std::path::Path;
 use std::time::Duration;
 
 use crate::support::binary;

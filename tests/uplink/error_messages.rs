@@ -1,7 +1,6 @@
 //! Tests the uplink's error messages. Each link problem is reported with a remedy and loses no events, and delivery
 //! resumes once it is fixed.
 
-use std::path::Path;
 use std::time::Duration;
 
 use crate::support::binary;

@@ -2,7 +2,6 @@
 //! has duplicates, and each device's events are in order in both.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use crate::support::broker::Broker;

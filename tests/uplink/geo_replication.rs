@@ -1,7 +1,6 @@
 //! Two clusters, one edge: what a device got a 202 for at the first cluster's edge arrives once, in order, at a
 //! consumer of the second, also when the edge is killed in between.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,7 +3,6 @@
 //!
 //! The test `both_are_killed` kills the embedded broker in every round, and the edge in three of four.
 
-use std::path::Path;
 use std::time::Duration;
 
 use crate::support::binary;

@@ -2,7 +2,6 @@
 //! by hand" in docs/how-to/cloud.md.
 
 use std::fs;
-use std::path::Path;
 
 use serde_json::json;
 

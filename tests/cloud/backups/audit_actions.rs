@@ -1,7 +1,5 @@
 //! An operator ends a gap in the audit that no event will fill.
 
-use std::path::Path;
-
 use super::site::AuditedSite;
 use super::{binary, require, wait_until};
 use crate::support::lane_producer::LaneProducer;

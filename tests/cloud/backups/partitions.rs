@@ -1,7 +1,6 @@
 //! Adds partitions to a lane under load.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 
 use super::site::AuditedSite;

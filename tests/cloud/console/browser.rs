@@ -1,7 +1,7 @@
 //! Drives headless Chromium through the W3C WebDriver interface (JSON over HTTP).
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,5 @@
 //! Tests that a replay reads exactly the requested range from Pulsar and leaves nothing behind.
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};

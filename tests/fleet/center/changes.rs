@@ -1,7 +1,5 @@
 //! Changes of single keys, the question before a removal, the history, and the waves of a small fleet.
 
-use std::path::Path;
-
 use super::Site;
 use crate::support::binary;
 use crate::support::process::{run, run_with_env};

@@ -1,7 +1,6 @@
 //! `tidegate keys rotate`: what a key has signed outlasts it, unless the operator leaves it out.
 
 use std::fs;
-use std::path::Path;
 
 use serde_json::{Value, json};
 use tidegate_fleet::artifact::{BundleChain, SecretKey};

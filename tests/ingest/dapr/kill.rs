@@ -1,7 +1,6 @@
 //! Kills the gateway at random moments while programs save state. Writes answered with 204 must survive, and
 //! overwritten values must not return.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

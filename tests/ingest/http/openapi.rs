@@ -1,6 +1,5 @@
 //! Checks the gateway's HTTP API against its OpenAPI description.
 
-use std::path::Path;
 use std::process::Command;
 
 use super::harness::{HttpServer, PATIENCE};

@@ -4,7 +4,6 @@ mod quirks;
 mod values;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use serde_json::{Map, Value, json};
 use tidegate_common::event::Event;

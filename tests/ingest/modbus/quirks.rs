@@ -1,7 +1,5 @@
 //! Polls devices and converters that behave as some real ones do.
 
-use std::path::Path;
-
 use serde_json::{Value, json};
 
 use super::{binary, data, mark, read_command, wait_for_reads};

@@ -1,7 +1,6 @@
 //! Tests a bridge with a full outbox: nothing is acknowledged, and the remote broker keeps the messages until there is
 //! space.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::harness::{PATIENCE, binary, start_bridge};

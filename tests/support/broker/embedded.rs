@@ -10,8 +10,8 @@ use parking_lot::{Mutex, MutexGuard};
 use toml::{Table, Value};
 
 use super::super::process::Tidegate;
+use super::super::{binary, web};
 use super::{Options, Ports, Server};
-use crate::{binary, web};
 
 /// The limit for a start and for a stop. Both take milliseconds on an idle machine.
 const WITHIN: Duration = Duration::from_secs(60);

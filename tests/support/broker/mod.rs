@@ -15,7 +15,7 @@ use self::embedded::Embedded;
 use self::real::Pulsar;
 use super::ports::free_ports;
 use super::proxy::Proxy;
-use crate::web;
+use super::web;
 
 pub struct Broker {
     /// Comes first, so that the process ends before its directory is deleted. `None` if another process runs it.
@@ -166,7 +166,7 @@ impl Broker {
         // The proxy must listen first, because Pulsar's own health check goes through it.
         let proxy = options.proxied.then(|| Proxy::start(proxy_port, service));
         let ports = Ports { service, admin, tls_service, tls_admin, advertised: proxy.as_ref().map(Proxy::port) };
-        let dir = tempfile::Builder::new().prefix("broker-").tempdir_in(crate::scratch_dir()).unwrap();
+        let dir = tempfile::Builder::new().prefix("broker-").tempdir_in(super::scratch_dir()).unwrap();
         let name = options.name.map_or_else(|| format!("test-{service}"), str::to_owned);
         if let Some(token) = &options.admin_token {
             std::fs::write(dir.path().join(ADMIN_TOKEN_FILE), token).unwrap();

@@ -66,7 +66,7 @@ impl Pulsar {
     }
 
     fn command(&self, command: &str, arguments: &[String]) -> std::io::Result<Output> {
-        let script = crate::repository().join("deploy/pulsar/pulsar.sh");
+        let script = super::super::repository().join("deploy/pulsar/pulsar.sh");
         Command::new(script).arg(command).args(["--name", &self.name, "--dir"]).arg(&self.dir).args(arguments).output()
     }
 }

@@ -101,11 +101,11 @@ impl Drop for S3 {
 
 /// Returns the directory of the server's JAR files, downloading them on first use.
 fn jars() -> PathBuf {
-    let dir = crate::scratch_dir().join("s3proxy-4.1.0");
+    let dir = super::scratch_dir().join("s3proxy-4.1.0");
     let lock = std::fs::File::create(dir.with_extension("lock")).unwrap();
     lock.lock().unwrap();
     if !dir.join("complete").exists() {
-        let pom = concat!(env!("CARGO_MANIFEST_DIR"), "/s3/pom.xml");
+        let pom = &super::support_file("s3/pom.xml");
         let mut maven = Command::new("mvn");
         maven.args(["-q", "-B", "-f", pom, "dependency:copy-dependencies"]);
         let out = maven.arg(format!("-DoutputDirectory={}", dir.display())).output();

@@ -92,7 +92,12 @@ pub fn scratch_dir() -> &'static Path {
 
 /// Returns the top folder of the repository.
 pub fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().find(|dir| dir.join("Cargo.lock").exists()).unwrap()
+}
+
+/// Returns the path of a file in this folder, as an argument for a command.
+fn support_file(name: &str) -> String {
+    format!("{}/tests/support/{name}", repository().display())
 }
 
 /// Polls `state` until it satisfies `done`. On timeout, panics with `what` and the last state.
