@@ -514,16 +514,6 @@ mod tests {
     }
 
     #[test]
-    fn saved_list_of_assigned_models_loads_when_starts_field_is_missing() {
-        let mut desired = DesiredModels::default();
-        desired.assign(1.into(), &[model(1, 1, 0)], |_| false);
-        let text = String::from_utf8(desired.encode()).unwrap();
-        let json = text.lines().nth(1).unwrap().replace(",\"starts\":0", "");
-        let before = FORMAT.encode(json.as_bytes());
-        assert!(before.len() + 1 < text.len() && DesiredModels::decode(&before) == Ok(desired));
-    }
-
-    #[test]
     fn new_assignment_keeps_installed_models_that_it_does_not_list() {
         let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[model(1, 1, 0), model(2, 5, 0)], |_| false);

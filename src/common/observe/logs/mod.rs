@@ -95,10 +95,12 @@ const PARTS: &[(&str, &[&str])] = &[
             "tidegate_clusters",
             "tidegate_control",
             "tidegate_history",
+            "tidegate_provision",
             "tidegate_store",
             "tidegate_topics",
         ],
     ),
+    ("cloud_config", &["tidegate_cloud_config"]),
     ("clusters", &["tidegate_clusters"]),
     ("commands", &["tidegate_commands"]),
     ("common", &["tidegate_common"]),
@@ -129,6 +131,7 @@ const PARTS: &[(&str, &[&str])] = &[
     ("membership", &["tidegate_membership", "tidegate_control::joining"]),
     ("models", &["tidegate_models", "tidegate_edge::agents::models", "tidegate_control::models"]),
     ("mqtt", &["tidegate_mqtt", "tidegate_ingest::mqtt"]),
+    ("provision", &["tidegate_provision"]),
     ("pulsar", &["tidegate_pulsar"]),
     ("readings", &["tidegate_readings"]),
     ("storage", &["tidegate_storage"]),
@@ -216,7 +219,8 @@ mod tests {
         let names: Vec<&str> = crates.map(|(name, _)| name).collect();
         assert!(names.contains(&"broker"), "{names:?}");
         for name in names {
-            assert!(selects(name, &format!("tidegate_{name}::module")), "add {name:?} to PARTS");
+            let name = name.replace('-', "_");
+            assert!(selects(&name, &format!("tidegate_{name}::module")), "add {name:?} to PARTS");
         }
     }
 }

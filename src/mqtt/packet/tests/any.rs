@@ -1,4 +1,6 @@
 //! Generates arbitrary valid packets for property tests.
+//!
+//! Nested strategies are boxed, because their values would overflow a test's stack in an unoptimized build.
 
 use proptest::collection::vec;
 use proptest::option;
@@ -7,20 +9,20 @@ use proptest::prelude::*;
 use super::super::*;
 
 /// Strings as MQTT allows them: any Unicode but U+0000.
-fn text() -> impl Strategy<Value = String> {
-    prop_oneof!["[a-z0-9/_-]{0,24}", "[^\u{0}]{0,12}", Just("x".repeat(300))]
+fn text() -> BoxedStrategy<String> {
+    prop_oneof!["[a-z0-9/_-]{0,24}", "[^\u{0}]{0,12}", Just("x".repeat(300))].boxed()
 }
 
-fn name() -> impl Strategy<Value = String> {
-    prop_oneof!["[a-z0-9/_$-]{1,24}", "[^\u{0}+#]{1,12}", Just("y".repeat(300))]
+fn name() -> BoxedStrategy<String> {
+    prop_oneof!["[a-z0-9/_$-]{1,24}", "[^\u{0}+#]{1,12}", Just("y".repeat(300))].boxed()
 }
 
-fn filter() -> impl Strategy<Value = String> {
-    prop_oneof![name(), Just("#".to_owned()), Just("a/+/c/#".to_owned()), Just("$share/group/a/#".to_owned())]
+fn filter() -> BoxedStrategy<String> {
+    prop_oneof![name(), Just("#".to_owned()), Just("a/+/c/#".to_owned()), Just("$share/group/a/#".to_owned())].boxed()
 }
 
-fn payload() -> impl Strategy<Value = Bytes> {
-    prop_oneof![vec(any::<u8>(), 0..64), vec(any::<u8>(), 100..400)].prop_map(Bytes::from)
+fn payload() -> BoxedStrategy<Bytes> {
+    prop_oneof![vec(any::<u8>(), 0..64), vec(any::<u8>(), 100..400)].prop_map(Bytes::from).boxed()
 }
 
 fn user() -> impl Strategy<Value = Vec<(String, String)>> {
@@ -35,7 +37,7 @@ fn packet_id() -> impl Strategy<Value = PacketId> {
     any::<PacketId>()
 }
 
-fn properties(alias: bool) -> impl Strategy<Value = Option<Box<Properties>>> {
+fn properties(alias: bool) -> BoxedStrategy<Option<Box<Properties>>> {
     let fields = (
         option::of(any::<bool>()),
         option::of(any::<u32>()),
@@ -45,43 +47,47 @@ fn properties(alias: bool) -> impl Strategy<Value = Option<Box<Properties>>> {
         user(),
         option::of(text()),
     );
-    fields.prop_map(
-        move |(payload_is_utf8, message_expiry_s, topic_alias, topic, correlation_data, user, content_type)| {
-            let properties = Properties {
-                payload_is_utf8,
-                message_expiry_s,
-                topic_alias: topic_alias.filter(|_| alias),
-                response_topic: topic.map(Into::into),
-                correlation_data,
-                user,
-                subscription_ids: Vec::new(),
-                content_type,
-            };
-            (properties != Properties::default()).then(|| Box::new(properties))
-        },
-    )
+    fields
+        .prop_map(
+            move |(payload_is_utf8, message_expiry_s, topic_alias, topic, correlation_data, user, content_type)| {
+                let properties = Properties {
+                    payload_is_utf8,
+                    message_expiry_s,
+                    topic_alias: topic_alias.filter(|_| alias),
+                    response_topic: topic.map(Into::into),
+                    correlation_data,
+                    user,
+                    subscription_ids: Vec::new(),
+                    content_type,
+                };
+                (properties != Properties::default()).then(|| Box::new(properties))
+            },
+        )
+        .boxed()
 }
 
-pub(super) fn publish(version: Version) -> impl Strategy<Value = Packet> {
+pub(super) fn publish(version: Version) -> BoxedStrategy<Packet> {
     let fields = (any::<bool>(), qos(), any::<bool>(), name(), packet_id(), properties(true), payload(), any::<bool>());
-    fields.prop_map(move |(dup, qos, retain, topic, packet_id, properties, payload, leave_out)| {
-        let properties = properties.filter(|_| version == Version::V5);
-        let leave_out = leave_out && properties.as_ref().is_some_and(|p| p.topic_alias.is_some());
-        Packet::Publish(Box::new(Publish {
-            dup: dup && qos != QoS::AtMostOnce,
-            qos,
-            retain,
-            topic: if leave_out { "".into() } else { topic.into() },
-            packet_id: Some(packet_id).filter(|_| qos != QoS::AtMostOnce),
-            properties,
-            payload,
-        }))
-    })
+    fields
+        .prop_map(move |(dup, qos, retain, topic, packet_id, properties, payload, leave_out)| {
+            let properties = properties.filter(|_| version == Version::V5);
+            let leave_out = leave_out && properties.as_ref().is_some_and(|p| p.topic_alias.is_some());
+            Packet::Publish(Box::new(Publish {
+                dup: dup && qos != QoS::AtMostOnce,
+                qos,
+                retain,
+                topic: if leave_out { "".into() } else { topic.into() },
+                packet_id: Some(packet_id).filter(|_| qos != QoS::AtMostOnce),
+                properties,
+                payload,
+            }))
+        })
+        .boxed()
 }
 
-fn will(version: Version) -> impl Strategy<Value = Will> {
-    (qos(), any::<bool>(), name(), properties(false), payload(), any::<u32>()).prop_map(
-        move |(qos, retain, topic, properties, payload, delay_s)| {
+fn will(version: Version) -> BoxedStrategy<Will> {
+    (qos(), any::<bool>(), name(), properties(false), payload(), any::<u32>())
+        .prop_map(move |(qos, retain, topic, properties, payload, delay_s)| {
             let v5 = version == Version::V5;
             let message = Publish {
                 dup: false,
@@ -93,11 +99,11 @@ fn will(version: Version) -> impl Strategy<Value = Will> {
                 payload,
             };
             Will { message, delay_s: if v5 { delay_s } else { 0 } }
-        },
-    )
+        })
+        .boxed()
 }
 
-fn connect(version: Version) -> impl Strategy<Value = Packet> {
+fn connect(version: Version) -> BoxedStrategy<Packet> {
     let v5 = version == Version::V5;
     let head =
         (any::<bool>(), any::<u16>(), text(), option::of(will(version)), option::of(text()), option::of(payload()));
@@ -111,37 +117,39 @@ fn connect(version: Version) -> impl Strategy<Value = Packet> {
         option::of(text()),
         user(),
     );
-    (head, properties).prop_map(move |((clean_start, keep_alive_s, client_id, will, user_name, password), p)| {
-        let mut connect = Connect {
-            version,
-            bridge: false,
-            clean_start: clean_start || (!v5 && client_id.is_empty()),
-            keep_alive_s,
-            client_id,
-            will,
-            password: password.filter(|_| v5 || user_name.is_some()),
-            user_name,
-            session_expiry_s: p.0,
-            receive_maximum: p.1,
-            maximum_packet_size: p.2,
-            topic_alias_maximum: p.3,
-            request_response_information: p.4,
-            request_problem_information: p.5,
-            authentication_method: p.6,
-            user_properties: p.7,
-        };
-        if !v5 {
-            connect.session_expiry_s = (!connect.clean_start).then_some(u32::MAX);
-            connect.receive_maximum = NonZeroU16::MAX;
-            connect.maximum_packet_size = None;
-            connect.topic_alias_maximum = 0;
-            connect.request_response_information = false;
-            connect.request_problem_information = true;
-            connect.authentication_method = None;
-            connect.user_properties = Vec::new();
-        }
-        Packet::Connect(Box::new(connect))
-    })
+    (head, properties)
+        .prop_map(move |((clean_start, keep_alive_s, client_id, will, user_name, password), p)| {
+            let mut connect = Connect {
+                version,
+                bridge: false,
+                clean_start: clean_start || (!v5 && client_id.is_empty()),
+                keep_alive_s,
+                client_id,
+                will,
+                password: password.filter(|_| v5 || user_name.is_some()),
+                user_name,
+                session_expiry_s: p.0,
+                receive_maximum: p.1,
+                maximum_packet_size: p.2,
+                topic_alias_maximum: p.3,
+                request_response_information: p.4,
+                request_problem_information: p.5,
+                authentication_method: p.6,
+                user_properties: p.7,
+            };
+            if !v5 {
+                connect.session_expiry_s = (!connect.clean_start).then_some(u32::MAX);
+                connect.receive_maximum = NonZeroU16::MAX;
+                connect.maximum_packet_size = None;
+                connect.topic_alias_maximum = 0;
+                connect.request_response_information = false;
+                connect.request_problem_information = true;
+                connect.authentication_method = None;
+                connect.user_properties = Vec::new();
+            }
+            Packet::Connect(Box::new(connect))
+        })
+        .boxed()
 }
 
 fn ack(version: Version, codes: &'static [u8], make: fn(Ack) -> Packet) -> BoxedStrategy<Packet> {

@@ -151,7 +151,7 @@ async fn journal_rejects_appends_over_its_disk_limit_until_compaction() {
 #[tokio::test]
 async fn journal_limits_queue_and_record_size() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { durable: false, segment_bytes_max: 64 << 20, total_bytes_max: 1 << 30, ..small() };
+    let settings = Settings { durable: false, segment_bytes_max: 64 << 20, total_bytes_max: (6 * 64) << 20, ..small() };
     let (journal, _) = open(dir.path(), settings);
     assert!(matches!(journal.append(&[vec![0; RECORD_BYTES_MAX + 1]]), Err(AppendError::Length { .. })));
     assert!(matches!(journal.append(&[b""]), Err(AppendError::Length { bytes: 0, .. })));

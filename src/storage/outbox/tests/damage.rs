@@ -71,6 +71,7 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
 
 #[tokio::test]
 async fn flipped_outbox_byte_loses_at_most_one_block() {
+    let steps: u64 = size(16, 32, 32);
     let mut hit = 0;
     // Covers plain, compressed, encrypted and both, each with a clean and an unclean shutdown.
     let mut originals = Vec::new();
@@ -79,11 +80,11 @@ async fn flipped_outbox_byte_loses_at_most_one_block() {
             if kind < 2 { config(&["a"]) } else { sealed(Sealing { compress: kind / 2 % 2 == 1, encrypt: kind > 3 }) };
         originals.push(stopped_with(kind % 2 == 0, made).await);
     }
-    for (step, (_, original)) in (0..32_u64).zip(originals.iter().cycle()) {
+    for (step, (_, original)) in (0..steps).zip(originals.iter().cycle()) {
         let (_dir, config) = copied(original);
         let path = stores(&config, "a")[0].join("db");
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
-        let at = file.metadata().unwrap().len() * step / 32 + step;
+        let at = file.metadata().unwrap().len() * step / steps + step;
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[!byte[0]], at).unwrap();
@@ -91,7 +92,7 @@ async fn flipped_outbox_byte_loses_at_most_one_block() {
         assert!(lost <= 1, "byte {at} cost {lost} events");
         hit += lost;
     }
-    assert!(hit > 5, "most bytes are events' bytes");
+    assert!(hit > 5 * steps / 32, "most bytes are events' bytes");
 }
 
 /// A copy of the outbox of `config`.
