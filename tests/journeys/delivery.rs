@@ -9,7 +9,7 @@ use tidegate_support::running_time::RunningTime;
 use tidegate_support::scratch_dir;
 use tidegate_support::server::{SecuredPulsar, Server};
 
-use crate::plant::{Plant, wait};
+use crate::plant::{Plant, post_picture, wait};
 
 #[test]
 fn events_survive_an_outage_and_kills_once_and_in_order() {
@@ -67,9 +67,7 @@ fn event_is_acknowledged_only_after_its_sync() {
 fn full_outbox_refuses_events_and_keeps_the_acknowledged_ones() {
     let mut gateway = Gateway::builder().sections("[outbox]\nmax_bytes = '16MiB'").start();
     let megabyte = vec![7_u8; 1 << 20];
-    let url = format!("{}/v1/devices/camera/events", gateway.url());
-    let post = || ureq::post(&url).content_type("image/jpeg").send(&megabyte[..]);
-    let acknowledged = (0..16).take_while(|_| post().is_ok()).count();
+    let acknowledged = (0..16).take_while(|id| post_picture(&gateway, *id, &megabyte)).count();
     assert!((4..16).contains(&acknowledged), "{acknowledged}");
     gateway.kill_and_restart();
     assert_eq!(gateway.backlog(), Some(acknowledged as u64));
@@ -91,7 +89,7 @@ fn damage_on_the_disk_costs_only_the_event_that_it_hits() {
     plant.server.restart();
     plant.gateway.start_again();
     assert_eq!(plant.wait_number(19), Vec::from_iter((0..7).chain(8..20)));
-    plant.wait_output("audit", "press-7 telemetry 20 19 1 0 0 0");
+    plant.wait_output("audit", "press-7 telemetry 20 19 1 damaged 0 0 0");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use tidegate_support::ports::free_port;
 use tidegate_support::proxy::Proxy;
 use tidegate_support::server::Server;
 
-use crate::plant::{Plant, wait};
+use crate::plant::{Plant, post_picture, wait};
 
 #[test]
 fn gateway_delivers_through_an_http_proxy() {
@@ -42,14 +42,13 @@ fn data_limit_holds_events_back_but_not_urgent_ones() {
     let mut plant = Plant::on(server, &format!("[uplink]\nmax_per_day = '1MiB'\n{lanes}"));
     plant.gateway.env.push(("TZ", zone_far_from_midnight()));
     plant.gateway.kill_and_restart();
-    let devices = format!("{}/v1/devices", plant.gateway.url());
     for seed in 1..=15 {
-        let picture = noise(seed, 100_000);
-        ureq::post(format!("{devices}/camera/events")).content_type("image/jpeg").send(&picture[..]).unwrap();
+        assert!(post_picture(&plant.gateway, seed, &noise(seed, 100_000)));
     }
     plant.gateway.wait_status("to reach the limit", |status| status["lanes"][1]["link"]["state"] == "held");
 
-    ureq::post(format!("{devices}/oven/events?type=heat.alarm")).send_json(json!({ "heat": 400 })).unwrap();
+    let url = format!("{}/v1/devices/oven/events?type=heat.alarm", plant.gateway.url());
+    ureq::post(url).send_json(json!({ "heat": 400 })).unwrap();
     plant.wait_chart("oven", "heat", "400");
     assert!(plant.gateway.backlog() >= Some(4));
 }

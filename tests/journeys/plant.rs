@@ -154,6 +154,18 @@ pub fn wait<T: Debug>(mut look: impl FnMut() -> T, wanted: impl Fn(&T) -> bool) 
     }
 }
 
+/// Posts `bytes` as a CloudEvent in binary mode, and returns whether the gateway has acknowledged it.
+pub fn post_picture(gateway: &Gateway, id: u64, bytes: &[u8]) -> bool {
+    ureq::post(format!("{}/v1/events", gateway.url()))
+        .header("ce-specversion", "1.0")
+        .header("ce-id", id.to_string())
+        .header("ce-source", "/camera")
+        .header("ce-type", "picture")
+        .content_type("image/jpeg")
+        .send(bytes)
+        .is_ok()
+}
+
 pub fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }

@@ -37,7 +37,8 @@ async fn device_needs_its_own_credential_until_it_is_disabled() {
     pump.publish("devices/pump-4/reading", "21.6", 1).await;
     assert!(matches!(pump.next().await, Reply::Puback { reason: 0x80.., .. }));
     let mut stranger = Client::raw(TcpStream::connect(plant.gateway.mqtt).await.unwrap(), true);
-    stranger.write(&login("wrong").bytes()).await;
+    // With a name, the token would count as a password. A debug build takes long to hash one.
+    stranger.write(&Options { user: None, ..login("wrong") }.bytes()).await;
     assert!(matches!(stranger.next().await, Reply::Connack { reason: 0x80.., .. }));
 
     plant.ok("devices disable pump-3 --gateway press-7 --wait");

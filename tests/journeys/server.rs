@@ -28,7 +28,7 @@ fn export_gives_csv_ndjson_parquet_and_excel() {
 
     let rows = SerializedFileReader::new(File::open(export("freezers.parquet")).unwrap()).unwrap();
     let rows: Vec<String> = rows.into_iter().map(|row| row.unwrap().to_string()).collect();
-    assert!(rows.len() == 1 && rows[0].contains("value: -18.25"), "{rows:?}");
+    assert!(rows.len() == 1 && rows[0].contains("value: -1.825E1"), "{rows:?}");
 
     // A workbook is a ZIP file, in which the deflated bytes of an entry follow its name.
     let workbook = fs::read(export("freezers.xlsx")).unwrap();
