@@ -44,7 +44,7 @@ const CLOUD: House = House {
 
 const CONFIG: House = House {
     folder: "src/config",
-    rooms: &["syntax", "shared", "edge", "load", "documents", "mode", "generate", "descriptions", "testing", "tests"],
+    rooms: &["syntax", "testing", "shared", "edge", "load", "documents", "mode", "generate", "descriptions", "tests"],
     single_files: &["load", "mode", "generate", "descriptions", "testing"],
     has_top_code: true,
 };

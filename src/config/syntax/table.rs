@@ -202,4 +202,4 @@ macro_rules! section {
         };
     };
 }
-pub use crate::section;
+pub use section;
