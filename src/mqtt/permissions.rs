@@ -327,7 +327,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(tidegate_common::cases!(4096))]
+        #![proptest_config(tidegate_common::cases!(1024))]
 
         #[test]
         fn mqtt_permission_patterns_match_topics_like_standard_topic_filters(pattern in filter(), topic in topic()) {

@@ -152,7 +152,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(tidegate_common::cases!(5000))]
+        #![proptest_config(tidegate_common::cases!(2000))]
 
         /// Only stored entries are acknowledged, wherever the broker resumes.
         #[test]

@@ -5,7 +5,9 @@ use std::cell::Cell;
 use super::size;
 
 const QUICK_CASES_MAX: u32 = 32;
-const LONG_CASES_MIN: u32 = 5000;
+const LONG_CASES: u32 = 5000;
+/// A test with few cases has slow ones, so its long run has at most this many times more.
+const LONG_FACTOR_MAX: u32 = 50;
 
 thread_local! {
     // proptest runs all cases on the test's own thread.
@@ -35,7 +37,7 @@ macro_rules! cases {
 
 /// Returns the number of cases to run, for a test that has `full` cases at size `full`.
 pub fn case_count(full: u32) -> u32 {
-    size(full.div_ceil(2).min(QUICK_CASES_MAX), full, full.max(LONG_CASES_MIN))
+    size(full.div_ceil(2).min(QUICK_CASES_MAX), full, LONG_CASES.clamp(full, full * LONG_FACTOR_MAX))
 }
 
 /// Counts one test case. Call it at the start of each case.

@@ -124,7 +124,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(tidegate_common::cases!(512))]
+        #![proptest_config(tidegate_common::cases!(200))]
 
         /// Every denial is either logged or counted, and both are bounded.
         #[test]

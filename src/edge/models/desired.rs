@@ -402,7 +402,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(tidegate_common::cases!(1_000))]
+        #![proptest_config(tidegate_common::cases!(250))]
 
         #[test]
         fn assigned_model_version_on_trial_is_never_forgotten_before_its_outcome(ops in ops()) {

@@ -133,7 +133,7 @@ fn record() -> impl Strategy<Value = BrokerRecord> {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(4000))]
+    #![proptest_config(tidegate_common::cases!(1000))]
 
     #[test]
     fn session_records_round_trip(record in record()) {

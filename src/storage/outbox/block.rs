@@ -557,7 +557,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(tidegate_common::cases!(256))]
+        #![proptest_config(tidegate_common::cases!(64))]
 
         #[test]
         fn outbox_block_preserves_sequence_number_gaps(

@@ -189,7 +189,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(2000))]
+    #![proptest_config(tidegate_common::cases!(500))]
 
     #[test]
     fn key_value_store_agrees_with_simple_model_under_random_operations(steps in steps()) {

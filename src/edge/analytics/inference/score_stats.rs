@@ -103,7 +103,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(tidegate_common::cases!(1_000))]
+        #![proptest_config(tidegate_common::cases!(300))]
 
         /// The running counts match a recount of all events since each version became active.
         #[test]

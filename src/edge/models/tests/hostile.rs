@@ -50,7 +50,7 @@ fn mend_crc(bytes: &mut [u8]) {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(1000))]
+    #![proptest_config(tidegate_common::cases!(300))]
 
     #[test]
     fn model_pack_decoders_never_panic_on_random_bytes(

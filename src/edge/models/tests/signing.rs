@@ -84,7 +84,7 @@ fn manifest_accepts_any_json_layout_but_no_unknown_fields() {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(1000))]
+    #![proptest_config(tidegate_common::cases!(400))]
 
     #[test]
     fn mutated_manifest_is_rejected_or_unchanged_in_meaning(

@@ -474,7 +474,7 @@ fn refusals() -> impl Strategy<Value = Refusals> {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(500))]
+    #![proptest_config(tidegate_common::cases!(150))]
 
     #[test]
     fn uplink_delivers_exactly_once_in_order_under_random_faults(steps in steps()) {

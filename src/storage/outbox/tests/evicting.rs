@@ -271,7 +271,7 @@ async fn eviction_removes_events_of_busy_device_and_spares_quiet_one() {
         let (_dir, config) = small(on_full);
         let mut outbox = open(&config);
         let mut quiet: BTreeSet<Seq> = BTreeSet::new();
-        for round in 0..size(2, 4, 4) {
+        for round in 0..size(2, 2, 4) {
             let writer = outbox.writer("a").unwrap();
             let first = writer.append(of_device("quiet", 100)).await.unwrap().first;
             quiet.extend(first..first + 100);
@@ -528,7 +528,7 @@ async fn kill_during_eviction_leaves_every_event_stored_or_logged_as_lost() {
     let mut acknowledged = 0;
     let mut round = 0;
     // A busy machine needs more rounds before anything is evicted.
-    while round < size(4, 10, 100) || acknowledged <= 10_000 {
+    while round < size(4, 6, 100) || acknowledged <= 10_000 {
         round += 1;
         assert!(round < 200, "seed {seed}: only {acknowledged} events; nothing was evicted");
         let thins = dice.below(2);

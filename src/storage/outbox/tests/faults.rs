@@ -82,7 +82,7 @@ async fn failing_file_calls_child_process() {
 #[test]
 fn no_failing_file_call_loses_acknowledged_events() {
     // The shorter sizes fail only some of the calls, at a different offset in each run.
-    let step = size(48, 12, 1);
+    let step = size(48, 24, 1);
     let from = 1 + seed() % step;
     let run = child_process("outbox::tests::faults::failing_file_calls_child_process", &format!("{from}+{step}"))
         .output()

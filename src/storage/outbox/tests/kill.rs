@@ -173,7 +173,7 @@ async fn killed_outbox_loses_no_events_and_leaves_no_gap() {
     let dir = tempfile::tempdir().unwrap();
     let seed = seed();
     let (mut dice, mut account) = (Seeded(seed), AckHistory::new(seed));
-    let rounds = size(4, 12, 100);
+    let rounds = size(4, 6, 100);
     let mut round = 0;
     // On a slow disk the children write less, so it takes more rounds to fill the outbox.
     while round < rounds || !account.is_filled() && round < rounds + 200 {

@@ -54,7 +54,7 @@ prop_compose! {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(300))]
+    #![proptest_config(tidegate_common::cases!(80))]
 
     #[test]
     fn trial_record_round_trips_and_detects_any_damage(

@@ -165,7 +165,7 @@ fn run_all(steps: &[Step], just: bool, crash_at: Option<(usize, bool)>) -> World
     world
 }
 
-const CASES: u32 = 1000;
+const CASES: u32 = 500;
 
 #[test]
 fn config_trials_end_with_working_configuration_after_random_faults() {

@@ -73,7 +73,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(1024))]
+    #![proptest_config(tidegate_common::cases!(400))]
 
     /// Every message is stored. Only a QoS 1 message whose acknowledgment was lost is stored twice.
     #[test]

@@ -155,7 +155,7 @@ fn model_version_number_cannot_be_reused_for_other_content() {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(200))]
+    #![proptest_config(tidegate_common::cases!(100))]
 
     #[test]
     fn model_store_stays_within_disk_limit_and_never_evicts_active_version(

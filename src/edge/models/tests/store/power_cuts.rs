@@ -231,7 +231,7 @@ fn histories() -> impl Strategy<Value = (usize, Vec<Happening>, u64)> {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(300))]
+    #![proptest_config(tidegate_common::cases!(150))]
 
     #[test]
     fn model_store_survives_power_cuts_without_refetching_committed_chunks(

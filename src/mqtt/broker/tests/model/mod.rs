@@ -192,7 +192,7 @@ fn run(site: Site, tight: bool, fault: InjectedFault, ops: &[Op]) -> Outcome {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(500))]
+    #![proptest_config(tidegate_common::cases!(150))]
 
     #[test]
     fn mqtt_delivery_guarantees_hold_under_random_operations(

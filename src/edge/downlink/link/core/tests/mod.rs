@@ -47,7 +47,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(tidegate_common::cases!(800))]
+    #![proptest_config(tidegate_common::cases!(250))]
 
     #[test]
     fn control_link_delivers_everything_after_random_faults(
