@@ -445,7 +445,8 @@ fn no_type_has_impl_blocks_in_more_than_three_files() {
     let mut extending: BTreeMap<(PathBuf, String), BTreeSet<PathBuf>> = BTreeMap::new();
     for path in product_sources("src") {
         let code = code(&path);
-        let words: Vec<&str> = code.lines().flat_map(tokens).collect();
+        let definitions = code.lines().filter(|line| line.contains("struct ") || line.contains("enum "));
+        let words: Vec<&str> = definitions.flat_map(tokens).collect();
         let defines = |name: &str| words.windows(2).any(|pair| pair == ["struct", name] || pair == ["enum", name]);
         for name in code.lines().filter_map(implemented_type).filter(|name| *name != "String" && !defines(name)) {
             extending.entry((crate_of(&path).to_owned(), name.to_owned())).or_default().insert(path.clone());

@@ -40,6 +40,11 @@ fn source() -> String {
     all.replace("\\\"", "\"")
 }
 
+/// Like `str::contains`, which takes seconds for all source text in a build that is not optimized.
+fn has(text: &str, piece: &str) -> bool {
+    memchr::memmem::find(text.as_bytes(), piece.as_bytes()).is_some()
+}
+
 /// Returns the Markdown code spans in `cell`, delimited by one or two backticks.
 fn quoted(cell: &str) -> Vec<&str> {
     let mut found = Vec::new();
@@ -68,7 +73,7 @@ fn messages_quoted_in_troubleshooting_guide_exist_in_source() {
             messages += 1;
             for piece in message.split('…').map(str::trim).filter(|piece| piece.len() >= PIECE_MIN) {
                 assert!(
-                    source.contains(piece),
+                    has(&source, piece),
                     "docs/how-to/troubleshooting.md quotes {message:?}, and no source has {piece:?}"
                 );
             }
@@ -121,18 +126,18 @@ fn source_and_tests() -> String {
 /// nextest accepts a filter that matches nothing, so a renamed test would silently leave its profile.
 #[test]
 fn tests_named_in_nextest_filters_exist() {
-    let (code, settings) = (source_and_tests(), fs::read_to_string(".config/nextest.toml").unwrap());
+    let code = source_and_tests();
+    let declarations =
+        code.lines().map(|line| line.trim_start().trim_start_matches("pub ").trim_start_matches("async "));
+    let declared: String = declarations.filter(|line| line.starts_with("fn ") || line.starts_with("mod ")).collect();
     let mut names = 0;
-    for filter in settings.split("test(").skip(1) {
-        // A regular expression names modules, and a plain filter names one test.
-        let (text, before, after) = match filter.strip_prefix('/') {
-            Some(regex) => (regex.split('/').next().unwrap(), "mod ", ";"),
-            None => (filter.split(')').next().unwrap(), "fn ", "("),
-        };
-        for name in text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|name| !name.is_empty()) {
-            names += 1;
-            let is_there = code.contains(&format!("{before}{name}{after}"));
-            assert!(is_there, ".config/nextest.toml names {name}, which is not there");
+    for file in [".config/nextest.toml", "scripts/tiers/long.sh"] {
+        for filter in fs::read_to_string(file).unwrap().split("test(/").skip(1) {
+            let regex = filter.split('/').next().unwrap();
+            for name in regex.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|name| !name.is_empty()) {
+                names += 1;
+                assert!(has(&declared, name), "{file} names {name}, which is in the name of no test or module");
+            }
         }
     }
     assert!(names > 10, "only {names} names were found: is the file written otherwise now?");
@@ -147,8 +152,7 @@ fn existing_proofs(page: &str) -> Vec<String> {
     let proofs = rows.filter(|row| row.len() == 4).flat_map(|row| quoted(row[3]));
     let proofs: Vec<String> = proofs.map(String::from).collect();
     for proof in &proofs {
-        let there =
-            if proof.contains('/') { Path::new(proof).exists() } else { code.contains(&format!("fn {proof}(")) };
+        let there = if proof.contains('/') { Path::new(proof).exists() } else { has(&code, &format!("fn {proof}(")) };
         assert!(there, "{page} names {proof}, which is not there");
     }
     proofs
@@ -199,7 +203,7 @@ fn formats_page_and_samples_list_each_other() {
     assert_eq!(listed, names.iter().map(String::as_str).collect(), "on the left: the samples on the page");
     let source = source();
     for name in names {
-        let is_used = source.contains(&format!("\"{name}\"")) || source.contains(&format!("\"{name}/"));
+        let is_used = has(&source, &format!("\"{name}\"")) || has(&source, &format!("\"{name}/"));
         assert!(is_used, "no test reads the sample {name}");
     }
 }

@@ -3,7 +3,7 @@
 # processors idle while a test waits. This runs several, and needs no test runner.
 # shellcheck disable=SC2154 # test.sh sets "work"
 
-readonly PROGRAMS_AT_ONCE=3 THREADS_PER_CPU=3 THREADS_MAX=16 PROGRAM_TIME_MAX=20m
+readonly PROGRAMS_AT_ONCE=3 THREADS_PER_CPU=2 THREADS_MAX=16 PROGRAM_TIME_MAX=20m
 # The cloud lowers the priority of history, exports and backups. Beside other tests those would starve, unless all
 # threads have the lowest priority. `env` undoes that Bash ignores SIGINT in the background.
 readonly AS_TEST=(nice -n 19 env --default-signal=INT)

@@ -81,7 +81,7 @@ async fn fuzzed_mqtt_bytes_end_only_their_own_connection() {
             now < before + GROWTH_BYTES_MAX,
             "{now} bytes resident after case {end}, {before} after the first batch"
         );
-        if end % 100_000 == 0 || end == cases {
+        if end.is_multiple_of(100_000) || end == cases {
             let rate = end as f64 / begun.elapsed().as_secs_f64();
             println!("{end} cases, {rate:.0}/s, {} MiB, honest client at most {:?}", now >> 20, honest.longest);
         }

@@ -79,7 +79,7 @@ fn words(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, EngineErro
     let text = String::from_utf8(bytes.to_vec()).map_err(|_| EngineError::NotOnnx)?;
     match text.as_str() {
         "broken" => Err(EngineError::Runtime("it is broken".to_owned())),
-        "panics" => panic!("while it loads"),
+        "panics" => panic_quietly("while it loads"),
         _ => Ok(Box::new(Words { columns: shape.columns, text })),
     }
 }
@@ -192,4 +192,9 @@ pub(super) fn attribute<'e>(event: &'e Event, name: &str) -> Option<&'e str> {
 /// Returns the model and score attributes, followed by the shadow model's.
 pub(super) fn said(event: &Event) -> [Option<&str>; 4] {
     [MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE].map(|name| attribute(event, name))
+}
+
+/// Panics without a backtrace. On a busy machine, printing one takes longer than the gateway waits for a model.
+fn panic_quietly(message: &'static str) -> ! {
+    std::panic::resume_unwind(Box::new(message))
 }
