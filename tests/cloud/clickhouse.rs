@@ -2,7 +2,7 @@
 
 use crate::support::broker::Broker;
 use crate::support::clickhouse::ClickHouse;
-use crate::support::cloud::Cloud;
+use crate::support::cloud::{Cloud, NO_HISTORY};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::size;
 
@@ -31,7 +31,7 @@ async fn cloud_processes_share_and_take_over_a_clickhouse_sink_without_missing_e
     broker.create_namespace("clickhouse-pair/telemetry");
     broker.create_partitioned_topic("clickhouse-pair/telemetry/telemetry", PARTITIONS);
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let sink = database.sink() + "commit_after = \"100ms\"\n";
+    let sink = database.sink() + "commit_after = \"100ms\"\n" + NO_HISTORY;
     // One after the other: creating the view takes seconds, and this server runs one query at a time.
     let mut clouds = dirs.each_ref().map(|dir| {
         let mut cloud = Cloud::start_second(&broker, "clickhouse-pair", &["telemetry"], dir.path(), &sink);
@@ -58,7 +58,7 @@ async fn clickhouse_stores_each_event_once_across_cloud_and_server_kills() {
     broker.create_namespace("clickhouse/telemetry");
     broker.create_partitioned_topic("clickhouse/telemetry/telemetry", PARTITIONS);
     let dir = tempfile::tempdir().unwrap();
-    let sink = database.sink() + "batch = 300\ncommit_after = \"100ms\"\n";
+    let sink = database.sink() + "batch = 300\ncommit_after = \"100ms\"\n" + NO_HISTORY;
     let mut cloud = Cloud::start_with(&broker, "clickhouse", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
     let mut gateway = LaneProducer::connect(&broker, "clickhouse", "telemetry").await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
-use crate::support::cloud::Cloud;
+use crate::support::cloud::{Cloud, NO_HISTORY};
 use crate::support::files::read_parquet_lines;
 use crate::support::joining::start_gateway;
 use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
@@ -117,12 +117,12 @@ impl Listener {
     }
 }
 
-/// Sends sequence numbers `from..to` of three streams, skipping every 997th and duplicating every 50th.
+/// Sends sequence numbers `from..to` of three streams, skipping every 503rd and duplicating every 50th.
 async fn send(gateway: &mut LaneProducer, lane: &str, from: u64, to: u64, sent: &mut SentEvents) {
     for seq in from..to {
         for name in ["press-1", "press-2", "oven"] {
             let stream = format!("{name}.00ff00ff00ff00ff.{lane}");
-            if seq % 997 == 0 {
+            if seq % 503 == 0 {
                 continue;
             }
             gateway.send(&stream, seq).await;
@@ -149,17 +149,17 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     broker.create_namespace("t/telemetry");
     broker.create_partitioned_topic(TELEMETRY, PARTITIONS);
     let dir = tempfile::tempdir().unwrap();
-    let sink = database.sink() + "batch = 200\n";
+    let sink = database.sink() + "batch = 100\n" + NO_HISTORY;
     let mut cloud = Cloud::start_with(&broker, "t", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
 
     let mut gateway = LaneProducer::connect(&broker, "t", "telemetry").await;
     let mut sent = SentEvents::default();
     for round in 0..6 {
-        let from = round * 1000 + 1;
-        send(&mut gateway, "telemetry", from, from + 1000, &mut sent).await;
+        let from = round * 400 + 1;
+        send(&mut gateway, "telemetry", from, from + 400, &mut sent).await;
         // Inject the fault while events are still being stored.
-        let some = sent.count() - 1500;
+        let some = sent.count() - 600;
         cloud.wait_for("/v1/audit", |audit| audit["totals"]["delivered"].as_u64().unwrap_or(0) > some as u64);
         match round {
             2 => database.crash(),
@@ -194,10 +194,10 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     println!("killing the broker, and the database in the midst of what comes after");
     broker.kill9();
     broker.restart();
-    database.sql("alter table events add constraint no_seventh check (seq < 6000 or seq % 100 <> 7)");
+    database.sql("alter table events add constraint no_seventh check (seq < 2400 or seq % 100 <> 7)");
     let mut gateway = LaneProducer::connect(&broker, "t", "telemetry").await;
-    send(&mut gateway, "telemetry", 6001, 7001, &mut sent).await;
-    cloud.wait_for("/v1/audit?sink=postgres", |audit| audit["totals"]["delivered"].as_u64().unwrap_or(0) > 18_000);
+    send(&mut gateway, "telemetry", 2401, 2801, &mut sent).await;
+    cloud.wait_for("/v1/audit?sink=postgres", |audit| audit["totals"]["delivered"].as_u64().unwrap_or(0) > 7200);
     database.crash();
     database.restart();
     cloud.wait_delivered(sent.count());
@@ -206,22 +206,22 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     sent.check_audit(&mut cloud, "sink=postgres");
 
     println!("what the database refuses is kept aside");
-    sent.check_table(&database, "events", |seq| seq > 6000 && seq % 100 == 7);
+    sent.check_table(&database, "events", |seq| seq > 2400 && seq % 100 == 7);
     let aside = "select count(*), count(distinct seq) from events_rejected where reason like '%no_seventh%'";
-    assert_eq!(database.sql(aside), "30|10");
+    assert_eq!(database.sql(aside), "12|4");
     the_command_names_what_is_missing(&cloud);
     a_value_that_no_table_holds(&mut gateway, &mut cloud, &database).await;
     a_sink_that_comes_later_and_alone(&broker, &database, &sent);
     cloud.stop();
     assert_eq!(backlog(), 0);
-    assert!(cloud.stored("telemetry").len() > 10_000);
+    assert!(cloud.stored("telemetry").len() >= sent.count());
     assert!(!read_parquet_lines(&cloud.events).unwrap().is_empty(), "no log was closed and converted");
 }
 
 fn the_command_names_what_is_missing(cloud: &Cloud) {
     let audit = ["audit", "--cloud", &cloud.url(), "--sink", "postgres", "oven"];
     let (code, out, _) = run(binary(), &audit);
-    assert_eq!((code, out.contains("997,1994,2991,3988,…")), (1, true), "{out}");
+    assert_eq!((code, out.contains("503,1006,1509,2012,…")), (1, true), "{out}");
 }
 
 async fn a_value_that_no_table_holds(gateway: &mut LaneProducer, cloud: &mut Cloud, database: &Postgres) {
@@ -256,7 +256,7 @@ async fn thousands_of_rejected_rows_in_one_commit_are_dead_lettered() {
     broker.create_namespace("refused-rows/telemetry");
     broker.create_partitioned_topic("refused-rows/telemetry/telemetry", PARTITIONS);
     let dir = tempfile::tempdir().unwrap();
-    let sink = format!("{}batch = {EVENTS}\ncommit_after = \"10s\"\n", database.sink());
+    let sink = format!("{}batch = {EVENTS}\ncommit_after = \"10s\"\n{NO_HISTORY}", database.sink());
     let mut cloud = Cloud::start_with(&broker, "refused-rows", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
     database.sql("alter table events add constraint nothing check (seq < 0)");

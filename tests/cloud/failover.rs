@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::live_stream::client::Listener;
 use crate::support::broker::Broker;
-use crate::support::cloud::{Cloud, files_in};
+use crate::support::cloud::{Cloud, NO_HISTORY, files_in};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
@@ -23,8 +23,6 @@ use tidegate_pulsar::murmur;
 
 /// Events in one request.
 const BATCH: u64 = 1000;
-
-const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
 
 fn stored_by(cloud: &Cloud) -> f64 {
     let metrics = web::get(cloud.url() + "/metrics").call().unwrap().body_mut().read_to_string().unwrap();

@@ -18,6 +18,9 @@ const STOP_MAX: Duration = Duration::from_secs(30);
 /// Timeout for a state of the API. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);
 
+/// The section for tests that store many events and ask for no chart.
+pub const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
+
 /// A running cloud process. Its configuration and log are in the given directory, its output in `events`.
 pub struct Cloud {
     process: Tidegate,
@@ -58,10 +61,10 @@ impl Cloud {
         Self { process: Tidegate::start(super::binary(), "cloud", dir, &toml), events: dir.join("events") }
     }
 
-    /// Starts a cloud that gateways can join, and returns it with a token.
+    /// Starts a cloud without history that gateways can join, and returns it with a token.
     pub fn start_joinable(broker: &Broker, tenant: &str, lanes: &[&str], dir: &Path) -> (Self, String) {
         let (pulsar, events) = (format!("service = {:?}", broker.service_url()), dir.join("events"));
-        let process = start_cloud(dir, &(Self::toml(&pulsar, tenant, lanes) + &files_in(&events)));
+        let process = start_cloud(dir, &(Self::toml(&pulsar, tenant, lanes) + &files_in(&events) + NO_HISTORY));
         let token = Admission::of(&process).token(&[]);
         (Self { process, events }, token)
     }

@@ -27,6 +27,9 @@ pub struct Postgres {
 }
 
 pub const PASSWORD: &str = "s3cret";
+/// [`PASSWORD`] as the server keeps it, with 16 iterations. The usual 4,096 slow down each connection of a debug build.
+const VERIFIER: &str = "SCRAM-SHA-256$16:dGlkZWdhdGUtdGVzdGluZw==$\
+    cvb1sP8GFn2i7CgmAlZwZJsHtj34BgPwajUnfELzqx0=:9fspgNnWRtEoDIhLpVWf1jV5uO80khweDiF7BJxelIo=";
 
 /// Returns the newest PostgreSQL's binary directory; Debian has one per version.
 fn programs() -> PathBuf {
@@ -66,13 +69,36 @@ impl Postgres {
             }
         }
         let mut postgres = Self { dir, port: free_port(), programs: programs(), user, setting, tls, server: None };
-        let init = ["--auth=scram-sha-256", "--no-sync", "--encoding=UTF8", "--locale=C", "--username=tidegate"];
-        let files = ["--pwfile=password", "-D", "data"];
-        let made = postgres.command("initdb").args(init).args(files).output().unwrap();
-        assert!(made.status.success(), "initdb: {made:?}");
+        copy(&postgres.template(), &postgres.dir.path().join("data"));
         postgres.restart();
-        postgres.sql_in("postgres", "create database tidegate");
         postgres
+    }
+
+    /// Returns a new server's data directory. The first test creates it for all others, because `initdb` is slow.
+    fn template(&self) -> PathBuf {
+        let version = self.programs.parent().unwrap().file_name().unwrap();
+        let template = crate::scratch_dir().join(format!("postgres-{}", version.display()));
+        let lock = fs::File::create(template.with_extension("lock")).unwrap();
+        lock.lock().unwrap();
+        if template.exists() {
+            return template;
+        }
+        let path = |name| self.dir.path().join(name);
+        fs::write(path("verifier"), VERIFIER).unwrap();
+        let init = ["--auth=scram-sha-256", "--no-sync", "--encoding=UTF8", "--locale=C", "--username=tidegate"];
+        succeed(self.command("initdb").args(init).args(["--pwfile=verifier", "-D", "new"]));
+        fs::write(
+            path("create.sql"),
+            "create database tidegate
+",
+        )
+        .unwrap();
+        let statement = fs::File::open(path("create.sql")).unwrap();
+        succeed(self.command("postgres").args(["--single", "-F", "-D", "new", "postgres"]).stdin(statement));
+        let unfinished = template.with_extension("new");
+        copy(&path("new"), &unfinished);
+        fs::rename(unfinished, &template).unwrap();
+        template
     }
 
     pub fn command(&self, program: &str) -> Command {
@@ -146,11 +172,7 @@ impl Postgres {
 
     /// Runs `query` with psql and returns its `|`-separated result.
     pub fn sql(&self, query: &str) -> String {
-        self.sql_in("tidegate", query)
-    }
-
-    fn sql_in(&self, database: &str, query: &str) -> String {
-        let place = ["-h", "127.0.0.1", "-p", &self.port.to_string(), "-U", "tidegate", "-d", database];
+        let place = ["-h", "127.0.0.1", "-p", &self.port.to_string(), "-U", "tidegate", "-d", "tidegate"];
         let out =
             self.command("psql").args(place).args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-c", query]).output().unwrap();
         assert!(out.status.success(), "{query}: {}\n{}", String::from_utf8_lossy(&out.stderr), self.log());
@@ -170,4 +192,14 @@ impl Drop for Postgres {
             self.crash();
         }
     }
+}
+
+/// Copies a directory with its owner and permissions.
+fn copy(from: &Path, to: &Path) {
+    succeed(Command::new("cp").args(["--archive", "--no-target-directory"]).args([from, to]));
+}
+
+fn succeed(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
 }

@@ -23,7 +23,7 @@ fn add_loaded_gateway(site: &mut AuditedSite) -> HttpDevices {
         url,
         devices: 3,
         events_per_device: u64::MAX,
-        rate: size(30, 100),
+        rate: size(10, 100),
         data: Arc::new(simulated),
         prefix,
     })

@@ -10,7 +10,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 use super::client::Listener;
 use crate::support::broker::Broker;
-use crate::support::cloud::Cloud;
+use crate::support::cloud::{Cloud, NO_HISTORY};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 
 /// A cloud with one lane in a tenant of its own, and a gateway that sends to it.
@@ -80,9 +80,10 @@ async fn live_subscriber_gets_filtered_events_and_resumes_at_its_position() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_live_subscriber_blocks_no_others_and_gets_lag_notice() {
-    const EVENTS: usize = 800;
+    // The stream's buffer holds about 360. All must be stored before a stalled subscriber is disconnected, after 30 s.
+    const EVENTS: usize = 500;
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
-    let (mut cloud, mut gateway) = site(&broker, "slow", dir.path(), "").await;
+    let (mut cloud, mut gateway) = site(&broker, "slow", dir.path(), NO_HISTORY).await;
     let mut slow = Listener::connect(cloud.address(), "/v1/stream", 0).await;
     let _never_reads = Listener::connect(cloud.address(), "/v1/stream", 0).await;
     let payload = format!("\"{}\"", "x".repeat(60 << 10)).into_bytes();

@@ -107,6 +107,8 @@ fn jars() -> PathBuf {
     if !dir.join("complete").exists() {
         let pom = &super::support_file("s3/pom.xml");
         let mut maven = Command::new("mvn");
+        let options = std::env::var("MAVEN_OPTS").unwrap_or_default();
+        maven.env("MAVEN_OPTS", format!("-XX:TieredStopAtLevel=1 {options}"));
         maven.args(["-q", "-B", "-f", pom, "dependency:copy-dependencies"]);
         let out = maven.arg(format!("-DoutputDirectory={}", dir.display())).output();
         let got = out.as_ref().is_ok_and(|out| out.status.success());
