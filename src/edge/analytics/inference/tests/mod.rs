@@ -97,7 +97,7 @@ impl Engine for Words {
             "batch" => Ok(sums().map(|sum| sum * count as f32).collect()),
             "nan" => Ok(vec![f32::NAN; count]),
             "few" if !tried => Ok(Vec::new()),
-            "panic" if !tried => panic!("on a row"),
+            "panic" if !tried => panic_quietly("on a row"),
             "sleep" if !tried => {
                 std::thread::sleep(Duration::from_secs_f32(number / 1000.0));
                 Ok(sums().collect())
