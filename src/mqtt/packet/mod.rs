@@ -1,6 +1,6 @@
 //! MQTT control packets, with one set of types for versions 3.1.1 and 5.0. `[pure]`
 //!
-//! [`decode`] parses and validates a client's bytes, and [`encode`] writes the server's packets. Field names follow
+//! [`decode`] parses and validates a client's bytes, and [`encode()`] writes the server's packets. Field names follow
 //! MQTT 5.0. Fields that 3.1.1 lacks keep their default values.
 
 mod codes;

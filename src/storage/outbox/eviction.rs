@@ -1,4 +1,4 @@
-//! Frees disk space when the budget is exhausted, by evicting what [`eviction_policy`](super::eviction_policy) chooses.
+//! Frees disk space when the budget is exhausted, by evicting what [`eviction_policy`] chooses.
 //!
 //! Whenever the process stops, an acknowledged event is in either its segment or the loss log, never both:
 //! - Before a whole segment is deleted, its events are recorded in the loss log. Recovery finds the entry and skips the

@@ -233,7 +233,7 @@ pub struct StoredEvent {
     pub seq: Seq,
     /// When the event was accepted, in Unix milliseconds by this machine's clock.
     pub accepted_ms: i64,
-    /// The encoded event, with a verified checksum. See [`record::decode`].
+    /// The encoded event, with a verified checksum. See `record::decode`.
     pub record: Bytes,
 }
 

@@ -5,7 +5,7 @@
 //! write ─► core [pure]: condition, limits ─► journal (fdatasync) ─► response
 //! read  ─► core ─► wait until the values are on disk ─► response
 //! ```
-//! A program therefore never sees an ETag that a power cut could undo (see [`persisted`](crate::persisted)).
+//! A program therefore never sees an ETag that a power cut could undo (see [`persisted`]).
 
 pub mod core;
 mod maintenance;

@@ -91,7 +91,7 @@ impl LastMessageSearch {
         self.found = Some(message);
     }
 
-    /// Returns the time at which [`LinkCore::request_backlog`] must be called next.
+    /// Returns the time at which `LinkCore::request_backlog` must be called next.
     pub fn deadline(&self) -> Option<Instant> {
         self.check_at
     }
