@@ -235,6 +235,7 @@ fn used_up_data_limit_does_not_put_off_the_daily_contact() {
     // A server can use up the reserve too. The dates lie ahead, so that no new month resets the usage.
     let used = json!({
         "day": i32::MAX, "day_bytes": 0, "month": i32::MAX, "month_bytes": 9 << 20, "from_reserve": [0, 8 << 20],
+        "undated": [{ "secs": 0, "nanos": 0 }, { "secs": 0, "nanos": 0 }], "unconfirmed_bytes": 0,
     });
     let format = tidegate_common::sys::state_file::StateFormat::new("link-usage", 1, 1 << 20);
     format.write(&gateway.data_dir().join("link-usage.json"), &json!({ "link": used, "lanes": {} })).unwrap();
