@@ -100,7 +100,7 @@ full_tier() {
     return
   fi
   # The checks run one after another, so they need a larger share of the processors than one test.
-  start_job checks nice -n 16 scripts/checks/all.sh
+  start_job checks nice -n 15 scripts/checks/all.sh
   start_job 'tests on Pulsar' on_shared_pulsar nextest pulsar 2 'all()'
   run_job 'quick tests' run_quick_tests
   run_job 'other tests' nextest full "$threads" "binary(end_to_end) | $(to_filter <"$work/ignored")"
