@@ -1,7 +1,8 @@
 //! End-to-end tests of the built binary against real brokers, databases, MQTT clients and browsers.
 //!
-//! Each module below covers one area, and `support` is the harness that they share. Two folders are not modules:
-//! `data` holds input files, and `clients` holds scripts that check third-party clients and are run by hand.
+//! Each module below covers one area, and `support` is the harness that they share. Three folders are not modules:
+//! `journeys` is a test program of its own, `data` holds input files, and `clients` holds scripts that check
+//! third-party clients and are run by hand.
 //!
 //! Each test uses free ports and its own directories, so the tests run in parallel.
 

@@ -77,7 +77,7 @@ impl Postgres {
     /// Returns a new server's data directory. The first test creates it for all others, because `initdb` is slow.
     fn template(&self) -> PathBuf {
         let version = self.programs.parent().unwrap().file_name().unwrap();
-        let template = crate::scratch_dir().join(format!("postgres-{}", version.display()));
+        let template = super::scratch_dir().join(format!("postgres-{}", version.display()));
         let lock = fs::File::create(template.with_extension("lock")).unwrap();
         lock.lock().unwrap();
         if template.exists() {
@@ -87,12 +87,7 @@ impl Postgres {
         fs::write(path("verifier"), VERIFIER).unwrap();
         let init = ["--auth=scram-sha-256", "--no-sync", "--encoding=UTF8", "--locale=C", "--username=tidegate"];
         succeed(self.command("initdb").args(init).args(["--pwfile=verifier", "-D", "new"]));
-        fs::write(
-            path("create.sql"),
-            "create database tidegate
-",
-        )
-        .unwrap();
+        fs::write(path("create.sql"), "create database tidegate\n").unwrap();
         let statement = fs::File::open(path("create.sql")).unwrap();
         succeed(self.command("postgres").args(["--single", "-F", "-D", "new", "postgres"]).stdin(statement));
         let unfinished = template.with_extension("new");
