@@ -1,4 +1,4 @@
-//! The state of one cloud process: `/v1/status`, `/v1/forecast`, `/healthz` and `/readyz`. [pure]
+//! The state of one cloud process: `/v1/status`, `/v1/forecast`, `/healthz` and `/readyz`. `[pure]`
 
 use std::collections::BTreeMap;
 
@@ -103,7 +103,7 @@ pub struct ControlStatus {
     /// Name of the cloud process that most recently became the leader.
     pub leader: Option<String>,
     /// The leader's term.
-    pub epoch: u64,
+    pub leader_term: u64,
     /// Number of gateways that have reported.
     pub gateways: usize,
     /// Number of further gateways that have joined.

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use pulsar::message::proto::ServerError;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -23,10 +24,9 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::{files, random};
-use tidegate_config::cloud;
+use tidegate_provision::desired::Retention;
+use tidegate_provision::observe::{Policies as NamespacePolicies, Tenant};
 use tidegate_pulsar::names;
-use tidegate_pulsar::provision::desired::Retention;
-use tidegate_pulsar::provision::observe::{Policies as NamespacePolicies, Tenant};
 
 const WRITER_THREADS: usize = 8;
 const READER_THREADS: usize = 2;
@@ -45,7 +45,7 @@ const PARTITIONS_MAX: u32 = 1024;
 type Topics = BTreeMap<String, Arc<Topic>>;
 
 pub struct Broker {
-    pub settings: cloud::Broker,
+    pub settings: tidegate_cloud_config::Broker,
     pub cluster: String,
     pub authenticator: Authenticator,
     pub store: Arc<Store>,
@@ -61,7 +61,7 @@ pub struct Broker {
 
 impl Broker {
     /// Reads the catalog and lists the segment files. Blocks.
-    pub fn open(settings: cloud::Broker, cluster: String, clock: Clock) -> Result<Self, AppError> {
+    pub fn open(settings: tidegate_cloud_config::Broker, cluster: String, clock: Clock) -> Result<Self, AppError> {
         let authenticator = Authenticator::new(&settings, &clock).map_err(setup)?;
         let failed = |e: std::io::Error| {
             unavailable(format!("cannot use broker.dir {}: {e}; check that it is writable", settings.dir.display()))
@@ -131,7 +131,7 @@ impl Broker {
         }
         for id in catalog.owners(Kind::Trash, "") {
             let (Ok(name), Ok(id)) = (TopicName::parse(&id), id.parse()) else { continue };
-            let row = TopicRow { id, epoch: None, is_terminated: true };
+            let row = TopicRow { id, fencing_token: None, is_terminated: true };
             lock(&self.trash).push(self.build(name, row, segments.remove(&id).unwrap_or_default()));
         }
         for orphan in segments.values().flatten() {
@@ -276,7 +276,7 @@ impl Broker {
     }
 
     fn add(&self, topics: &mut Topics, names: Vec<TopicName>, mut changes: Vec<Change>) -> Result<(), Refusal> {
-        let row = |name| (name, TopicRow { id: random::bits(), epoch: None, is_terminated: false });
+        let row = |name| (name, TopicRow { id: random::bits(), fencing_token: None, is_terminated: false });
         let rows: Vec<(TopicName, TopicRow)> = names.into_iter().map(row).collect();
         changes.extend(rows.iter().map(|(name, row)| Kind::Topic.of(name.path()).set(row)));
         self.store.catalog.create(changes)?;

@@ -1,11 +1,12 @@
 //! The side of a client connection that topics see: its output queue, and a check that it is still alive.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use prost::Message;
 use pulsar::message::proto::{
     CommandActiveConsumerChange, CommandMessage, CommandPing, MessageIdData, base_command::Type,
@@ -26,7 +27,7 @@ pub const OUTPUT_BYTES_MAX: usize = 512 << 10;
 const COPY_BYTES_MAX: usize = 1 << 10;
 
 /// Time in which a client must respond when another one asks for its place (Pulsar's default).
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 3 } else { 5 });
 
 /// The request ID of a command that the broker sends unasked.
 pub const UNASKED: u64 = u64::MAX;
@@ -175,13 +176,13 @@ impl Outlet for Link {
         }
     }
 
-    fn deliver(&self, entry: &Entry, redeliveries: u32, unacknowledged: &[i64], consumer_epoch: Option<u64>) {
+    fn deliver(&self, entry: &Entry, redeliveries: u32, unacknowledged: &[i64], redelivery_round: Option<u64>) {
         let message = CommandMessage {
             consumer_id: self.id,
             message_id: self.message_id(entry.id),
             redelivery_count: (redeliveries > 0).then_some(redeliveries),
             ack_set: unacknowledged.to_vec(),
-            consumer_epoch,
+            consumer_epoch: redelivery_round,
         };
         self.peer.queue(|out| frame::put(out, Type::Message, &message, entry.bytes.len()), &entry.bytes);
     }

@@ -1,5 +1,7 @@
 //! `tidegate backup`: checks the backup that the running server makes, and creates its key.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,12 +14,12 @@ use crate::shared::error::CliError;
 use crate::shared::passphrase::{self, Passphrase};
 use crate::shared::terminal::print;
 use crate::shared::text::{ago, escape_control};
-use tidegate_cloud::backup::keys::PrivateKey;
-use tidegate_cloud::backup::restore::OpenBackup;
-use tidegate_cloud::backup::store::Store;
+use tidegate_backup::keys::PrivateKey;
+use tidegate_backup::restore::OpenBackup;
+use tidegate_backup::store::Store;
+use tidegate_cloud_config::Backup;
 use tidegate_common::event::Timestamp;
 use tidegate_config::PASSPHRASE_VARIABLE;
-use tidegate_config::cloud::Backup;
 
 const VERIFY_AFTER: &str = "\
 Reads and decrypts the whole backup, as a restore would, and writes nothing. It asks for the passphrase, or takes it
@@ -92,7 +94,7 @@ impl SourceArgs {
     }
 
     pub fn open(&self, settings: &Backup) -> Result<OpenBackup, CliError> {
-        let before = self.before.map(Bound::in_local_zone).transpose().map_err(CliError::usage)?;
+        let before = self.before.map(Bound::in_local_zone);
         let store = Store::open(settings).map_err(CliError::usage)?;
         let key = PrivateKey::of_passphrase(passphrase::ask(Path::new(&store.place))?.trim());
         Ok(OpenBackup::open(store, key, before.map(Timestamp::unix_ms))?)

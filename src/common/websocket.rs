@@ -1,4 +1,4 @@
-//! Server-side WebSocket framing (RFC 6455 §5). Frames are decoded in place, without buffering their payload. [pure]
+//! Server-side WebSocket framing (RFC 6455 §5). Frames are decoded in place, without buffering their payload. `[pure]`
 //!
 //! Used by MQTT over WebSocket (`ingest::mqtt::websocket`) and by the cloud's live stream (`cloud::stream`).
 //!
@@ -374,7 +374,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
+        #![proptest_config(crate::cases!(500))]
 
         #[test]
         fn websocket_decoder_yields_payload_at_any_read_boundary(

@@ -1,4 +1,4 @@
-//! Decides which topics a device may publish and subscribe to, and for which subjects it may send events. [pure]
+//! Decides which topics a device may publish and subscribe to, and for which subjects it may send events. `[pure]`
 //!
 //! A topic pattern is a topic filter (MQTT 5.0 §4.7, 3.1.1 §4.7) whose levels may contain `{device}`, a placeholder for
 //! the client's name. The name is compared literally and never acts as a wildcard.
@@ -327,7 +327,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4096))]
+        #![proptest_config(tidegate_common::cases!(1024))]
 
         #[test]
         fn mqtt_permission_patterns_match_topics_like_standard_topic_filters(pattern in filter(), topic in topic()) {

@@ -21,6 +21,7 @@ use crate::support::models::noise;
 use crate::support::oracle::judge;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
+use crate::support::{binary, web};
 use crate::support::{topic, wait_for_count};
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_pulsar::names;
@@ -31,10 +32,6 @@ const SINKS: [&str; 2] = ["files", "late"];
 const EMBEDDED: &str = "service = \"embedded\"";
 /// Prefix of the names of the devices that post events.
 const DEVICE: &str = "sensor-";
-
-fn binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_tidegate"))
-}
 
 /// One test, because a Pulsar is slow to start. Each part has its own tenant.
 #[test]
@@ -130,7 +127,7 @@ struct Server {
 
 impl Server {
     fn new() -> Self {
-        let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(crate::support::scratch_dir()).unwrap();
         for (name, seed) in [("anna.key", ARTIFACT), ("controller.key", CONTROLLER)] {
             fs::write(dir.path().join(name), SecretKey::pem_of_seed(&[seed; 32]).as_bytes()).unwrap();
         }
@@ -245,7 +242,7 @@ impl Server {
         pulsar.proxy().slow(256 << 10);
         let command = KillGuard(migrate(pulsar, &["--config", &self.path("cloud.toml")]).spawn().unwrap());
         let url = format!("{}/admin/v2/persistent/{TENANT}/models/pack-press-1/stats", pulsar.admin_url());
-        let stats = || ureq::get(&url).call().ok()?.body_mut().read_json::<Value>().ok();
+        let stats = || web::get(&url).call().ok()?.body_mut().read_json::<Value>().ok();
         wait_for_count("messages of the model", 1, || stats().and_then(|s| s["msgInCounter"].as_u64()).unwrap_or(0));
         drop(command);
         pulsar.proxy().slow(0);
@@ -323,7 +320,7 @@ fn assert_exact(cloud: &str, sink: &str, dir: &Path, ledger: &Ledger) {
 
 /// Follows docs/how-to/migrate.md: the standalone's gateway runs alone during the migration.
 fn standalone_moves(pulsar: &Broker) {
-    let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = tempfile::Builder::new().prefix("migrate-").tempdir_in(crate::support::scratch_dir()).unwrap();
     let [http, console, broker] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let variables = [("HTTP", http.as_str()), ("CLOUD_HTTP", &console), ("BROKER", &broker), ("MQTT", "off")];
     let here = |mut command: Command| {

@@ -1,18 +1,19 @@
 //! Tests `tidegate doctor` against a real broker with TLS and tokens: it names each missing setting and shows the
 //! deduplication state.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::{BINARY, DoctorOutput, examined};
+use super::{DoctorOutput, binary, examined};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, run};
 use crate::support::tokens::{authentication, token};
+use crate::support::web;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -92,7 +93,7 @@ fn nothing_is_provisioned_yet(secured: &SecuredBroker) {
     found.has("provisioned", "error", "create tenant tidegate");
     found.has("clock", "ok", "agrees with");
     let file = dir.path().join("cloud.toml");
-    let (code, out, err) = run(Path::new(BINARY), &["broker", "provision", "--config", file.to_str().unwrap()]);
+    let (code, out, err) = run(binary(), &["broker", "provision", "--config", file.to_str().unwrap()]);
     assert_eq!(code, 0, "{out}{err}");
     let found = examined(dir.path(), "cloud", &cloud);
     found.is_fine();
@@ -126,15 +127,15 @@ fn authority_token_and_rights_are_wrong_in_turn(secured: &SecuredBroker) {
 /// The gateway's connection stays up while the doctor runs.
 fn a_running_gateway_is_not_disturbed(secured: &SecuredBroker) {
     let dir = &secured.dir;
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &secured.gateway());
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &secured.gateway());
     edge.wait_ready(WITHIN);
     let url = edge.url();
-    let post = || ureq::post(format!("{url}/v1/devices/a/events")).content_type("application/json").send("7").unwrap();
+    let post = || web::post(format!("{url}/v1/devices/a/events")).content_type("application/json").send("7").unwrap();
     post();
     edge.wait_drained(WITHIN);
     let running = std::fs::read_to_string(dir.path().join("edge.toml")).unwrap();
     let connects = || {
-        let metrics = ureq::get(format!("{url}/metrics")).call().unwrap().body_mut().read_to_string().unwrap();
+        let metrics = web::get(format!("{url}/metrics")).call().unwrap().body_mut().read_to_string().unwrap();
         metrics.lines().find(|line| line.starts_with("tidegate_uplink_connects_total")).unwrap().to_owned()
     };
     let before = connects();
@@ -154,7 +155,7 @@ fn a_stopped_one_is_known_to_the_broker(secured: &SecuredBroker) {
     let copy = dir.path().join("copy");
     assert!(Command::new("cp").arg("-a").arg(secured.data()).arg(&copy).status().unwrap().success());
     let twin_gateway = secured.gateway().replace(secured.data().to_str().unwrap(), copy.to_str().unwrap());
-    let mut twin = Tidegate::start(Path::new(BINARY), "edge", &dir.path().join("twin"), &twin_gateway);
+    let mut twin = Tidegate::start(binary(), "edge", &dir.path().join("twin"), &twin_gateway);
     twin.wait_ready(WITHIN);
     twin.wait_for("to be connected", WITHIN, |twin| {
         twin.get("/v1/status").is_some_and(|s| s["lanes"][0]["link"]["state"] == "up")

@@ -11,7 +11,7 @@ use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options};
 use crate::support::process::Tidegate;
-use crate::support::provision;
+use crate::support::{provision, web};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -33,7 +33,7 @@ impl Gateway {
     fn post_typed(&self, device: &str, ty: &str, n: u32) -> serde_json::Value {
         let url = format!("{}/v1/devices/{device}/events?type={ty}", self.process.url());
         let mut answer =
-            ureq::post(&url).header("content-type", "application/json").send(format!("{{\"n\":{n}}}")).unwrap();
+            web::post(&url).header("content-type", "application/json").send(format!("{{\"n\":{n}}}")).unwrap();
         answer.body_mut().read_json().unwrap()
     }
 
@@ -63,7 +63,7 @@ async fn reload_changes_lanes_mappings_and_uplink_without_dropping_connections()
     let broker = Broker::shared();
     let tenant = "reload";
     let mut cloud = provision::config_for(&broker, tenant);
-    cloud.lanes.push(tidegate_config::cloud::Lane { name: "alarms".into(), ..cloud.lanes[0].clone() });
+    cloud.lanes.push(tidegate_cloud_config::Lane { name: "alarms".into(), ..cloud.lanes[0].clone() });
     provision::provision(&cloud, false).unwrap();
     let url = broker.service_url();
     let topic = |lane: &str| format!("persistent://{tenant}/telemetry/{lane}");

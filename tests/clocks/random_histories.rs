@@ -4,13 +4,12 @@
 //! everything must work again without a restart. Nothing may have been deleted early, and no limit exceeded.
 
 use std::fs;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use chrono::{DateTime, Datelike as _};
+use jiff::tz::Offset;
 use serde_json::{Value, json};
 
 use crate::cloud::history::{HOUR_MS, time_range};
@@ -20,7 +19,7 @@ use crate::support::process::run_with_env;
 use crate::support::random::Random;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
-use crate::support::{BINARY, setting, size};
+use crate::support::{binary, size, web};
 use tidegate_common::event::Timestamp;
 
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -68,7 +67,7 @@ struct Plant {
 
 #[test]
 fn everything_works_within_five_minutes_of_correcting_random_clocks() {
-    let histories = setting("TIDEGATE_TEST_HISTORIES", size(4, 20));
+    let histories: u64 = size(2, 100);
     let seed = Random::from_environment().seed();
     let next_plant = AtomicU64::new(0);
     let run_plants = || {
@@ -233,7 +232,7 @@ impl Plant {
             return Some(format!("the alerts are {}", alerts["items"]));
         }
         let logs = ["gateways", "logs", "press-7", "--config", self.server.config()];
-        let (code, out, err) = run_with_env(Path::new(BINARY), &self.server_time.env(), &logs);
+        let (code, out, err) = run_with_env(binary(), &self.server_time.env(), &logs);
         (code != 0).then(|| format!("a request to the gateway fails: {out}{err}"))
     }
 
@@ -251,7 +250,7 @@ impl Plant {
         let chart = self.server.get(&format!("/v1/series?device=oven-plain&{month}")).unwrap();
         assert_eq!(chart["series"][0]["points"][0][1], 1.0, "history has lost the first reading\n{}", self.describe());
 
-        let month_of = |ms| DateTime::from_timestamp_millis(ms).unwrap().month();
+        let month_of = |ms| Offset::UTC.to_datetime(jiff::Timestamp::from_millisecond(ms).unwrap()).month();
         let months = if month_of(self.start_ms) == month_of(self.server_time.true_ms()) { 1 } else { 2 };
         let waiting = self.gateway.backlog().unwrap();
         let stored = export("camera");
@@ -285,7 +284,7 @@ impl Plant {
     }
 
     fn post(&self, events: &Value) {
-        let request = ureq::post(format!("{}/v1/events", self.gateway.url()));
+        let request = web::post(format!("{}/v1/events", self.gateway.url()));
         request.content_type("application/cloudevents-batch+json").send(events.to_string()).unwrap();
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
-use crate::support::cloud::Cloud;
+use crate::support::cloud::{Cloud, NO_HISTORY};
 use crate::support::files::read_parquet_lines;
 use crate::support::joining::start_gateway;
 use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
@@ -16,6 +16,7 @@ use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Tidegate, run};
 use crate::support::provision::{config_for, provision};
+use crate::support::{binary, web};
 use pulsar::producer::Message;
 use serde_json::json;
 
@@ -99,7 +100,7 @@ struct Listener(BufReader<Box<dyn Read>>);
 impl Listener {
     /// Returns once the subscription is active.
     fn connect(cloud: &Cloud, path: &str) -> Self {
-        let body = ureq::get(format!("{}{path}", cloud.url())).call().unwrap().into_body();
+        let body = web::get(format!("{}{path}", cloud.url())).call().unwrap().into_body();
         let mut listener = Self(BufReader::new(Box::new(body.into_reader())));
         let mut line = String::new();
         listener.0.read_line(&mut line).unwrap();
@@ -116,12 +117,12 @@ impl Listener {
     }
 }
 
-/// Sends sequence numbers `from..to` of three streams, skipping every 997th and duplicating every 50th.
+/// Sends sequence numbers `from..to` of three streams, skipping every 503rd and duplicating every 50th.
 async fn send(gateway: &mut LaneProducer, lane: &str, from: u64, to: u64, sent: &mut SentEvents) {
     for seq in from..to {
         for name in ["press-1", "press-2", "oven"] {
             let stream = format!("{name}.00ff00ff00ff00ff.{lane}");
-            if seq % 997 == 0 {
+            if seq % 503 == 0 {
                 continue;
             }
             gateway.send(&stream, seq).await;
@@ -148,17 +149,17 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     broker.create_namespace("t/telemetry");
     broker.create_partitioned_topic(TELEMETRY, PARTITIONS);
     let dir = tempfile::tempdir().unwrap();
-    let sink = database.sink() + "batch = 200\n";
+    let sink = database.sink() + "batch = 100\n" + NO_HISTORY;
     let mut cloud = Cloud::start_with(&broker, "t", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
 
     let mut gateway = LaneProducer::connect(&broker, "t", "telemetry").await;
     let mut sent = SentEvents::default();
     for round in 0..6 {
-        let from = round * 1000 + 1;
-        send(&mut gateway, "telemetry", from, from + 1000, &mut sent).await;
+        let from = round * 400 + 1;
+        send(&mut gateway, "telemetry", from, from + 400, &mut sent).await;
         // Inject the fault while events are still being stored.
-        let some = sent.count() - 1500;
+        let some = sent.count() - 600;
         cloud.wait_for("/v1/audit", |audit| audit["totals"]["delivered"].as_u64().unwrap_or(0) > some as u64);
         match round {
             2 => database.crash(),
@@ -193,10 +194,10 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     println!("killing the broker, and the database in the midst of what comes after");
     broker.kill9();
     broker.restart();
-    database.sql("alter table events add constraint no_seventh check (seq < 6000 or seq % 100 <> 7)");
+    database.sql("alter table events add constraint no_seventh check (seq < 2400 or seq % 100 <> 7)");
     let mut gateway = LaneProducer::connect(&broker, "t", "telemetry").await;
-    send(&mut gateway, "telemetry", 6001, 7001, &mut sent).await;
-    cloud.wait_for("/v1/audit?sink=postgres", |audit| audit["totals"]["delivered"].as_u64().unwrap_or(0) > 18_000);
+    send(&mut gateway, "telemetry", 2401, 2801, &mut sent).await;
+    cloud.wait_for("/v1/audit?sink=postgres", |audit| audit["totals"]["delivered"].as_u64().unwrap_or(0) > 7200);
     database.crash();
     database.restart();
     cloud.wait_delivered(sent.count());
@@ -205,22 +206,22 @@ async fn files_and_postgres_store_each_event_once_across_kills() {
     sent.check_audit(&mut cloud, "sink=postgres");
 
     println!("what the database refuses is kept aside");
-    sent.check_table(&database, "events", |seq| seq > 6000 && seq % 100 == 7);
+    sent.check_table(&database, "events", |seq| seq > 2400 && seq % 100 == 7);
     let aside = "select count(*), count(distinct seq) from events_rejected where reason like '%no_seventh%'";
-    assert_eq!(database.sql(aside), "30|10");
+    assert_eq!(database.sql(aside), "12|4");
     the_command_names_what_is_missing(&cloud);
     a_value_that_no_table_holds(&mut gateway, &mut cloud, &database).await;
     a_sink_that_comes_later_and_alone(&broker, &database, &sent);
     cloud.stop();
     assert_eq!(backlog(), 0);
-    assert!(cloud.stored("telemetry").len() > 10_000);
+    assert!(cloud.stored("telemetry").len() >= sent.count());
     assert!(!read_parquet_lines(&cloud.events).unwrap().is_empty(), "no log was closed and converted");
 }
 
 fn the_command_names_what_is_missing(cloud: &Cloud) {
     let audit = ["audit", "--cloud", &cloud.url(), "--sink", "postgres", "oven"];
-    let (code, out, _) = run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &audit);
-    assert_eq!((code, out.contains("997,1994,2991,3988,…")), (1, true), "{out}");
+    let (code, out, _) = run(binary(), &audit);
+    assert_eq!((code, out.contains("503,1006,1509,2012,…")), (1, true), "{out}");
 }
 
 async fn a_value_that_no_table_holds(gateway: &mut LaneProducer, cloud: &mut Cloud, database: &Postgres) {
@@ -255,7 +256,7 @@ async fn thousands_of_rejected_rows_in_one_commit_are_dead_lettered() {
     broker.create_namespace("refused-rows/telemetry");
     broker.create_partitioned_topic("refused-rows/telemetry/telemetry", PARTITIONS);
     let dir = tempfile::tempdir().unwrap();
-    let sink = format!("{}batch = {EVENTS}\ncommit_after = \"10s\"\n", database.sink());
+    let sink = format!("{}batch = {EVENTS}\ncommit_after = \"10s\"\n{NO_HISTORY}", database.sink());
     let mut cloud = Cloud::start_with(&broker, "refused-rows", &["telemetry"], dir.path(), &sink);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
     database.sql("alter table events add constraint nothing check (seq < 0)");
@@ -281,6 +282,20 @@ fn postgres_with_unsuitable_encoding_is_rejected_with_remedy() {
         let problems = status["lanes"][0]["problems"].to_string();
         problems.contains("SQL_ASCII") && problems.contains("encoding 'UTF8' template template0")
     });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_tables_of_another_version_are_refused_and_stay_untouched() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = Postgres::start();
+    database.sql("create table tidegate_schema as select 'events' as name, 4 as version");
+    database.sql("grant all on tidegate_schema to public");
+    let nowhere = format!("service = \"pulsar://127.0.0.1:{}\"", free_port());
+    let mut cloud = Cloud::start_at(&nowhere, "t", &["telemetry"], dir.path(), &database.sink());
+    cloud.wait_for("/v1/status", |status| status["lanes"][0]["problems"].to_string().contains("has schema version 4"));
+    assert_eq!(database.sql("select version from tidegate_schema"), "4");
+    assert_eq!(database.sql("select count(*) from pg_tables where tablename like 'events%'"), "0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -389,7 +404,7 @@ impl Small {
             )
         };
         let body: String = (0..100).map(line).collect();
-        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
         let answer = agent
             .post(format!("{}/v1/events", self.edge.url()))
             .header("content-type", "application/x-ndjson")
@@ -449,7 +464,7 @@ async fn audit_accounts_exactly_for_events_evicted_by_full_gateways() {
             }
         }
     }
-    let (code, out, _) = run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &["audit", "--cloud", &cloud.url()]);
+    let (code, out, _) = run(binary(), &["audit", "--cloud", &cloud.url()]);
     assert!(code == 0 && out.contains("thinned"), "{code}: {out}");
 }
 

@@ -1,8 +1,5 @@
 //! Tests cloud processes that share a lane, while they, the database and the broker are killed. Each accepted event must
 //! be in the database once.
-//!
-//! The long version is
-//! `TIDEGATE_TEST_SHARED_EVENTS=5000000 TIDEGATE_TEST_SHARED_FAULTS=30 deploy/test.sh --all four_cloud_processes`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -14,24 +11,21 @@ use serde_json::{Value, json};
 
 use super::live_stream::client::Listener;
 use crate::support::broker::Broker;
-use crate::support::cloud::{Cloud, files_in};
+use crate::support::cloud::{Cloud, NO_HISTORY, files_in};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Running, Tidegate, run};
 use crate::support::random::Random;
-use crate::support::{eventually, setting, setup, size, wait_for_count};
+use crate::support::{binary, web};
+use crate::support::{eventually, setup, size, wait_for_count};
 use tidegate_pulsar::murmur;
-
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Events in one request.
 const BATCH: u64 = 1000;
 
-const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
-
 fn stored_by(cloud: &Cloud) -> f64 {
-    let metrics = ureq::get(cloud.url() + "/metrics").call().unwrap().body_mut().read_to_string().unwrap();
+    let metrics = web::get(cloud.url() + "/metrics").call().unwrap().body_mut().read_to_string().unwrap();
     let line = metrics
         .lines()
         .find(|line| line.starts_with("tidegate_cloud_stored_total{lane=\"telemetry\",sink=\"postgres\"}"));
@@ -53,7 +47,7 @@ fn start_gateways(dir: &Path, broker: &Broker) -> Vec<Tidegate> {
         let name = names.find(|name| murmur::java(name.as_bytes()) % PARTITIONS == partition).unwrap();
         let gateway_dir = dir.join(&name);
         let mut edge = Tidegate::start(
-            Path::new(BINARY),
+            binary(),
             "edge",
             &gateway_dir,
             &setup::edge_toml_in(&gateway_dir.join("data"), &name, broker),
@@ -66,7 +60,7 @@ fn start_gateways(dir: &Path, broker: &Broker) -> Vec<Tidegate> {
 
 /// Posts the events with these numbers to a gateway, retrying until each is accepted.
 fn post(url: &str, numbers: Range<u64>) {
-    let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+    let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
     for from in numbers.clone().step_by(BATCH as usize) {
         let event = |n: u64| {
             json!({
@@ -121,12 +115,12 @@ fn disturb(kind: u64, cloud: &mut Cloud, broker: &Broker, database: &mut Postgre
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
-    let faults = setting("TIDEGATE_TEST_SHARED_FAULTS", size(5, 7));
-    let portion = setting("TIDEGATE_TEST_SHARED_EVENTS", size(60_000, 200_000)).div_ceil(4 * (faults + 1));
+    let faults = size(5, 30);
+    let portion = size(12_000_u64, 500_000).div_ceil(4 * (faults + 1));
     let (events, mut random, dir) =
         (4 * portion * (faults + 1), Random::from_environment(), tempfile::tempdir().unwrap());
     let (broker, mut database) = (Broker::start(), Postgres::start());
-    setup::provision(Path::new(BINARY), dir.path(), &broker, PARTITIONS);
+    setup::provision(binary(), dir.path(), &broker, PARTITIONS);
     let sink = database.sink() + NO_HISTORY;
     let mut clouds = ["a", "b", "c", "d"]
         .map(|name| Cloud::start_second(&broker, "tidegate", &["telemetry"], &dir.path().join(name), &sink));
@@ -170,7 +164,7 @@ fn four_cloud_processes_share_a_lane_and_store_each_event_once_across_faults() {
         let found = ["acknowledged", "missing", "reported_lost", "order_violations"].map(|key| totals[key].as_u64());
         assert_eq!(found, [Some(events), Some(0), Some(0), Some(0)], "{audit:#}");
         cloud.wait_for("/v1/audit", |audit| audit["problems"][0].is_null());
-        assert_eq!(run(Path::new(BINARY), &["audit", "--cloud", &cloud.url()]).0, 0);
+        assert_eq!(run(binary(), &["audit", "--cloud", &cloud.url()]).0, 0);
     }
 }
 
@@ -208,7 +202,7 @@ async fn either_process_has_the_whole_audit_and_live_stream_of_a_stream_in_all_p
     }
     assert_eq!(database.sql("select count(*) from events"), (last - 1).to_string());
     let accept = ["audit", "press-1", "--accept", "--reason", "test", "--config", clouds[1].config()];
-    let (code, out, error) = run(Path::new(BINARY), &accept);
+    let (code, out, error) = run(binary(), &accept);
     assert_eq!(code, 0, "{out}{error}");
     clouds[0].wait_for("/v1/audit", |audit| audit["totals"]["accepted"] == 1);
 }

@@ -1,9 +1,9 @@
 //! Tests configuration trials with a real gateway and broker. Good documents are committed, bad ones are reverted and
 //! reported, and no event is lost.
 
-use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::count::count;
 use crate::support::fake_cloud::{assignment, document_envelope, in_seconds, versioned};
@@ -15,7 +15,6 @@ use crate::support::trial::Step;
 use tidegate_fleet::artifact::{Command, InboxMessage, TrustBundle};
 use tidegate_fleet::report::{Outcome, ReportBody};
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(90);
 
 /// A document with a Pulsar address where nothing listens.
@@ -195,7 +194,7 @@ async fn pushed_document_is_committed_only_if_health_command_succeeds() {
 
     // `check` prints the effective configuration.
     let file = site.gateways[0].config_file().display().to_string();
-    let (code, out, _) = crate::support::process::run(Path::new(BINARY), &["doctor", "config", &file]);
+    let (code, out, _) = crate::support::process::run(binary(), &["doctor", "config", &file]);
     assert_eq!(code, 0, "{out}");
     assert!(out.contains("uplink.batch_events = 12") && out.contains("assignment 2"), "{out}");
     let metrics = site.gateways[0].process.metrics();

@@ -1,7 +1,7 @@
 //! Tests scoring with the real binary and real models: over HTTP and MQTT, during version switches, with an invalid
 //! model, and with exports whose answers differ from those of training.
 //!
-//! Run with `cargo test --features inference --test end_to_end models::inference`.
+//! Run with `scripts/test.sh --full models::inference`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -18,6 +18,7 @@ use crate::support::keys::key;
 use crate::support::mqtt::{Client, Options};
 use crate::support::outbox::events_in;
 use crate::support::process::{Tidegate, run};
+use crate::support::{binary, web};
 use tidegate_common::event::Event;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::hash::Hash;
@@ -25,7 +26,6 @@ use tidegate_fleet::inputs::{Missing, ModelInputs};
 use tidegate_fleet::manifest::{Format, Manifest, ModelName};
 use tidegate_models::store::active::ActiveRecord;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
 
 const SECTIONS: &str = r#"
@@ -120,7 +120,7 @@ impl Gateway {
              \"subject\":\"press\",\"data\":{{\"a\":{a},\"b\":{b}}}}}"
         );
         let url = format!("{}/v1/events", self.process.url());
-        ureq::post(&url).header("content-type", "application/cloudevents+json").send(body).unwrap();
+        web::post(&url).header("content-type", "application/cloudevents+json").send(body).unwrap();
     }
 
     fn wait_logged(&mut self, what: &str) {
@@ -229,7 +229,7 @@ fn model_is_signed_only_if_its_self_test_passes() {
     let sign = |model: &str, more: &[&str]| {
         let file = format!("tests/data/models/{model}.onnx");
         let command = ["model", "manifest", "anomaly", &file, "--version", "1", "--sign", key.to_str().unwrap()];
-        run(Path::new(BINARY), &[&command[..], more].concat())
+        run(binary(), &[&command[..], more].concat())
     };
     let tested = |model, test: &str| sign(model, &["--self-test", &format!("tests/data/models/{test}.json")]);
     for (model, test) in [

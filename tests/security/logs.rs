@@ -1,14 +1,13 @@
 //! Tests that no client can forge or flood the log, control an operator's terminal, or put a credential into either.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
 use tidegate_common::sys::text::is_unprintable;
 
 use crate::security::identity::harness::{
-    BINARY, SOON, bearer, closed_gateway, device, publish, start_gateway, text, tidegate, token,
+    SOON, bearer, binary, closed_gateway, device, publish, start_gateway, text, tidegate, token,
 };
 use crate::security::identity::harness::{with_password, with_token};
 use crate::security::identity::http::{gateway_with_jwt, jwt};
@@ -16,6 +15,7 @@ use crate::support::gateway::Gateway;
 use crate::support::mqtt::Options;
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
+use crate::support::web;
 
 /// A line break, a terminal code in both of its forms, a line separator and a change of direction.
 const FORGERY: &str = "\nFORGED\u{1b}[1m\u{9b}1m\u{2028}\u{202e}";
@@ -95,9 +95,9 @@ fn unauthenticated_client_cannot_cause_a_cloud_log_line_per_request() {
     let (events, port) = (dir.path().join("events"), free_port());
     let config =
         format!("[pulsar]\nservice = \"pulsar://127.0.0.1:{port}\"\n[[sink]]\nkind = \"files\"\ndir = {events:?}\n");
-    let mut cloud = Tidegate::start(Path::new(BINARY), "cloud", dir.path(), &config);
+    let mut cloud = Tidegate::start(binary(), "cloud", dir.path(), &config);
     let url = cloud.url();
-    cloud.wait_for("to listen", SOON, |_| ureq::get(format!("{url}/healthz")).call().is_ok());
+    cloud.wait_for("to listen", SOON, |_| web::get(format!("{url}/healthz")).call().is_ok());
     for n in 0..200 {
         let answer = ureq::delete(format!("{url}/v1/gateways/press-{n}")).call();
         assert!(matches!(answer, Err(ureq::Error::StatusCode(401 | 403 | 429))), "{answer:?}");
@@ -135,7 +135,7 @@ async fn event_cannot_inject_terminal_escapes_into_outbox_inspection() {
     }
     assert!(outbox(&gateway, &["export"]).contains(&data.to_string()), "a file gets the exact bytes");
     // script(1) gives the command a terminal.
-    let command = format!("'{BINARY}' outbox export --config '{}'", gateway.process.config());
+    let command = format!("{:?} outbox export --config '{}'", binary(), gateway.process.config());
     let shown = Command::new("script").args(["-qec", &command, text(&gateway.path("typescript"))]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap().replace("\r\n", "\n");
     assert!(shown.contains("FORGED"), "{shown}");
@@ -145,7 +145,7 @@ async fn event_cannot_inject_terminal_escapes_into_outbox_inspection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn token_in_denied_topic_is_not_logged() {
     let (mut gateway, key) = gateway_with_jwt();
-    let signed = jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600);
+    let signed = jwt(&key, "press-9", jiff::Timestamp::now().as_second() + 3600);
     let mut client = gateway.client(with_password(Options::new("c"), "press-9", &signed)).await;
     assert_eq!(publish(&mut client, &format!("other/{signed}"), "{}").await, 0x87);
     gateway.was_refused("publish", "press-9", "other/[token]");
@@ -155,7 +155,7 @@ async fn token_in_denied_topic_is_not_logged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn credential_in_client_id_reaches_no_log_event_or_session() {
     let (mut gateway, key) = gateway_with_jwt();
-    let (signed, token) = (jwt(&key, "press-9", chrono::Utc::now().timestamp() + 3600), token("press-7"));
+    let (signed, token) = (jwt(&key, "press-9", jiff::Timestamp::now().as_second() + 3600), token("press-7"));
     let logins = [
         (signed.clone(), "press-9", signed.as_str()),
         (format!("app:{signed}"), "press-9", signed.as_str()),

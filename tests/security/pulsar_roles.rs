@@ -3,9 +3,10 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
 use tidegate_config::secret::Secret;
 use tidegate_pulsar::credentials::Credentials;
@@ -22,8 +23,8 @@ use crate::support::python::python;
 use crate::support::server::SecuredPulsar;
 use crate::support::setup;
 use crate::support::tokens::{authentication, token};
+use crate::support::{binary, web};
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// A broker with TLS, authentication and authorization.
@@ -37,7 +38,7 @@ impl Secured {
     /// Returns the broker that the tests of this file share while they run together.
     fn shared() -> Arc<Self> {
         static SHARED: Mutex<Weak<Secured>> = Mutex::new(Weak::new());
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = SHARED.lock();
         shared.upgrade().unwrap_or_else(|| {
             let (dir, admin) = (tempfile::tempdir().unwrap(), token("admin", 3600));
             let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
@@ -77,7 +78,7 @@ fn start(dir: &Path, gateway: &str, broker: &Broker) -> Tidegate {
 }
 
 fn post(edge: &Tidegate) {
-    let post = ureq::post(format!("{}/v1/devices/d/events", edge.url())).header("content-type", "application/json");
+    let post = web::post(format!("{}/v1/devices/d/events", edge.url())).header("content-type", "application/json");
     post.send("{}").unwrap();
 }
 
@@ -98,7 +99,7 @@ fn access_grant_and_revoke_commands_give_and_remove_gateway_pulsar_permissions()
     let cloud = dir.path().join("cloud.toml").display().to_string();
     std::fs::write(&cloud, setup::cloud_toml(broker, &["telemetry", "alarms"], 2)).unwrap();
     let tidegate = |words: &[&str]| {
-        let (code, out, err) = run(Path::new(BINARY), &[words, &["--config", &cloud]].concat());
+        let (code, out, err) = run(binary(), &[words, &["--config", &cloud]].concat());
         assert_eq!(code, 0, "{words:?}: {out}{err}");
         out
     };
@@ -197,7 +198,7 @@ async fn connect_as(broker: &Broker, role: &str) -> mpsc::UnboundedSender<BaseCo
 async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation() {
     const LANE: &str = "persistent://tidegate/telemetry/telemetry-partition-0";
     let (dir, pulsar) = (tempfile::tempdir().unwrap(), SecuredPulsar::start());
-    let (broker, binary) = (&pulsar.broker, Path::new(BINARY));
+    let (broker, binary) = (&pulsar.broker, binary());
     let sink = format!("[[sink]]\nkind = \"files\"\ndir = {:?}\n", dir.path().join("events"));
     let (file, config) = (dir.path().join("admin.toml"), setup::cloud_toml(broker, &["telemetry"], 1) + &sink);
     std::fs::write(&file, &config).unwrap();

@@ -11,11 +11,15 @@ use super::files::read_values;
 use super::joining::{Admission, start_cloud};
 use super::lane_producer::PARTITIONS;
 use super::process::{Tidegate, pause_since};
+use super::web;
 
 /// Shutdown timeout, longer than the process's own.
 const STOP_MAX: Duration = Duration::from_secs(30);
 /// Timeout for a state of the API. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);
+
+/// The section for tests that store many events and ask for no chart.
+pub const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
 
 /// A running cloud process. Its configuration and log are in the given directory, its output in `events`.
 pub struct Cloud {
@@ -54,13 +58,13 @@ impl Cloud {
     /// Starts a cloud with these `[pulsar]` keys and these sections, which include the sinks.
     pub fn start_at(pulsar: &str, tenant: &str, lanes: &[&str], dir: &Path, sections: &str) -> Self {
         let toml = Self::toml(pulsar, tenant, lanes) + sections;
-        Self { process: Tidegate::start(Path::new(super::BINARY), "cloud", dir, &toml), events: dir.join("events") }
+        Self { process: Tidegate::start(super::binary(), "cloud", dir, &toml), events: dir.join("events") }
     }
 
-    /// Starts a cloud that gateways can join, and returns it with a token.
+    /// Starts a cloud without history that gateways can join, and returns it with a token.
     pub fn start_joinable(broker: &Broker, tenant: &str, lanes: &[&str], dir: &Path) -> (Self, String) {
         let (pulsar, events) = (format!("service = {:?}", broker.service_url()), dir.join("events"));
-        let process = start_cloud(dir, &(Self::toml(&pulsar, tenant, lanes) + &files_in(&events)));
+        let process = start_cloud(dir, &(Self::toml(&pulsar, tenant, lanes) + &files_in(&events) + NO_HISTORY));
         let token = Admission::of(&process).token(&[]);
         (Self { process, events }, token)
     }
@@ -91,7 +95,7 @@ impl Cloud {
     /// Stops the process and asserts a clean, timely shutdown.
     pub fn stop(&mut self) {
         assert_eq!(self.process.terminate(STOP_MAX), Some(0), "{}", self.process.log_tail());
-        // The exit code is 0 even if some tasks did not stop; only the log shows it (src/edge/app.rs).
+        // The exit code is 0 even if some tasks did not stop; only the log shows it (src/edge/app/run/mod.rs).
         assert!(!self.process.log().contains("some tasks did not stop in time"), "{}", self.process.log_tail());
     }
 
@@ -132,7 +136,7 @@ impl Cloud {
 
     /// Returns the JSON at `path` regardless of status, or `None` without a response.
     pub fn get(&self, path: &str) -> Option<Value> {
-        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
         agent.get(format!("{}{path}", self.url())).call().ok()?.body_mut().read_json().ok()
     }
 

@@ -14,11 +14,12 @@ use tidegate_common::event::Event;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::{EdgeConfig, Env};
 
-use super::BINARY;
+use super::binary;
 use super::mqtt::{Client, Options};
 use super::outbox::events_in;
 use super::ports::free_port;
 use super::process::{Tidegate, run};
+use super::web;
 
 /// Timeout for a start, a stop or a reload. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -74,7 +75,7 @@ impl Gateway {
     /// Prepares a gateway in `dir`, which outlives it.
     pub fn builder_in(dir: &Path) -> GatewayBuilder {
         GatewayBuilder {
-            binary: BINARY.into(),
+            binary: binary().into(),
             name: None,
             joining: None,
             dir: dir.to_owned(),
@@ -176,7 +177,7 @@ impl Gateway {
 
     /// Runs `tidegate` with the gateway's configuration: exit code, standard output, standard error.
     pub fn cli(&self, args: &[&str]) -> (i32, String, String) {
-        run(Path::new(BINARY), &[args, &["--config", self.config()]].concat())
+        run(binary(), &[args, &["--config", self.config()]].concat())
     }
 }
 
@@ -309,6 +310,15 @@ impl GatewayBuilder {
         let process = Tidegate::start_with_file(&binary, "edge", file, http);
         Gateway { process, name, https, mqtt, mqtts, ws, wss, dir, _temporary: temporary }
     }
+}
+
+/// Posts `body` as an event of `device`, and returns the status, or `None` without a response.
+pub fn post_event(url: &str, device: &str, token: Option<&str>, body: &str) -> Option<u16> {
+    let config = web::config().proxy(None).http_status_as_error(false).timeout_global(Some(PATIENCE));
+    let request = ureq::Agent::from(config.build()).post(format!("{url}/v1/devices/{device}/events"));
+    let request =
+        token.iter().fold(request, |request, token| request.header("authorization", format!("Bearer {token}")));
+    Some(request.header("content-type", "application/json").send(body).ok()?.status().as_u16())
 }
 
 /// Returns a value for `TZ` in which midnight is hours away.

@@ -2,10 +2,13 @@
 //! acknowledgments.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use super::web;
+use parking_lot::Mutex;
 
 /// Load parameters of the simulated devices.
 #[derive(Clone)]
@@ -110,7 +113,7 @@ impl HttpDevices {
         for thread in self.threads {
             thread.join().expect("a device panicked");
         }
-        std::mem::take(&mut *self.shared.ledger.lock().unwrap())
+        std::mem::take(&mut *self.shared.ledger.lock())
     }
 }
 
@@ -120,11 +123,8 @@ pub fn device_name(prefix: &str, d: usize) -> String {
 
 fn device(plan: &Plan, d: usize, shared: &Shared) {
     let name = device_name(&plan.prefix, d);
-    let agent: ureq::Agent = ureq::Agent::config_builder()
-        .timeout_global(Some(Duration::from_secs(20)))
-        .http_status_as_error(false)
-        .build()
-        .into();
+    let agent: ureq::Agent =
+        web::config().timeout_global(Some(Duration::from_secs(20))).http_status_as_error(false).build().into();
     let url = format!("{}/v1/devices/{name}/events", plan.url);
     let mut mine = DeviceLedger::default();
     'events: for n in 1..=plan.events_per_device {
@@ -166,7 +166,7 @@ fn device(plan: &Plan, d: usize, shared: &Shared) {
         let waited = u64::try_from(offered.elapsed().as_millis()).unwrap_or(u64::MAX);
         shared.longest_wait_ms.fetch_max(waited, Ordering::Relaxed);
     }
-    shared.ledger.lock().unwrap().insert(name, mine);
+    shared.ledger.lock().insert(name, mine);
 }
 
 /// Waits until event `n` of device `d` is due at the plan's rate.

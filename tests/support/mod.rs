@@ -3,13 +3,13 @@
 //!
 //! Start with [`gateway::Gateway`] for a test of one gateway, and with [`site::Site`] if it also needs a broker and a
 //! cloud. Each server uses free ports and its own directory, and stops when dropped.
-#![allow(dead_code, clippy::unwrap_used)] // a bench uses only a part
+#![allow(clippy::unwrap_used)] // tests fail by panicking
+#![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
 
 pub mod broker;
 pub mod certificates;
 pub mod clickhouse;
 pub mod cloud;
-pub mod collector;
 pub mod control_link;
 pub mod count;
 pub mod fake_cloud;
@@ -19,6 +19,8 @@ pub mod http_devices;
 pub mod joining;
 pub mod keys;
 pub mod lane_producer;
+pub mod loot;
+pub mod mail;
 pub mod modbus;
 pub mod models;
 pub mod mosquitto;
@@ -50,17 +52,53 @@ pub mod server;
 pub mod setup;
 pub mod simulated_gateway;
 pub mod site;
+pub mod standalone;
 pub mod tokens;
 pub mod topic;
 pub mod trial;
 pub mod uplink;
+pub mod web;
 pub mod witness;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// The program under test.
-pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+use tidegate_common::testing;
+
+/// Returns the program under test, which Cargo has built together with the calling test, benchmark or demo.
+pub fn binary() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
+        // Cargo has set this for running tests only since 1.94.
+        if let Some(path) = std::env::var_os("CARGO_BIN_EXE_tidegate") {
+            return path.into();
+        }
+        // The caller is in `deps` or `examples`, beside the program.
+        std::env::current_exe().unwrap().parent().unwrap().with_file_name("tidegate")
+    });
+    &PATH
+}
+
+/// Returns `target/tmp`, which is on a disk also where `/tmp` is in memory.
+pub fn scratch_dir() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
+        let path = binary().parent().unwrap().with_file_name("tmp");
+        std::fs::create_dir_all(&path).unwrap();
+        path
+    });
+    &PATH
+}
+
+/// Returns the top folder of the repository.
+pub fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().find(|dir| dir.join("Cargo.lock").exists()).unwrap()
+}
+
+/// Returns the path of a file in this folder, as an argument for a command.
+fn support_file(name: &str) -> String {
+    format!("{}/tests/support/{name}", repository().display())
+}
 
 /// Polls `state` until it satisfies `done`. On timeout, panics with `what` and the last state.
 pub async fn eventually<S: std::fmt::Debug>(
@@ -96,22 +134,22 @@ pub fn wait_for_count(what: &str, enough: u64, count: impl Fn() -> u64) {
     }
 }
 
-/// Reads a number from the environment, for the long versions of tests.
-pub fn setting(name: &str, default: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")),
-        Err(_) => default,
-    }
+/// Returns `long` if `TIDEGATE_TEST_SIZE` says so, and otherwise `full`. End-to-end tests have no quick size.
+pub fn size<T>(full: T, long: T) -> T {
+    let is_long = testing::size(false, false, true);
+    if is_long { long } else { full }
 }
 
-/// Returns `short`, or `full` if `TIDEGATE_TEST_FULL_SIZES=1` is set, as it is in the nightly workflow.
-pub fn size<T>(short: T, full: T) -> T {
-    if setting("TIDEGATE_TEST_FULL_SIZES", 0) == 0 { short } else { full }
+/// Returns the seeds of `count` histories. They begin at 1, so that each run of CI covers the same steps. At the long
+/// size, they begin at the seed of the run.
+pub fn seeds(count: u64) -> Range<u64> {
+    let first = size(1, testing::seed());
+    first..first + count
 }
 
-/// Returns the path in the environment variable `name`, or `default` in the repository. Panics if it does not exist.
-fn installed(name: &str, default: &str) -> PathBuf {
-    let path = std::env::var_os(name).map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join(default), Into::into);
-    assert!(path.exists(), "{} is missing; run deploy/test.sh --install", path.display());
+/// Returns the path of a tool that `scripts/test.sh` installs in `.work`. Panics if it does not exist.
+fn installed(tool: &str) -> PathBuf {
+    let path = repository().join(".work").join(tool);
+    assert!(path.exists(), "{} is missing; scripts/test.sh --full NAME installs it", path.display());
     path
 }

@@ -13,12 +13,13 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_common::security::tls;
 
-use super::BINARY;
+use super::binary;
 use super::broker::{Broker, Options};
 use super::certificates::certificates;
 use super::ports::free_ports;
 use super::process::{Tidegate, run, run_with_env};
 use super::tokens;
+use super::web;
 
 /// Timeout for a start, a stop or a state of the API. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -60,7 +61,11 @@ impl SecuredPulsar {
     pub fn pair(names: [&'static str; 2]) -> [Self; 2] {
         let dir = Arc::new(tempfile::tempdir().unwrap());
         let tls = certificates(dir.path(), &["localhost", "127.0.0.1"]);
-        names.map(|name| Self::launch(Some(name), dir.clone(), tls.clone()))
+        let launch = |name| Self::launch(Some(name), dir.clone(), tls.clone());
+        std::thread::scope(|scope| {
+            let second = scope.spawn(|| launch(names[1]));
+            [launch(names[0]), second.join().unwrap()]
+        })
     }
 
     /// Kills the cluster, and deletes all its data. A restart then gives a new cluster of the same name.
@@ -99,7 +104,7 @@ impl Server {
 
     /// Like [`Self::init`], and first sets keys of `cloud.toml` as [`Self::set`] does.
     pub fn init_with(keys: &[(&str, &str)]) -> Self {
-        Self::start(Path::new(BINARY), None, keys)
+        Self::start(binary(), None, keys)
     }
 
     /// Like [`Self::init`], with another build, which also runs the commands.
@@ -125,7 +130,7 @@ impl Server {
             broker.admin_token_file().unwrap().display(),
             token_key.display(),
         );
-        Self::start(Path::new(BINARY), Some(options), keys)
+        Self::start(binary(), Some(options), keys)
     }
 
     /// Like [`Self::on_pulsar`], with the embedded broker of `cluster` in place of Pulsar.
@@ -136,7 +141,7 @@ impl Server {
             "--pulsar pulsar+ssl://{address} --admin https://{address} --tenant second --ca-file {dir}/cloud/ca.pem \
              --token-file {dir}/superuser.token --token-key-file {dir}/cloud/broker.secret"
         );
-        Self::start(Path::new(BINARY), Some(options), keys)
+        Self::start(binary(), Some(options), keys)
     }
 
     fn start(binary: &Path, of_pulsar: Option<String>, keys: &[(&str, &str)]) -> Self {
@@ -167,7 +172,7 @@ impl Server {
         set_key(&config, "broker.advertise", &format!("\"pulsar+ssl://{HOST}:{port}\""));
         keys.iter().for_each(|(key, value)| set_key(&config, key, value));
         let api = SocketAddr::from(([127, 0, 0, 1], api_port));
-        let process = Tidegate::start_with_file(Path::new(BINARY), "cloud", config, api);
+        let process = Tidegate::start_with_file(binary(), "cloud", config, api);
         let mut server = Self { process, port, api_port, local_port, said: self.said.clone(), dir };
         server.wait_until("/readyz", |page| page["status"] == "ready");
         server
@@ -257,8 +262,10 @@ impl Server {
     /// Waits until the JSON at `path` satisfies `wanted`, and returns it.
     pub fn wait_until(&mut self, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let begun = std::time::Instant::now();
+        // One connection serves all looks, because a TLS handshake costs more than most pages.
+        let agent = self.agent();
         loop {
-            let page = self.get(path);
+            let page = get(&agent, &format!("{}{path}", self.url()), &self.bearer());
             if let Some(page) = page.clone().filter(&wanted) {
                 return page;
             }
@@ -301,7 +308,7 @@ impl DerefMut for Server {
 
 /// Returns a client that trusts only `ca_file`, and returns error statuses as responses.
 pub fn agent(ca_file: &Path) -> ureq::Agent {
-    let config = ureq::Agent::config_builder().tls_config(tls::web(Some(ca_file)).unwrap()).proxy(None);
+    let config = web::config().tls_config(tls::web(Some(ca_file)).unwrap()).proxy(None);
     config.http_status_as_error(false).timeout_global(Some(Duration::from_secs(20))).build().into()
 }
 

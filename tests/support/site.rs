@@ -2,16 +2,16 @@
 //!
 //! Helpers that only one area needs are in `impl Site` blocks beside that area's tests.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tidegate_cloud::topics::Cluster;
 use tidegate_fleet::report::{ModelOutcome, Outcome};
+use tidegate_topics::Cluster;
 
-use super::BINARY;
+use super::binary;
 use super::broker::Broker;
 use super::fake_cloud::FakeCloud;
 use super::gateway::{Gateway, GatewayBuilder};
@@ -19,6 +19,7 @@ use super::joining::{Admission, fake_token, start_cloud_revoking};
 use super::keys::{ARTIFACT, CONTROLLER, ROOT, key, signed_document, write_key};
 use super::process::{Tidegate, pause_since, run};
 use super::provision::{config_for, provision};
+use super::web;
 
 /// Timeout for any step. Only a hang exceeds it.
 pub const PATIENCE: Duration = Duration::from_secs(120);
@@ -47,7 +48,7 @@ pub struct CloudOptions<'a> {
 impl Site {
     /// Creates the site's directory. The tenant is not provisioned, and no process is started.
     pub fn new(broker: impl Into<Arc<Broker>>, tenant: &str) -> Self {
-        let dir = tempfile::Builder::new().prefix("site-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let dir = tempfile::Builder::new().prefix("site-").tempdir_in(super::scratch_dir()).unwrap();
         for (file, seed) in [("root.key", ROOT), ("anna.key", ARTIFACT), ("controller.key", CONTROLLER)] {
             write_key(&dir.path().join(file), seed);
         }
@@ -125,7 +126,7 @@ impl Site {
     pub fn keys(&self, words: &[&str]) -> String {
         let root = self.path("root.key").display().to_string();
         let options = ["--yes", "--key", &root, "--config", self.clouds[0].config()];
-        let (code, out, err) = run(Path::new(BINARY), &[&["keys"], words, &options].concat());
+        let (code, out, err) = run(binary(), &[&["keys"], words, &options].concat());
         assert_eq!(code, 0, "{out}{err}");
         out
     }
@@ -192,7 +193,7 @@ impl Site {
 
     /// Runs `tidegate` with the cloud's configuration: exit code, standard output, standard error.
     pub fn cli(&self, n: usize, args: &[&str]) -> (i32, String, String) {
-        let done = run(Path::new(BINARY), &[args, &["--config", self.clouds[n].config()]].concat());
+        let done = run(binary(), &[args, &["--config", self.clouds[n].config()]].concat());
         println!("$ tidegate {}\n{}{}[{}]", args.join(" "), done.1, done.2, done.0);
         done
     }
@@ -255,5 +256,5 @@ pub fn operator_request(method: &str, url: &str, bearer: &str, content_type: &st
 }
 
 fn agent() -> ureq::Agent {
-    ureq::Agent::config_builder().http_status_as_error(false).build().into()
+    web::config().http_status_as_error(false).build().into()
 }

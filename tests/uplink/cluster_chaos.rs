@@ -1,13 +1,11 @@
 //! Tests repeated failures of the first of two replicating clusters while devices post and the gateway is killed. A
 //! cloud at the second cluster must store every acknowledged event once.
-//!
-//! `TIDEGATE_TEST_FAIL_OVERS=30 deploy/test.sh --all cluster_chaos::` is the long version.
 
-use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
 use crate::support::http_devices::{HttpDevices, Plan};
@@ -15,9 +13,7 @@ use crate::support::oracle::{Arrival, judge};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::wait_for_count;
-use crate::support::{setting, setup, size};
-
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+use crate::support::{setup, size};
 
 /// Partition count of both clusters' topics; matches the cloud's configuration.
 const PARTITIONS: u32 = crate::support::lane_producer::PARTITIONS;
@@ -85,19 +81,19 @@ fn arrives_at(edge: &mut Tidegate, cluster: &str) -> Duration {
 #[test]
 #[ignore = "needs Pulsar"]
 fn each_event_is_stored_once_while_primary_cluster_flaps() {
-    let rounds = setting("TIDEGATE_TEST_FAIL_OVERS", size(1, LOSSES.len() as u64));
+    let rounds = size(1, LOSSES.len() as u64);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     // Replication from the second cluster also goes through the first one's proxy.
     let (east, west) = (Broker::pulsar_with(Options { proxied: true, ..Options::default() }), Broker::pulsar());
-    setup::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], PARTITIONS);
+    setup::provision_replicated(binary(), dir.path(), [&east, &west], PARTITIONS);
     let mut cloud = Cloud::start(&west, "tidegate", &["telemetry"], &dir.path().join("cloud"));
     let config = format!(
         "{}cluster = \"east\"\nstandby = [\"west {}\"]\nfail_over_after = \"2s\"\nfail_back_after = \"2s\"\n",
         setup::edge_toml(dir.path(), &east),
         west.service_url()
     );
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(Duration::from_secs(30));
     let fleet = HttpDevices::start(Plan {
         url: edge.url(),

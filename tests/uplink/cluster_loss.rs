@@ -1,9 +1,9 @@
 //! Tests the permanent loss of one of two replicating clusters while it holds confirmed, unreplicated events. Every
 //! acknowledged event must be in the database once.
 
-use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::cloud::Cloud;
 use crate::support::eventually;
@@ -12,16 +12,17 @@ use crate::support::setup;
 use crate::support::uplink::{InProcessUplink, config};
 use tidegate_config::edge::Standby;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const WITHIN: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL and Pulsar"]
 async fn failover_resends_unreplicated_events_so_database_stores_each_once() {
     let dir = tempfile::tempdir().unwrap();
+    let east = std::thread::spawn(Broker::pulsar);
     // Replication comes through the proxy as well.
-    let (east, west) = (Broker::pulsar(), Broker::pulsar_with(Options { proxied: true, ..Options::default() }));
-    setup::provision_replicated(Path::new(BINARY), dir.path(), [&east, &west], 2);
+    let west = Broker::pulsar_with(Options { proxied: true, ..Options::default() });
+    let east = east.join().unwrap();
+    setup::provision_replicated(binary(), dir.path(), [&east, &west], 2);
     let database = Postgres::start();
     let service = format!("service = \"{}\"", west.service_url());
     let mut cloud = Cloud::start_at(&service, "tidegate", &["telemetry"], &dir.path().join("cloud"), &database.sink());
@@ -33,7 +34,8 @@ async fn failover_resends_unreplicated_events_so_database_stores_each_once() {
     let mut edge = InProcessUplink::start(config);
     edge.append(3000, 10, 100).await;
     eventually("all is at the first", WITHIN, || edge.confirmed(), |confirmed| *confirmed == 3000).await;
-    cloud.wait_delivered(3000);
+    let replicated = cloud.wait_delivered(3000);
+    assert_eq!(replicated["totals"]["duplicates_removed"], 0, "{replicated:#}");
 
     west.proxy().close();
     edge.append(2000, 10, 100).await;

@@ -1,6 +1,7 @@
 //! Demonstrates the Pulsar deduplication trap behind the resume rule: first with a naive producer on a real broker,
 //! then with the uplink.
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::count::count;
 use crate::support::eventually;
@@ -80,7 +81,7 @@ impl Raw {
             let (event, _) = record::decode(&stored).unwrap();
             wire::batch_entry(
                 &mut entries,
-                &OutgoingEvent { seq, late: false, stream: &self.tg_stream, run_start: None, event, traceparent: None },
+                &OutgoingEvent { seq, late: false, stream: &self.tg_stream, run_start: None, event },
             );
         }
         let id = |seq| self.ids.as_ref().map_or(seq, |ids| ids.id(seq));
@@ -159,7 +160,7 @@ async fn uplink_loses_nothing_when_resent_batch_overlaps_stored_events() {
 
 /// Runs `tidegate outbox dead-letters` for the running edge and returns its output.
 fn dead(edge: &InProcessUplink, words: &[&str]) -> String {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    let mut command = std::process::Command::new(binary());
     let out =
         command.args(["outbox", "dead-letters"]).args(words).arg("--data-dir").arg(edge.dir.path()).output().unwrap();
     assert!(out.status.success(), "{words:?}: {}", String::from_utf8_lossy(&out.stderr));

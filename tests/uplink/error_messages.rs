@@ -1,9 +1,9 @@
 //! Tests the uplink's error messages. Each link problem is reported with a remedy and loses no events, and delivery
 //! resumes once it is fixed.
 
-use std::path::Path;
 use std::time::Duration;
 
+use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::count::count;
 use crate::support::eventually;
@@ -66,7 +66,7 @@ async fn uplink_suggests_provisioning_for_missing_topic_and_recovers() {
 #[ignore = "needs Pulsar"]
 async fn uplink_reports_unusable_pulsar_address_and_delivers_through_the_next() {
     // Only Pulsar has an admin port that can be mistaken for the service port.
-    let broker = Broker::pulsar();
+    let broker = Broker::shared_pulsar();
     broker.create_namespace("address/telemetry");
     broker.create_partitioned_topic("address/telemetry/telemetry", 1);
     let [nobody] = crate::support::ports::free_ports();
@@ -143,7 +143,7 @@ fn uplink_logs_each_unreachable_pulsar_address_once_despite_retries() {
          \"pulsar://127.0.0.1:{other}\"]\ntenant = \"away\"\nretry_max = \"20ms\"\n",
         dir.path().join("data")
     );
-    let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
+    let mut gateway = Tidegate::start(binary(), "edge", dir.path(), &config);
     gateway.wait_ready(WITHIN);
     gateway.wait_for("to have tried often", WITHIN, |gateway| {
         let metrics = gateway.metrics();

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader};
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use serde_json::json;
 use crate::support::broker::Broker;
 use crate::support::process::Tidegate;
 use crate::support::python::python;
+use crate::support::{binary, web};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 /// All devices of a gateway go to one worker, so it takes several gateways to use several workers.
@@ -25,7 +25,7 @@ fn post(gateway: &Tidegate, name: u64, numbers: std::ops::Range<u64>) {
         json!({"specversion": "1.0", "id": n.to_string(), "source": "urn:test", "type": "reading", "subject": subject})
     };
     for part in numbers.map(event).collect::<Vec<_>>().chunks(200) {
-        let request = ureq::post(format!("{}/v1/events", gateway.url()));
+        let request = web::post(format!("{}/v1/events", gateway.url()));
         request.content_type("application/cloudevents-batch+json").send(json!(part).to_string()).unwrap();
     }
 }
@@ -40,7 +40,7 @@ fn key_shared_consumers_get_each_device_on_one_worker_in_order() {
     let start = |name: u64, uplink: &str| {
         let data = dir.path().join(format!("data-{name}"));
         let config = format!("[gateway]\nid = \"press-{name}\"\ndata_dir = {data:?}\n{uplink}");
-        let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
+        let mut gateway = Tidegate::start(binary(), "edge", dir.path(), &config);
         gateway.wait_ready(PATIENCE);
         gateway
     };

@@ -1,17 +1,16 @@
 //! Injects random faults into a gateway, its link and its broker while devices post. Every acknowledged event must be
 //! in the topic once and in order, as counted by Pulsar's own client.
 //!
-//! `TIDEGATE_TEST_LINK_FAULTS=300 deploy/test.sh --all link_chaos::` is the long version, with faults of up
-//! to a minute (`TIDEGATE_TEST_LINK_LONGEST_S`). A failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the
-//! schedule of faults.
+//! At the long size, a fault lasts up to a minute.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use crate::support::binary;
 use crate::support::broker::{Broker, Options};
 use crate::support::http_devices::{HttpDevices, Plan, simulated};
 use crate::support::oracle::judge;
@@ -20,9 +19,7 @@ use crate::support::random::Random;
 use crate::support::tokens::{authentication, token};
 use crate::support::wait_for_count;
 use crate::support::witness::{Witness, arrivals, assert_sequences_increase};
-use crate::support::{setting, setup, size};
-
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
+use crate::support::{setup, size};
 
 /// Token lifetime in seconds, longer than any run.
 const A_DAY: u32 = 86_400;
@@ -167,7 +164,7 @@ impl FaultInjector {
     /// Runs `tidegate broker access` for the gateway.
     fn access(&self, what: &str) {
         let (code, _, error) =
-            run(Path::new(BINARY), &["broker", "access", what, "edge-1", "--config", &self.cloud.to_string_lossy()]);
+            run(binary(), &["broker", "access", what, "edge-1", "--config", &self.cloud.to_string_lossy()]);
         assert_eq!(code, 0, "{what}: {error}");
     }
 
@@ -185,17 +182,17 @@ impl FaultInjector {
 #[ignore = "needs Python"]
 fn events_arrive_once_and_in_order_despite_link_faults() {
     let all = ALL.len() as u64;
-    let faults = setting("TIDEGATE_TEST_LINK_FAULTS", size(all, 2 * all));
+    let faults = size(all, 40);
     let random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     let admin = token("admin", A_DAY);
     let (conf, admin_token) = (authentication(&admin), Some(admin.clone()));
     let broker = Broker::start_with(Options { proxied: true, conf, admin_token, ..Options::default() });
-    setup::provision(Path::new(BINARY), dir.path(), &broker, PARTITIONS);
+    setup::provision(binary(), dir.path(), &broker, PARTITIONS);
     let token_file = dir.path().join("token");
     std::fs::write(&token_file, token("edge-1", A_DAY)).unwrap();
     let config = format!("{}token_file = {token_file:?}\n", setup::edge_toml(dir.path(), &broker));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(Duration::from_secs(30));
     let fleet = HttpDevices::start(Plan {
         url: edge.url(),
@@ -205,7 +202,7 @@ fn events_arrive_once_and_in_order_despite_link_faults() {
         data: Arc::new(simulated),
         prefix: "device".into(),
     });
-    let longest = 1000 * setting("TIDEGATE_TEST_LINK_LONGEST_S", if faults > 2 * all { 60 } else { 3 });
+    let longest = size(3000, 60_000);
     let mut injector = FaultInjector { broker, edge, random, longest, cloud: dir.path().join("provision.toml") };
     injector.access("grant");
     let mut slowest: BTreeMap<Fault, Duration> = BTreeMap::new();

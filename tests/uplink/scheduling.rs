@@ -2,14 +2,14 @@
 //! wire.
 
 use std::collections::VecDeque;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::broker::{Broker, Options};
 use crate::support::process::Tidegate;
+use crate::support::setup;
 use crate::support::uplink::{InProcessUplink, config, event};
-use crate::support::{setting, setup};
+use crate::support::{binary, web};
 use tidegate_common::event::Event;
 use tidegate_config::edge::{Compression, Lane};
 
@@ -81,7 +81,7 @@ async fn uplink_sends_alarms_ahead_of_backlog_on_bandwidth_limited_connection() 
     config.uplink.compression = Compression::None;
     let url = std::mem::take(&mut config.uplink.pulsar);
     let mut edge = InProcessUplink::start(config.clone());
-    edge.append(setting("TIDEGATE_BACKLOG_EVENTS", 50_000), 50, 200).await;
+    edge.append(50_000, 50, 200).await;
     config.uplink.pulsar = url;
 
     // On a link that is fast, with a limit that is set and changed while events flow.
@@ -109,7 +109,7 @@ async fn uplink_sends_alarms_ahead_of_backlog_on_bandwidth_limited_connection() 
     broker.proxy().share_line(LINK, QUEUE);
     edge.connect(&config);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let seconds = setting("TIDEGATE_SLOW_LINK_SECONDS", 8);
+    let seconds = 8;
     in_some_window("alarms are fast and the backlog has the rest of the link", async || {
         let before = sent(&edge, "telemetry");
         let took = alarms(&edge, 1, Duration::from_millis(100), Duration::from_secs(seconds)).await;
@@ -136,8 +136,7 @@ async fn uplink_sends_alarms_ahead_of_backlog_on_bandwidth_limited_connection() 
 #[test]
 fn backlog_drains_within_its_predicted_time() {
     const EVENTS: u64 = 16_000;
-    let (binary, dir, broker) =
-        (Path::new(env!("CARGO_BIN_EXE_tidegate")), tempfile::tempdir().unwrap(), Broker::shared());
+    let (binary, dir, broker) = (binary(), tempfile::tempdir().unwrap(), Broker::shared());
     setup::provision(binary, dir.path(), &broker, 4);
     let with_uplink = setup::edge_toml(dir.path(), &broker);
     let mut edge = Tidegate::start(binary, "edge", dir.path(), with_uplink.split("[uplink]").next().unwrap());
@@ -150,7 +149,7 @@ fn backlog_drains_within_its_predicted_time() {
             })
         };
         let events: Vec<_> = (first..first + 1000).map(event).collect();
-        let request = ureq::post(format!("{}/v1/events", edge.url()));
+        let request = web::post(format!("{}/v1/events", edge.url()));
         let request = request.header("content-type", "application/cloudevents-batch+json");
         request.send(serde_json::Value::from(events).to_string()).unwrap();
     }

@@ -47,8 +47,16 @@ impl Site {
 
     fn join(&mut self, key: u64, priority: i32, permits: i64) -> Result<(), Refusal> {
         let (name, link) = (key.to_string(), Recorder(key, self.deliveries.clone()));
-        let consumer =
-            Consumer { key, name, priority, epoch: None, hashes: Vec::new(), permits, unacknowledged: 0, link };
+        let consumer = Consumer {
+            key,
+            name,
+            priority,
+            redelivery_round: None,
+            hashes: Vec::new(),
+            permits,
+            unacknowledged: 0,
+            link,
+        };
         self.subscription.join(self.kind, consumer)
     }
 
@@ -168,6 +176,8 @@ impl Model {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     #[test]
     fn shared_subscriptions_deliver_everything_in_key_order_despite_consumer_churn(
         is_keyed: bool,

@@ -1,6 +1,8 @@
 //! `tidegate broker access`: grants and revokes a gateway's permissions in Pulsar, and creates tokens for the embedded
 //! broker.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use crate::shared::error::{CliError, provision_exit_code};
 use crate::shared::terminal::print;
 use tidegate_config::gateway_name;
 use tidegate_config::units::parse_duration;
-use tidegate_pulsar::provision::access::{self, Permission, RolePermissions};
+use tidegate_provision::access::{self, Permission, RolePermissions};
 
 const AFTER: &str = "\
   tidegate broker access grant press-7 --config cloud.toml

@@ -1,5 +1,7 @@
 //! `tidegate broker provision`: creates everything that Tidegate needs in Pulsar, on all clusters.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -8,10 +10,10 @@ use crate::shared::clusters;
 use crate::shared::embedded;
 use crate::shared::error::{CliError, EXIT_INTERNAL, provision_exit_code};
 use crate::shared::text::pluralize;
-use tidegate_config::CloudConfig;
+use tidegate_cloud_config::CloudConfig;
+use tidegate_provision::desired::ClusterEndpoint;
+use tidegate_provision::{Progress, ProvisionError, ProvisionPlan, Step, Summary, provision};
 use tidegate_pulsar::admin_error::AdminError;
-use tidegate_pulsar::provision::desired::ClusterEndpoint;
-use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, Summary, provision};
 
 /// Largest accepted value of `--wait` (one day). A larger value was probably given in the wrong unit.
 const WAIT_SECONDS_MAX: u64 = 86_400;
@@ -125,8 +127,8 @@ impl ProgressPrinter<'_> {
 
 impl Progress for ProgressPrinter<'_> {
     fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan) {
-        for remark in &plan.warnings {
-            self.print(format_args!("warning: {}: {}\n", remark.cluster, remark.text));
+        for warning in &plan.warnings {
+            self.print(format_args!("warning: {warning}\n"));
         }
         for remark in plan.notes.iter().chain(&plan.waiting) {
             self.print(format_args!("note: {}: {}\n", remark.cluster, remark.text));

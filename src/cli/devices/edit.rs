@@ -1,4 +1,4 @@
-//! Edits the devices file. [pure]
+//! Edits the devices file. `[pure]`
 //!
 //! `toml_edit` locates entries and keys, and an edit replaces only their lines. Printing the whole document instead
 //! would change its line endings and drop the comments above a deleted key.
@@ -284,6 +284,8 @@ name = \"gate\"
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// For any file layout, an edit either makes exactly the intended change or fails.
         #[test]
         fn devices_file_edit_makes_exactly_the_intended_change_or_fails(

@@ -1,5 +1,7 @@
 //! `tidegate devices modbus read`: shows a device's registers as every type and in every byte order.
 
+#![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
+
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -12,10 +14,10 @@ use crate::shared::table::table;
 use crate::shared::terminal::print;
 use tidegate_config::modbus::{ByteOrder, DataType, Modbus, Parity, SerialSettings, Span, Table, Value};
 use tidegate_config::units::parse_duration;
-use tidegate_edge::ingest::modbus::registers::decode;
-use tidegate_edge::ingest::modbus::{self, Line};
 use tidegate_fleet::artifact::Action;
 use tidegate_fleet::artifact::request::MODBUS_COUNT_MAX;
+use tidegate_ingest::modbus::registers::decode;
+use tidegate_ingest::modbus::{self, Line};
 
 const AFTER: &str = "\
 Find the value that the device's display shows, and copy its address, type and order into the `values` of a [[modbus]]

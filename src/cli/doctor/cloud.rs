@@ -19,18 +19,16 @@ use tidegate_api::alerts::{AlertsView, ReceiverView};
 use tidegate_api::history::DevicePage;
 use tidegate_api::status::{BackupStatus, Health, HealthStatus, Prediction, PredictionSubject, Status};
 use tidegate_api::{List, ProblemDocument};
-use tidegate_cloud::store::forecast::Forecast;
-use tidegate_cloud::store::sinks::{clickhouse, mqtt, postgres};
+use tidegate_cloud_config::{CloudConfig, MqttSink, PostgresSink, Sink};
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{MqttSink, PostgresSink, Sink};
-use tidegate_pulsar::admin::Admin;
+use tidegate_provision::desired::ClusterEndpoint;
+use tidegate_provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::provision::desired::ClusterEndpoint;
-use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::wire::Connector;
 use tidegate_pulsar::{locked, names};
+use tidegate_store::forecast::Forecast;
+use tidegate_store::sinks::{clickhouse, mqtt, postgres};
 
 /// Maximum number of missing provisioning steps that are listed individually.
 const STEPS_MAX: usize = 5;
@@ -60,7 +58,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let settings = config.pulsar.clone();
     let here = clock.clone();
     checks.push(Check::blocking("clock", move || {
-        match Admin::of(&settings) {
+        match settings.admin_client() {
             Ok(admin) => clock::check_with_pulsar(&here, &written, &admin),
             // The other checks report the reason.
             Err(_) => clock::check(&here, &written, &[settings.admin]),
@@ -236,7 +234,7 @@ fn database_findings<E: std::error::Error>(url: &str, result: Result<(), E>) -> 
     let why = "events cannot be stored in this sink, and stay in the broker meanwhile";
     vec![match result {
         Ok(()) => Finding::ok("database", format!("{url} is reachable")),
-        Err(e) => Finding::from_error("database", &e, why, "check the url of the [[sink]]"),
+        Err(e) => Finding::from_error("database", &e, why, "check the [[sink]] and its server"),
     }]
 }
 
@@ -245,7 +243,7 @@ fn mqtt_broker(sink: MqttSink, clock: Clock) -> Check {
         let why = "events are not published, and wait meanwhile";
         let mut findings = vec![match mqtt::check(&sink).await {
             Ok(()) => Finding::ok("sink", format!("{} is reachable, and gets each event at least once", sink.url)),
-            Err(error) => Finding::from_error("sink", &error, why, "check the url of the [[sink]]"),
+            Err(error) => Finding::from_error("sink", &error, why, "check the [[sink]] and its server"),
         }];
         for (key, file) in [("sink.ca_file", &sink.ca_file), ("sink.certificate_file", &sink.certificate_file)] {
             findings.extend(file.iter().flat_map(|file| certificates::certificate(key, file, &clock)));
@@ -306,8 +304,6 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
         ConfiguredFile::of("tls.certificate_file", config.tls.certificate_file.as_ref(), false),
         ConfiguredFile::of("tls.client_ca_file", config.tls.client_ca_file.as_ref(), false),
         ConfiguredFile::of("tls.key_file", config.tls.key_file.as_ref(), true),
-        ConfiguredFile::of("trace.token_file", config.trace.token_file.as_ref(), true),
-        ConfiguredFile::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
         ConfiguredFile::of("control.controller_key", control.controller_key.as_ref(), true),
         ConfiguredFile::of("control.policy", control.policy.as_ref(), false),
         ConfiguredFile::of("control.operators_file", control.operators_file.as_ref(), true),
@@ -331,10 +327,10 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
 /// Reports the topics that a client has locked. If the admin API fails, [`provisioned`] reports why.
 fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
     let pulsar = &config.pulsar;
-    let admin = Admin::of(pulsar);
-    let locked = admin.and_then(|admin| locked::find(&admin, config)).unwrap_or_default();
+    let admin = pulsar.admin_client();
+    let locked = admin.and_then(|admin| locked::find(&admin, &pulsar.tenant, &config.lane_names())).unwrap_or_default();
     let why = "no gateway does this, so the token was probably stolen. Events wait on the gateways";
-    locked.iter().map(|topic| Finding::from_error("topics", topic, why, "")).collect()
+    locked.iter().map(|topic| Finding::from_diagnosis("topics", topic.diagnosis(), why, "")).collect()
 }
 
 /// Reports what `tidegate broker provision --dry-run` finds missing: deduplication, retention, topics and
@@ -342,19 +338,17 @@ fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
 fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
+    let why_unknown = "cannot determine whether the broker is provisioned";
     match provision(config, 0, true, Duration::ZERO, &mut seen) {
         Err(ProvisionError::Conflicts(conflicts)) => {
             let why = "the broker does not match the configuration, and provisioning cannot repair that";
             conflicts.iter().map(|conflict| Finding::from_error("provisioned", conflict, why, "")).collect()
         }
-        Err(e) => {
-            vec![Finding::from_error(
-                "provisioned",
-                &e,
-                "cannot determine whether the broker is provisioned",
-                "check pulsar.admin",
-            )]
+        Err(ProvisionError::Access { cluster, error }) => {
+            let diagnosis = error.diagnosis().with_context(&format!("cannot access cluster {cluster}"));
+            vec![Finding::from_diagnosis("provisioned", diagnosis, why_unknown, "check pulsar.admin")]
         }
+        Err(e) => vec![Finding::from_error("provisioned", &e, why_unknown, "check pulsar.admin")],
         Ok(summary) if summary.steps > STEPS_MAX => {
             let what = format!("{} more provisioning steps are missing in the broker", summary.steps - STEPS_MAX);
             seen.findings.push(Finding::error(
@@ -384,16 +378,10 @@ impl Progress for PlanCollector {
             let what = format!("{}: missing step: {}", clusters[step.cluster_index].name, step.description);
             Finding::error("provisioned", what, why, format!("tidegate broker provision --config {}", self.file))
         }));
-        self.findings.extend(plan.warnings.iter().map(|remark| {
-            let parts = remark.text.split_once("; ").or_else(|| remark.text.split_once(": "));
-            let (what, remedy) = parts.unwrap_or((&remark.text, "check the broker's configuration"));
-            Finding::warning(
-                "provisioned",
-                format!("{}: {what}", remark.cluster),
-                "events may be lost, duplicated or delayed",
-                remedy,
-            )
-        }));
+        let why = "events may be lost, duplicated or delayed";
+        for warning in &plan.warnings {
+            self.findings.push(Finding::from_diagnosis("provisioned", warning.clone(), why, "").downgrade());
+        }
     }
 
     fn step_started(&mut self, _: usize, _: usize, _: &str, _: &Step) {}

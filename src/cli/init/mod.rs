@@ -18,8 +18,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use chrono::{DateTime, Utc};
 use clap::{ArgGroup, Args};
+use jiff::Timestamp;
 use zeroize::Zeroizing;
 
 use self::staging::{Place, Staging};
@@ -32,10 +32,11 @@ use crate::shared::passphrase::Passphrase;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS};
 use crate::shared::terminal::print;
-use tidegate_cloud::backup::keys::PrivateKey;
+use tidegate_backup::keys::PrivateKey;
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
-use tidegate_config::{CloudConfig, Env, PASSPHRASE_VARIABLE};
+use tidegate_config::{Env, PASSPHRASE_VARIABLE};
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::bundle::split_address;
 use tidegate_fleet::join::SharedSecret;
@@ -219,7 +220,7 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
 }
 
 /// Creates the CA, the certificate and the secrets that the running process uses.
-fn create_service_keys(args: &InitArgs, dir: &Path, now: DateTime<Utc>) -> Result<(), CliError> {
+fn create_service_keys(args: &InitArgs, dir: &Path, now: Timestamp) -> Result<(), CliError> {
     // Commands on the server verify the certificate at the loopback address.
     let loopback = if args.is_ipv6() { "::1" } else { "127.0.0.1" };
     let mut hosts = vec![args.name.clone(), loopback.to_owned()];

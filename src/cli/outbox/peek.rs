@@ -11,22 +11,16 @@ use crate::shared::data_dir::DataDirArgs;
 use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::{self, print};
+use tidegate_analytics::summaries::SummaryProgress;
 use tidegate_common::event::data::{DECODE_ERROR, Data, Readable, classify, is_json};
 use tidegate_common::event::repair::repair;
 use tidegate_common::event::time::WINDOW;
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
 use tidegate_config::RAW_LANE;
-use tidegate_edge::summaries::SummaryProgress;
 use tidegate_storage::outbox::{Codec, Damage, EventSelection, OfflineOutbox, Seq, StoredEvent};
 
 /// Maximum number of characters of event data shown in the table.
 const DATA_CHARS_MAX: usize = 60;
-
-/// Replacement name for a CloudEvents extension attribute called `data`, which would clash with the payload in JSON
-/// output.
-///
-/// Ingest rejects such an attribute, but an event that waits in an older outbox may have one.
-const DATA_ATTRIBUTE: &str = "tgdata";
 
 pub(super) const AFTER_PEEK: &str = "\
   tidegate outbox peek                 the 20 oldest undelivered events of each lane
@@ -249,11 +243,7 @@ pub(super) fn attributes<'e>(event: &'e EventRef<'e>, time: &'e str) -> impl Ite
         ("datacontenttype", event.datacontenttype),
         ("dataschema", event.dataschema),
     ];
-    let extensions = event.extensions().filter_map(move |(name, value)| match name {
-        "data" => event.extensions().all(|(other, _)| other != DATA_ATTRIBUTE).then_some((DATA_ATTRIBUTE, value)),
-        _ => Some((name, value)),
-    });
-    standard.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(extensions)
+    standard.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(event.extensions())
 }
 
 /// Encodes an event as one line, with its data as a sink would store it.

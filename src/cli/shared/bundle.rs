@@ -7,15 +7,15 @@ use super::error::CliError;
 use super::files::{read, replace, secret_key};
 use super::server_certificate::ServerCertificate;
 use super::server_files::{covers, read_cas};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::certificates;
-use tidegate_config::CloudConfig;
 use tidegate_fleet::artifact::bundle::{is_loopback, split_address};
 use tidegate_fleet::artifact::chain::CHAIN_BYTES_MAX;
 use tidegate_fleet::artifact::{
     BrokerAccess, BundleChain, CaCertificate, Envelope, Fingerprint, KeyId, PublicKey, Rejection, SecretKey,
     Sha256Digest, TrustBundle,
 };
-use tidegate_pulsar::provision::access;
+use tidegate_provision::access;
 
 const REMEDY: &str = "sign a new bundle with \"tidegate keys bundle\"";
 
@@ -62,8 +62,7 @@ fn read_chain(config: &CloudConfig) -> Result<BundleChain, CliError> {
 }
 
 fn unusable(file: &Path, rejection: &Rejection) -> CliError {
-    let text = rejection.to_string();
-    let reason = text.split("; ").next().unwrap_or_default();
+    let reason = rejection.diagnosis().cause;
     CliError::usage(format!("cannot use join.bundle_file {}: {reason}; restore the file", file.display()))
 }
 

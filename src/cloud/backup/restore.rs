@@ -15,11 +15,10 @@ use super::round::{BackupState, SNAPSHOT_FORMAT};
 use super::snapshot::{self, EarlierSnapshot, FileCopy, Files, Snapshot};
 use super::store::Store;
 use super::{BackupError, topics};
-use crate::store::stored::{FileError, listing};
-use crate::topics::Cluster;
+use tidegate_cloud_config::{CloudConfig, Pulsar, Sink};
 use tidegate_common::sys::files;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{Pulsar, Sink};
+use tidegate_store::stored::{FileError, listing};
+use tidegate_topics::Cluster;
 
 /// No restored file may be executed, or written by others.
 const MODE_MAX: u32 = 0o644;
@@ -214,11 +213,11 @@ fn path_in(dir: &Path, name: &str) -> Result<PathBuf, BackupError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::keys::PublicKey;
-    use crate::backup::pieces::PieceWriter;
+    use crate::keys::PublicKey;
+    use crate::pieces::PieceWriter;
+    use tidegate_cloud_config::Backup;
     use tidegate_common::formats::Sample;
     use tidegate_common::sys::state_file::StateFormat;
-    use tidegate_config::cloud::Backup;
 
     #[test]
     fn restored_file_stays_in_its_directory() {

@@ -1,4 +1,4 @@
-//! The list of everything in a backup, and the rule for deleting objects. [pure]
+//! The list of everything in a backup, and the rule for deleting objects. `[pure]`
 //!
 //! Objects are numbered in the order of their writing, and a snapshot's own object is the last of its round.
 //!
@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::topics::EntryId;
 use tidegate_pulsar::shard::Shard;
+use tidegate_topics::EntryId;
 
 /// Number of days of which a snapshot is kept.
 const EARLIER_MAX: usize = 7;
@@ -160,6 +160,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Each step lets some hours pass, and replaces the only piece of one of four topics.
         #[test]
         fn store_has_exactly_the_objects_of_the_kept_snapshots(

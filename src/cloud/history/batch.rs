@@ -1,10 +1,9 @@
-//! Collects the readings of many events in memory, grouped by gateway, device and series. [pure]
+//! Collects the readings of many events in memory, grouped by gateway, device and series. `[pure]`
 //!
 //! The tables' markers for "no value" apply here. Numbers are not scaled, so that a new scale applies to all the past.
 
 use super::name_map::NameMap;
 use super::windows::{self, SAMPLES_PER_SUMMARY};
-use crate::store::stored::StoredEvent;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::text::truncate;
@@ -13,6 +12,7 @@ use tidegate_readings::series::{
 };
 use tidegate_readings::steps::{Activity, STATE_BYTES_MAX, Sample, Summary, TimeSpan};
 use tidegate_readings::summaries::{DeviceSummary, SeriesSummary, Window};
+use tidegate_store::stored::StoredEvent;
 
 const UNIT_BYTES_MAX: usize = 24;
 pub const NAME_BYTES_MAX: usize = 1024;

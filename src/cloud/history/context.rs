@@ -1,12 +1,12 @@
-//! What the fleet knows about devices beyond their readings: labels, groups, rules and alerts. [pure]
+//! What the fleet knows about devices beyond their readings: labels, groups, rules and alerts. `[pure]`
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::fleet::state::membership::record::Profile;
 use tidegate_api::history::RuleLimit;
 use tidegate_common::sys::text::escape;
 use tidegate_config::labels::{self, DeviceLabels, Labels};
+use tidegate_control::state::membership::record::Profile;
 use tidegate_readings::rules::{Rule, Severity};
 use tidegate_readings::series::SeriesKey;
 

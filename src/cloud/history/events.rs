@@ -1,11 +1,11 @@
-//! Collects the newest events of a device, within limits on their number and size. [pure]
+//! Collects the newest events of a device, within limits on their number and size. `[pure]`
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::store::stored::FrameId;
 use tidegate_api::history::{EventPage, LargeEvent};
 use tidegate_common::event::Timestamp;
+use tidegate_store::stored::FrameId;
 
 const EVENTS_PER_PAGE: usize = 20;
 

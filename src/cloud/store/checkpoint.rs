@@ -1,12 +1,12 @@
 //! Records which sequence numbers of a lane a sink has stored, and how far each partition was read. The sink commits
-//! this checkpoint atomically with the events, so neither is ever ahead of the other. [pure]
+//! this checkpoint atomically with the events, so neither is ever ahead of the other. `[pure]`
 
 use std::collections::BTreeMap;
 
-use crate::audit::{LaneAudit, SnapshotError};
-use crate::topics::EntryId;
+use tidegate_audit::{LaneAudit, SnapshotError};
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_pulsar::wire::Payload;
+use tidegate_topics::EntryId;
 
 const SNAPSHOT_VERSION: u8 = 2;
 
@@ -117,7 +117,7 @@ impl Checkpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::EventArrival;
+    use tidegate_audit::EventArrival;
 
     #[test]
     fn sink_checkpoint_restores_identically_whether_saved_whole_or_per_stream() {

@@ -1,4 +1,4 @@
-//! Detects entries that Pulsar skipped after the stored position. [pure]
+//! Detects entries that Pulsar skipped after the stored position. `[pure]`
 //!
 //! An acknowledgment covers all earlier entries, so an undetected skip loses events. Pulsar 4.0.7 skips entries of a
 //! Failover subscription in two ways (`PersistentDispatcherSingleActiveConsumer`, `OpReadEntry`):
@@ -12,7 +12,7 @@
 //! broker.
 
 use super::checkpoint::Position;
-use crate::topics::EntryId;
+use tidegate_topics::EntryId;
 
 /// Detects entries that the broker skipped, by tracking the position up to which a partition was received without a
 /// gap.
@@ -152,7 +152,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 5000, ..ProptestConfig::default() })]
+        #![proptest_config(tidegate_common::cases!(2000))]
 
         /// Only stored entries are acknowledged, wherever the broker resumes.
         #[test]

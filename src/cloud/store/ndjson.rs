@@ -1,4 +1,4 @@
-//! Encodes an event as one line of NDJSON, and extracts the fields that database sinks also use. [pure]
+//! Encodes an event as one line of NDJSON, and extracts the fields that database sinks also use. `[pure]`
 //!
 //! [`Readable`] decides whether the data becomes JSON, a JSON string or `data_base64`. A message from any Pulsar client
 //! becomes an event. Pulsar metadata that has no field of its own is added to `properties`, as `pulsar.NAME`.
@@ -46,9 +46,6 @@ pub struct Attributes<'a> {
     unusable_time: Option<&'a str>,
     pub content_type: Option<&'a str>,
     dataschema: Option<&'a str>,
-    /// W3C trace context, as set by the message's producer.
-    pub traceparent: Option<&'a str>,
-    pub tracestate: Option<&'a str>,
     decode_error: Option<&'a str>,
     others: usize,
 }
@@ -82,11 +79,8 @@ impl<'a> Attributes<'a> {
                 names::SPECVERSION => {}
                 other => {
                     found.others += 1;
-                    match other {
-                        trace::TRACEPARENT => found.traceparent = value,
-                        trace::TRACESTATE => found.tracestate = value,
-                        _ if other.strip_prefix(names::CE_PREFIX) == Some(DECODE_ERROR) => found.decode_error = value,
-                        _ => {}
+                    if other.strip_prefix(names::CE_PREFIX) == Some(DECODE_ERROR) {
+                        found.decode_error = value;
                     }
                 }
             }
@@ -474,6 +468,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn file_sink_encodes_arbitrary_event_as_one_valid_json_line(
             id in "\\PC{0,20}|[\\x00-\\x1f]{0,9}", name in "[a-z]{1,5}", text in "\\PC{0,40}",

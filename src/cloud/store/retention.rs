@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 use super::lane_monitor::LaneMonitor;
 use super::sinks::postgres::{self, ExpiryError};
 use super::stored::{self, StoredFile};
+use tidegate_cloud_config::{FilesSink, Sink};
 use tidegate_common::sys::files;
 use tidegate_common::sys::retention_clock::{DataAges, RetentionClock};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::cloud::{FilesSink, Sink};
 
 /// The component under which a lane's status shows that old events cannot be deleted. No sink can have this name.
 pub const PART: &str = "old events";
@@ -168,7 +168,7 @@ mod tests {
         let (clock, _) = tidegate_common::sys::clock::Clock::set_to(1_800_000_000_000);
         let mut names = Vec::new();
         for (number, unix_s) in (1..).zip([1_700_000_000_u32, 2_000_000_000, 1_700_000_001, 5]) {
-            let name = crate::store::sinks::files::file_name(1000 * i64::from(unix_s), number);
+            let name = crate::sinks::files::file_name(1000 * i64::from(unix_s), number);
             let file = std::fs::File::create(lane.join(&name)).unwrap();
             file.set_len(100).unwrap();
             file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(unix_s.into())).unwrap();

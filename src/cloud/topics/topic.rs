@@ -1,13 +1,12 @@
 //! Connects to the cluster of `[pulsar]`, and defines its topic errors and received entries.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pulsar::message::proto::MessageIdData;
 
 use super::entry_id::EntryId;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::{self, ControlPlane};
+use tidegate_cloud_config::{CloudConfig, ControlPlane, Pulsar};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::{self, Address, Connection, Connector, Entry, EntryError, LinkError, Payload, Pool};
@@ -73,7 +72,7 @@ fn error_text(error: &LinkError) -> String {
 
 impl Cluster {
     /// Builds the connection settings from the `[pulsar]` section.
-    pub fn of(pulsar: &cloud::Pulsar) -> Result<Self, TopicError> {
+    pub fn of(pulsar: &Pulsar) -> Result<Self, TopicError> {
         let connector = Connector {
             credentials: Credentials::from(pulsar),
             ca_file: pulsar.ca_file.clone(),
@@ -140,9 +139,7 @@ pub type RawEntry = (EntryId, Result<Payload, EntryError>);
 /// Fails if the entry was damaged in transit. The broker sends it again on a new connection.
 pub(super) fn unpack_entry(broker: &str, entry: Entry) -> Result<(RawEntry, i32), LinkError> {
     let Entry { command, permits, payload } = entry;
-    if payload == Err(EntryError::Checksum)
-        && !CHECKSUM_HISTORY.lock().unwrap_or_else(PoisonError::into_inner).is_persistent(&command.message_id)
-    {
+    if payload == Err(EntryError::Checksum) && !CHECKSUM_HISTORY.lock().is_persistent(&command.message_id) {
         let reason = "a message was corrupted in transit".to_owned();
         return Err(LinkError::Lost { broker: broker.to_owned(), reason });
     }

@@ -1,4 +1,4 @@
-//! Wildcard matching for event types. [pure]
+//! Wildcard matching for event types. `[pure]`
 
 /// Returns whether `text` matches `pattern`, in which `*` matches zero or more characters and everything else is
 /// literal.
@@ -59,6 +59,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn wildcard_pattern_matching_agrees_with_reference_implementation(
             pattern in "[ab*]{0,6}",

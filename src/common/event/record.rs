@@ -1,4 +1,4 @@
-//! Binary encoding of an event on disk. [pure]
+//! Binary encoding of an event on disk. `[pure]`
 //!
 //! ```text
 //! length u32 · crc32 u32 · version u8 · flags u8 · time i64 (ns) ·
@@ -255,6 +255,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn arbitrary_event_record_round_trips(
             id in "\\PC{1,40}", subject in proptest::option::of("\\PC{1,40}"), ours in any::<bool>(),

@@ -1,4 +1,4 @@
-//! Validation and matching of MQTT topic names and topic filters (MQTT 5.0 §4.7, 3.1.1 §4.7). [pure]
+//! Validation and matching of MQTT topic names and topic filters (MQTT 5.0 §4.7, 3.1.1 §4.7). `[pure]`
 
 use std::fmt;
 
@@ -401,7 +401,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(20_000))]
+        #![proptest_config(crate::cases!(20_000))]
 
         #[test]
         fn topic_matching_agrees_with_reference_implementation(

@@ -1,10 +1,10 @@
-//! Observability: logging, metrics, trace spans and link status.
+//! Observability: logging, metrics and link status.
 
+pub mod diagnosis;
 pub mod limit;
 pub mod log_throttle;
 pub mod logs;
 pub mod metrics;
 pub mod process;
 pub mod refusals;
-pub mod spans;
 pub mod status;

@@ -1,4 +1,4 @@
-//! Slows down password guessing with an exponential lockout per client address and user name. [pure]
+//! Slows down password guessing with an exponential lockout per client address and user name. `[pure]`
 //!
 //! IPv6 addresses are grouped by /64 prefix, because a single host or home network controls an entire /64.
 
@@ -188,7 +188,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2048))]
+        #![proptest_config(crate::cases!(2048))]
 
         /// For any call sequence, the throttle stays bounded and consistent, and allows no more attempts than its
         /// delays permit.

@@ -1,4 +1,4 @@
-//! Retry delays: capped exponential backoff with jitter. A gateway's links use `net::Outage` instead. [pure]
+//! Retry delays: capped exponential backoff with jitter. A gateway's links use `net::Outage` instead. `[pure]`
 
 use std::time::Duration;
 
@@ -34,6 +34,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::cases!(256))]
+
         #[test]
         fn backoff_grows_to_its_cap_and_resets(random in any::<u64>(), failures in 1usize..200) {
             let mut backoff = Backoff::default();

@@ -6,11 +6,14 @@
 //! A clock is *trusted* while a time service keeps it right. A gateway can also get a trusted time from its server.
 //! Other times are remembered as the time of the boot that they imply, so they advance with the running time.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use chrono::{DateTime, Datelike as _, Timelike as _};
+use jiff::Timestamp;
+use jiff::civil::{DateTime, date};
+use jiff::tz::TimeZone;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::sys::duration::signed_millis;
 use crate::sys::kernel_clock;
@@ -48,13 +51,18 @@ pub struct LocalTime {
 impl LocalTime {
     /// Returns `unix_ms` in the machine's time zone (`TZ`, /etc/localtime), or `None` if it is not plausible.
     pub fn of(unix_ms: i64) -> Option<Self> {
-        let time = DateTime::from_timestamp_millis(unix_ms)?.with_timezone(&chrono::Local);
-        (unix_ms >= EARLIEST_MS).then(|| Self {
-            day: time.num_days_from_ce(),
-            month: 12 * time.year() + time.month0() as i32, // at most 11
-            day_of_month: time.day0() as u8,                // at most 30
-            minute: (60 * time.hour() + time.minute()) as u16, // at most 1439
-        })
+        let time = Timestamp::from_millisecond(unix_ms).ok()?;
+        (unix_ms >= EARLIEST_MS).then(|| Self::of_civil(TimeZone::system().to_datetime(time)))
+    }
+
+    fn of_civil(time: DateTime) -> Self {
+        let days_before = time.date().duration_since(date(1, 1, 1)).as_hours() / 24;
+        Self {
+            day: days_before as i32 + 1, // at most 3,652,059
+            month: 12 * i32::from(time.year()) + i32::from(time.month()) - 1,
+            day_of_month: time.day() as u8 - 1,
+            minute: 60 * time.hour() as u16 + time.minute() as u16,
+        }
     }
 }
 
@@ -309,7 +317,7 @@ impl Clock {
     }
 
     fn boot_times(&self) -> MutexGuard<'_, BootTimes> {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner)
+        self.1.lock()
     }
 
     /// Returns the milliseconds since the Unix epoch, or 0 for earlier times.
@@ -320,18 +328,6 @@ impl Clock {
     /// Returns the trusted time, or else this clock's, in the machine's time zone. Returns `None` if it has neither.
     pub fn local(&self) -> Option<LocalTime> {
         LocalTime::of(self.trusted_ms().unwrap_or_else(|| self.unix_ms()))
-    }
-
-    /// Returns the nanoseconds since the Unix epoch at the system's resolution, or 0 for earlier times.
-    #[allow(clippy::disallowed_methods)] // only this type may read the system clock
-    pub fn unix_ns(&self) -> u64 {
-        match &self.0 {
-            Source::System => {
-                let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
-            }
-            Source::Manual(_) => self.unix_ms_or_zero().saturating_mul(1_000_000),
-        }
     }
 }
 
@@ -358,10 +354,17 @@ pub fn describe_offset(ahead_ms: i64) -> String {
 mod tests {
     use super::*;
 
+    /// A gateway saves these numbers with its data usage.
+    #[test]
+    fn local_days_and_months_keep_their_numbers() {
+        let time = LocalTime::of_civil(date(1970, 1, 1).at(23, 59, 0, 0));
+        assert_eq!(time, LocalTime { day: 719_163, month: 23_640, day_of_month: 0, minute: 1439 });
+    }
+
     #[test]
     fn test_clock_returns_the_time_that_was_set() {
         let (clock, hand) = Clock::set_to(5);
-        assert_eq!((clock.unix_ms(), clock.unix_ns()), (5, 5_000_000));
+        assert_eq!(clock.unix_ms(), 5);
         hand.store(-7, Ordering::Relaxed);
         assert_eq!((clock.clone().unix_ms(), clock.local()), (-7, None));
         hand.store(1_800_000_000_000, Ordering::Relaxed);

@@ -77,7 +77,7 @@ pub struct ConfigErrors {
 }
 
 impl ConfigErrors {
-    pub(crate) fn new(mut problems: Vec<Problem>) -> Self {
+    pub fn new(mut problems: Vec<Problem>) -> Self {
         problems.sort();
         problems.dedup();
         Self { problems, is_transient: false }
@@ -103,8 +103,8 @@ impl ConfigErrors {
         &self.problems
     }
 
-    #[cfg(test)]
-    pub(crate) fn messages(&self) -> Vec<String> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn messages(&self) -> Vec<String> {
         self.problems.iter().map(ToString::to_string).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Parses and formats sizes, rates and durations such as "2GiB", "100kB", "30s" and "10min". [pure]
+//! Parses and formats sizes, rates and durations such as "2GiB", "100kB", "30s" and "10min". `[pure]`
 //!
 //! An ambiguous unit ("2G", "5m") is never guessed. It is rejected with a suggestion of what to write.
 
@@ -8,12 +8,12 @@ use super::value_error::ValueError;
 use tidegate_common::sys::duration::millis;
 
 pub(crate) const KIB: u64 = 1 << 10;
-pub(crate) const MIB: u64 = 1 << 20;
-pub(crate) const GIB: u64 = 1 << 30;
-pub(crate) const TIB: u64 = 1 << 40;
+pub const MIB: u64 = 1 << 20;
+pub const GIB: u64 = 1 << 30;
+pub const TIB: u64 = 1 << 40;
 
-pub(crate) const SECOND: Duration = Duration::from_secs(1);
-pub(crate) const DAY: Duration = Duration::from_secs(86_400);
+pub const SECOND: Duration = Duration::from_secs(1);
+pub const DAY: Duration = Duration::from_secs(86_400);
 
 /// Size units and their values in bytes. Binary units have an `i`, as in IEC 80000-13.
 const SIZES: [(&str, u64); 10] = [
@@ -331,6 +331,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn rate_round_trips_through_text(
             bytes in prop_oneof![any::<u64>(), 0_u64..100_000, (0_u64..1 << 20).prop_map(|n| n * 125)]

@@ -1,4 +1,4 @@
-//! The error for a value that a user has written. [pure]
+//! The error for a value that a user has written. `[pure]`
 
 use std::fmt;
 use std::ops::Range;
@@ -16,12 +16,12 @@ pub struct ValueError {
 }
 
 impl ValueError {
-    pub(crate) fn new(fault: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub fn new(fault: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { fault: fault.into(), remedy: Some(remedy.into()), span: None }
     }
 
     /// Creates an error that starts by quoting `value`, which must not be a secret.
-    pub(crate) fn quoting(value: &str, fault: &str, remedy: impl Into<String>) -> Self {
+    pub fn quoting(value: &str, fault: &str, remedy: impl Into<String>) -> Self {
         Self::new(format!("{} {fault}", echo(value)), remedy)
     }
 

@@ -1,4 +1,4 @@
-//! Binary format of the command journal's records. Replaying them in order restores the state. [pure]
+//! Binary format of the command journal's records. Replaying them in order restores the state. `[pure]`
 //!
 //! ```text
 //! record  version u8 · kind u8 · fields
@@ -346,6 +346,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn command_record_decoder_never_panics_on_random_bytes(
             noise in proptest::collection::vec(any::<u8>(), 0..80),

@@ -1,4 +1,4 @@
-//! Keeps senders from setting the attributes that only the gateway sets, on every protocol. [pure]
+//! Keeps senders from setting the attributes that only the gateway sets, on every protocol. `[pure]`
 //!
 //! Such an attribute is renamed, so that its event is still stored and no value is lost.
 
@@ -14,7 +14,7 @@ pub const TOPIC_EXTENSION: &str = "mqtttopic";
 pub const USED_FIELDS: &str = "tgusedfields";
 
 /// Attributes that only the gateway sets.
-const GATEWAY_ATTRIBUTES: [&str; 23] = [
+const GATEWAY_ATTRIBUTES: [&str; 22] = [
     TOPIC_EXTENSION,
     USED_FIELDS,
     content::SERIES,
@@ -34,7 +34,6 @@ const GATEWAY_ATTRIBUTES: [&str; 23] = [
     WINDOW,
     DECODE_ERROR,
     "tglane",
-    "tgdata",
     "commandid",
     "commandname",
     "commandstatus",

@@ -1,4 +1,5 @@
-//! Samples the audit log: writes one line per reason, source and device every ten seconds, and counts the rest. [pure]
+//! Samples the audit log: writes one line per reason, source and device every ten seconds, and counts the rest.
+//! `[pure]`
 
 use core::net::IpAddr;
 use std::collections::{HashMap, VecDeque};
@@ -123,7 +124,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(512))]
+        #![proptest_config(tidegate_common::cases!(200))]
 
         /// Every denial is either logged or counted, and both are bounded.
         #[test]

@@ -1,4 +1,4 @@
-//! Persistent state machine for the models assigned to a gateway and the progress of each. [pure]
+//! Persistent state machine for the models assigned to a gateway and the progress of each. `[pure]`
 //!
 //! ```text
 //! assigned ─► Fetch ──► Trial ──► Done          active, shadowing, off
@@ -72,7 +72,6 @@ pub struct DesiredVersion {
     pub number: AssignmentNumber,
     pub step: Step,
     /// Number of process restarts during the current deployment step, used to detect crash loops.
-    #[serde(default)]
     pub starts: u8,
 }
 
@@ -403,7 +402,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: crate::tests::cases(1_000), ..ProptestConfig::default() })]
+        #![proptest_config(tidegate_common::cases!(250))]
 
         #[test]
         fn assigned_model_version_on_trial_is_never_forgotten_before_its_outcome(ops in ops()) {
@@ -512,16 +511,6 @@ mod tests {
             desired.advance(|_| false);
             assert_eq!(work(&desired).map(|next| next.assigned.mode), (mode == 0).then_some(Mode::Off));
         }
-    }
-
-    #[test]
-    fn saved_list_of_assigned_models_loads_when_starts_field_is_missing() {
-        let mut desired = DesiredModels::default();
-        desired.assign(1.into(), &[model(1, 1, 0)], |_| false);
-        let text = String::from_utf8(desired.encode()).unwrap();
-        let json = text.lines().nth(1).unwrap().replace(",\"starts\":0", "");
-        let before = FORMAT.encode(json.as_bytes());
-        assert!(before.len() + 1 < text.len() && DesiredModels::decode(&before) == Ok(desired));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Chooses which assigned model version to work on next, so that a slow or unavailable one does not block the
-//! others. [pure]
+//! others. `[pure]`
 //!
 //! A trial or revert in progress always runs first and alone. Downloads run round-robin, and each has its own earliest
 //! retry time.
@@ -164,7 +164,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         /// Unavailable models are retried repeatedly. Every other model is delayed only by those attempts, and finishes
         /// within two slices of each model before it.

@@ -1,4 +1,4 @@
-//! The trust bundle: all that a joined gateway knows about its fleet, signed by a root key. [pure]
+//! The trust bundle: all that a joined gateway knows about its fleet, signed by a root key. `[pure]`
 //!
 //! It holds what an operator would otherwise write into each `edge.toml`. The cloud only hands it out, so a stolen
 //! server can neither add a signing key nor send gateways elsewhere. [`super::chain`] decides which bundle may follow
@@ -41,7 +41,6 @@ pub struct TrustBundle {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub spare_version: u64,
     /// The addresses in the first bundle or the last one of the spare root. Gateways keep asking them for bundles.
-    #[serde(default)]
     pub spare_addresses: Vec<String>,
     /// Whatever is numbered in this epoch is newer than all of earlier epochs. A new epoch therefore undoes the numbers
     /// that a thief has used up, or that a restore has lost.

@@ -1,4 +1,4 @@
-//! Bounds how many subscriptions one message can match, without limiting the number of subscriptions. [pure]
+//! Bounds how many subscriptions one message can match, without limiting the number of subscriptions. `[pure]`
 //!
 //! The *form* of a filter is the position of its wildcards. At most one filter of each form matches a given topic: of
 //! all filters like `tele/{device}/+`, only `tele/lamp/+` matches `tele/lamp/state`. Routing a message to a client with
@@ -146,7 +146,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2_000))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         #[test]
         fn mqtt_filter_overlap_estimate_never_undercounts_filters_matching_a_topic(

@@ -1,4 +1,4 @@
-//! Tracks sessions per identity, and chooses which session to evict when a limit is reached. [pure]
+//! Tracks sessions per identity, and chooses which session to evict when a limit is reached. `[pure]`
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -182,6 +182,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Compares with a plain list. Each step is an owner, the time it went offline, and an operation.
         #[test]
         fn session_eviction_picks_longest_offline_session_of_largest_owner(

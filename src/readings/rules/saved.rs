@@ -1,4 +1,4 @@
-//! The format in which an [`Evaluator`] is saved. It is frozen, and the evaluator's own types are not. [pure]
+//! The format in which an [`Evaluator`] is saved. It is frozen, and the evaluator's own types are not. `[pure]`
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,6 @@ struct SavedAllowance {
 struct SavedSeries {
     last: Option<SavedSample>,
     heard: SavedMoment,
-    #[serde(default)]
     is_numeric: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     belated: Option<SavedMoment>,

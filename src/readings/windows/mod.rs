@@ -1,5 +1,5 @@
 //! Computes the inputs of a model from the recent readings of a device. Gateways and exports both use it, so training
-//! sees what a gateway sees. docs/reference/inference.md has the rules for users. [pure]
+//! sees what a gateway sees. docs/reference/inference.md has the rules for users. `[pure]`
 //!
 //! ```text
 //! event ─► Inputs::samples ─► DeviceWindows::add ─► DeviceWindows::row
@@ -80,9 +80,6 @@ impl Inputs {
     /// Returns the readings of `event` that the inputs use, in the order of their times.
     pub fn samples(&self, event: &EventView<'_>) -> Vec<InputSample> {
         let mut samples = Vec::new();
-        if !event.is_about_device() {
-            return samples;
-        }
         let original_time = Timestamp::parse(series::text(&event.extensions.tgoriginaltime)).ok();
         let as_sent =
             EventView { time: original_time.unwrap_or(event.time), extensions: &as_sent(event.extensions), ..*event };

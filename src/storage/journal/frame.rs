@@ -1,4 +1,4 @@
-//! Encodes and scans a journal segment: a header followed by records in checksummed frames. [pure]
+//! Encodes and scans a journal segment: a header followed by records in checksummed frames. `[pure]`
 //!
 //! ```text
 //! header  magic 8 | version 4 | previous_len 4 | number 8 | salt 8 | previous 8 | void_below 8 | rewrite 8 |
@@ -354,7 +354,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(3000))]
+        #![proptest_config(tidegate_common::cases!(3000))]
 
         #[test]
         fn journal_damage_loses_only_the_affected_records(

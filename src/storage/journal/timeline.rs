@@ -1,4 +1,4 @@
-//! Provides a monotonic timeline for stored deadlines, on machines whose clock may read 1970 after boot. [pure]
+//! Provides a monotonic timeline for stored deadlines, on machines whose clock may read 1970 after boot. `[pure]`
 //!
 //! The timeline advances with the monotonic clock. After a restart it resumes at the last recorded point. It adds the
 //! downtime according to the wall clock, if that clock was plausible both then and now. A wrong clock that is corrected
@@ -152,6 +152,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn expiry_clock_never_runs_backward_for_any_wall_clock_readings(
             runs in prop::collection::vec((any::<i64>(), prop::collection::vec((0..1u64 << 40, any::<i64>()), 0..5)), 1..20)

@@ -14,16 +14,16 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use serde::{Deserialize, Serialize};
 
 use super::codec::{self, Codec};
 use super::disk_budget::PAGE_BYTES;
 use super::keys::KeyId;
-use super::{DIR, Seq, StoredEvent, older_files};
+use super::{DIR, Seq, StoredEvent};
 use tidegate_common::event::{EventRef, record};
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
@@ -228,10 +228,8 @@ impl DeadLetterDir {
 
 /// Splits a dead letter's file into its header and its stored event. Returns `None` if the header is damaged.
 fn split_head(file: &[u8]) -> Option<(DeadLetterInfo, &[u8])> {
-    match HEAD_FORMAT.decode_start(file) {
-        Ok((json, stored)) => Some((serde_json::from_slice(json).ok()?, stored)),
-        Err(_) => older_files::decode_start(file),
-    }
+    let (json, stored) = HEAD_FORMAT.decode_start(file).ok()?;
+    Some((serde_json::from_slice(json).ok()?, stored))
 }
 
 fn damaged(letter: &DeadLetter) -> io::Error {
@@ -300,7 +298,7 @@ impl DeadLetters {
 
     /// Durably writes a dead letter. Does nothing if the event already has one, as can happen after a crash.
     pub fn put(&self, lane: &str, stored: &StoredEvent, reason: &str, now_ms: i64) -> io::Result<()> {
-        let _alone = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.writing.lock();
         let mut letters = self.letters.list()?;
         if letters.iter().any(|l| l.lane == lane && l.seq == stored.seq) {
             return Ok(());
@@ -345,7 +343,7 @@ impl DeadLetters {
     }
 
     fn cached(&self) -> MutexGuard<'_, Vec<DeadLetter>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cached.lock()
     }
 }
 

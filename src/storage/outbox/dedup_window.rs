@@ -1,4 +1,4 @@
-//! Remembers recent events, so that a sender who repeats one gets the original reply. [pure]
+//! Remembers recent events, so that a sender who repeats one gets the original reply. `[pure]`
 //!
 //! The window is limited by time and by [`ENTRIES_MAX`]. When it is full, it shrinks first for the senders with the
 //! most entries. One sender therefore cannot push out the events of others.
@@ -372,6 +372,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Compares the window with a plain list of all past events.
         #[test]
         fn deduplication_window_recognizes_same_repeats_as_a_linear_search(

@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::block_index::{self, BlockIndex};
-use super::clock_epochs::Acceptance;
+use super::clock_periods::Acceptance;
 use super::lane::{OutboxLane, ReadSource};
 use super::{Outbox, ReadError, Seq, StoredEvent, inspect};
 
@@ -290,5 +291,5 @@ impl FollowedLane {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

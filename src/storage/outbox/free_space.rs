@@ -1,4 +1,4 @@
-//! Caches the file system's free space, and queries it again only when the result could matter. [pure]
+//! Caches the file system's free space, and queries it again only when the result could matter. `[pure]`
 //!
 //! A result, minus our reservations since, is valid for [`CACHE_TTL`], and only while it exceeds the need by
 //! [`MARGIN_BYTES`]. Closer to the limit, every reservation queries. The minimum free space is therefore kept unless
@@ -140,6 +140,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// The free-space watermark holds as long as other programs write no more than the margin per cache interval.
         #[test]
         fn outbox_space_reservations_always_leave_the_minimum_free_disk_space(

@@ -23,7 +23,7 @@
 //! [`delivered`] decides how long confirmed events stay. When the disk budget is exhausted, [`eviction`] removes the
 //! events that [`eviction_policy`] chooses, and [`loss_log`] records them. [`usage`] tracks disk usage per sender and
 //! device. [`lane_clock`] corrects the times that a wrong clock gave.
-//! [pure]: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_epochs`],
+//! `[pure]`: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_periods`],
 //! [`restamp`].
 //!
 //! Architecture invariants:
@@ -36,7 +36,7 @@
 //!   acknowledged number. With `durability = "os"`, a power cut therefore uses up all reserved numbers.
 //! - Data that must survive a power cut is synced before anything relies on it. `tests::power_cuts` covers a new kind
 //!   of file by itself, if the outbox in that test uses the file.
-//! - The outbox reads all earlier formats and writes the newest. The encryption keys that stored data needs are checked
+//! - An outbox of another format is refused and stays untouched. The encryption keys that stored data needs are checked
 //!   at startup, so none is found missing later.
 //! - Lanes are never closed while the process runs. A lane that was removed from the configuration has only readers.
 //! - No sender can take the disk space that others need: each must leave an eighth free.
@@ -50,7 +50,7 @@ mod block;
 mod block_index;
 pub mod busy_retry;
 mod checkpoint;
-mod clock_epochs;
+mod clock_periods;
 mod codec;
 mod commit;
 mod commit_queue;
@@ -77,7 +77,6 @@ mod maintenance;
 mod metadata;
 mod metrics;
 mod offline;
-mod older_files;
 mod range_scan;
 mod raw;
 mod reader;
@@ -99,7 +98,7 @@ mod writer;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -115,6 +114,7 @@ use lane::{OutboxLane, Settings};
 use lane_windows::LaneWindows;
 use metadata::Identity;
 use metrics::OutboxMetrics;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use raw::RawRoute;
 use recovery::RecoveredLane;
 use wear::WearTracker;
@@ -127,7 +127,7 @@ use tidegate_config::edge::{self, Durability, OnFull};
 use tidegate_config::{EPISODES_LANE, EdgeConfig, RAW_LANE};
 
 pub use annotator::{Annotations, Annotator, NewEvents};
-pub use clock_epochs::Acceptance;
+pub use clock_periods::Acceptance;
 pub use codec::{Codec, UnsealError};
 pub use commit_queue::PipelinePosition;
 pub use dead_letter_retry::SCAN_INTERVAL;
@@ -233,7 +233,7 @@ pub struct StoredEvent {
     pub seq: Seq,
     /// When the event was accepted, in Unix milliseconds by this machine's clock.
     pub accepted_ms: i64,
-    /// The encoded event, with a verified checksum. See [`record::decode`].
+    /// The encoded event, with a verified checksum. See `record::decode`.
     pub record: Bytes,
 }
 
@@ -480,7 +480,7 @@ impl Outbox {
     /// They cover ten minutes or `outbox.dedup_window`, within the window's size limits. They are available even after
     /// a downtime longer than the deduplication window.
     pub fn take_recovered_ids(&self) -> RecoveredIds {
-        std::mem::take(&mut *self.0.recovered_ids.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.recovered_ids.lock())
     }
 
     /// Returns a writer for `lane`, or `None` if the lane is not open.
@@ -536,7 +536,6 @@ impl OutboxContext {
             tag: self.identity.tag(name),
             gateway: self.gateway.clone(),
             tagged_names: self.tagged_names.clone(),
-            unnamed_run: RunId(u64::from_str_radix(&self.identity.incarnation, 16).unwrap_or_default()),
             codec: Arc::new(self.codec.clone()),
             durable: self.durable,
             record_bytes_max: self.record_bytes_max,
@@ -558,11 +557,11 @@ impl OutboxContext {
 
 impl Inner {
     fn lanes(&self) -> Vec<Arc<OutboxLane>> {
-        self.lanes.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.lanes.read().clone()
     }
 
     fn retired(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.retired.lock().unwrap_or_else(PoisonError::into_inner)
+        self.retired.lock()
     }
 
     /// Returns the lanes that an uplink delivers.
@@ -576,7 +575,7 @@ impl Inner {
     }
 
     fn threads(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.threads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.threads.lock()
     }
 
     /// Starts the lane's committer thread and adds the lane to the open lanes.
@@ -586,7 +585,7 @@ impl Inner {
         let window = self.context.lane_windows.add(&lane.name, window);
         let committer = lane.clone();
         threads.push(tasks::thread(&format!("commit-{}", lane.name), move || commit::run(&committer, window))?);
-        let mut lanes = self.lanes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = self.lanes.write();
         lanes.push(lane);
         sled_threads::allow(lanes.len());
         self.context.maintenance.schedule();

@@ -4,8 +4,10 @@
 //! that. Each lane gets a thread, so that a blocked write in one lane does not hold up the others.
 
 use std::pin::pin;
-use std::sync::{Arc, Condvar, Mutex, Once, PoisonError};
+use std::sync::{Arc, Once};
 use std::task::{Context, Wake, Waker};
+
+use parking_lot::{Condvar, Mutex};
 
 /// sled's `DESIRED_WAITING_THREADS`.
 const THREADS: usize = 7;
@@ -19,14 +21,13 @@ struct Park(usize);
 
 impl Wake for Park {
     fn wake(self: Arc<Self>) {
-        let allowed = ALLOWED.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(RAISED.wait_while(allowed, |allowed| *allowed < self.0));
+        RAISED.wait_while(&mut ALLOWED.lock(), |allowed| *allowed < self.0);
     }
 }
 
 /// Lets sled use at least `threads` of its threads for the rest of the process.
 pub fn allow(threads: usize) {
-    let mut allowed = ALLOWED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut allowed = ALLOWED.lock();
     *allowed = threads.max(*allowed);
     RAISED.notify_all();
 }
@@ -50,10 +51,10 @@ pub fn park_surplus(db: &sled::Db) {
 mod tests {
     use std::collections::HashMap;
     use std::fs;
-    use std::process::Command;
 
     use super::*;
     use crate::outbox::testing;
+    use tidegate_common::testing::child_process;
 
     /// Returns how often each of sled's threads has gone to sleep, by thread name.
     fn sleeps() -> HashMap<String, String> {
@@ -66,7 +67,7 @@ mod tests {
 
     #[test]
     #[ignore = "runs in its own process, because the outboxes of other tests release the threads"]
-    fn helper_process_counts_sled_database_threads_woken_by_writes() {
+    fn thread_counting_child_process() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().path(dir.path()).flush_every_ms(None).open().unwrap();
         park_surplus(&db);
@@ -88,12 +89,7 @@ mod tests {
 
     #[test]
     fn outbox_wakes_one_database_thread_per_lane_for_writes() {
-        let arguments = [
-            "--exact",
-            "outbox::sled_threads::tests::helper_process_counts_sled_database_threads_woken_by_writes",
-            "--ignored",
-        ];
-        let child = Command::new(std::env::current_exe().unwrap()).args(arguments).output().unwrap();
+        let child = child_process("outbox::sled_threads::tests::thread_counting_child_process", "").output().unwrap();
         assert!(String::from_utf8_lossy(&child.stdout).contains("1 passed"), "{child:?}");
     }
 }

@@ -1,5 +1,5 @@
 //! Estimates disk usage per sender and per device. Sender usage limits appends, and device usage guides
-//! eviction. [pure]
+//! eviction. `[pure]`
 //!
 //! A sender is an identity, the address of an anonymous client, or a bridge. Inventing device names does not create
 //! more senders. A device is an event's key. Only the device is stored with the event.
@@ -9,9 +9,10 @@
 //! significant share.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use tidegate_common::sys::fair_share::FairShare;
@@ -227,7 +228,7 @@ impl SegmentUsage {
     }
 
     fn parts(&self) -> MutexGuard<'_, UsageEntries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -258,7 +259,7 @@ mod tests {
     fn sampled_outbox_disk_usage_stays_close_to_actual_bytes_written() {
         for bytes in [1, 7, 100, 4_000, 1_000_000] {
             let mut sampler = Sampler::new(1 << 20);
-            let events = 50_000_000 / bytes;
+            let events = (50_000_000 / bytes).min(1_000_000);
             let charged: u64 = (0..events).map(|_| sampler.advance(bytes)).sum();
             assert!(charged.abs_diff(events * bytes) <= 4096, "{charged} for {events} events of {bytes}");
         }

@@ -13,9 +13,9 @@ mod state_machines;
 
 use std::time::{Duration, Instant};
 
+use crate::support::binary;
 use crate::support::process::pause_since;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Polls `check` until it succeeds. On timeout, panics with its last error.

@@ -1,6 +1,5 @@
 //! Tests that a replay reads exactly the requested range from Pulsar and leaves nothing behind.
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -12,14 +11,15 @@ use crate::support::eventually;
 use crate::support::lane_producer::LaneProducer;
 use crate::support::process;
 use crate::support::provision::config_for;
-use tidegate_cloud::topics::{Cluster, OutgoingMessage, PipelinedWriter};
+use crate::support::{binary, web};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
+use tidegate_topics::{Cluster, OutgoingMessage, PipelinedWriter};
 
 /// Exit code and output of `tidegate broker replay`.
 fn replay(cloud: &Cloud, args: &[&str]) -> (i32, String) {
     let args = [&["broker", "replay"], args, &["--config", cloud.config()]].concat();
-    let (code, out, errors) = process::run(Path::new(env!("CARGO_BIN_EXE_tidegate")), &args);
+    let (code, out, errors) = process::run(binary(), &args);
     (code, out + &errors)
 }
 
@@ -105,7 +105,7 @@ async fn replay_can_be_paused_resumed_and_stopped() {
     send(&mut gateway, 1..400).await;
     cloud.wait_delivered(2 * 399);
     let send = |method: &str, path: &str, body: Value| {
-        let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
         let url = format!("{}{path}", cloud.url());
         let answer = match method {
             "DELETE" => agent.delete(url).header("authorization", cloud.bearer()).call(),

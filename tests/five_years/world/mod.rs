@@ -16,12 +16,12 @@ use ureq::tls::TlsConfig;
 
 use self::disk::Disk;
 pub use self::machine::{Machine, RELEASE_VARIABLE};
-use crate::support::BINARY;
 use crate::support::files::read_lines;
 use crate::support::process::run_with_env;
 use crate::support::receiver::Receiver;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
+use crate::support::{binary, web};
 
 /// Longer than by default, because each round costs processor time.
 pub const BACKUP_INTERVAL: Duration = Duration::from_secs(180);
@@ -169,7 +169,7 @@ impl World {
 
     /// Copies the logs of all processes and the stored events to a directory that outlives the test, and returns that.
     pub fn save_logs(&self, name: &str) -> PathBuf {
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+        let dir = crate::support::scratch_dir().join(name);
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("server.log"), self.server.log()).unwrap();
         fs::write(dir.join("notifications.log"), self.receiver.bodies().join("\n")).unwrap();
@@ -183,7 +183,7 @@ impl World {
 
     fn run(&self, line: &str) -> Result<String, String> {
         let env = [&self.server.env[..], &[("TIDEGATE_PASSPHRASE", self.server.passphrase())]].concat();
-        let (code, out, err) = run_with_env(Path::new(BINARY), &env, &line.split(' ').collect::<Vec<_>>());
+        let (code, out, err) = run_with_env(binary(), &env, &line.split(' ').collect::<Vec<_>>());
         if code == 0 { Ok(out) } else { Err(format!("tidegate {line} ends with code {code}:\n{out}{err}")) }
     }
 }
@@ -198,5 +198,5 @@ pub fn copy_dir(from: &Path, to: &Path) {
 fn agent_for_any_date() -> ureq::Agent {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider).disable_verification(true).build();
-    ureq::Agent::config_builder().tls_config(tls).proxy(None).timeout_global(Some(PATIENCE)).build().into()
+    web::config().tls_config(tls).proxy(None).timeout_global(Some(PATIENCE)).build().into()
 }

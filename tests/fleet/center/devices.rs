@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::{PATIENCE, Site, post};
 use crate::support::gateway::Gateway;
+use crate::support::web;
 
 #[test]
 fn devices_are_added_and_blocked_from_the_center() {
@@ -40,7 +41,7 @@ fn devices_are_added_and_blocked_from_the_center() {
 fn only_a_list_with_a_trusted_signature_is_stored_or_signed_again() {
     let site = Site::start(1, "");
     let stranger = site.server.path("stranger.key").display().to_string();
-    crate::support::process::run(crate::support::BINARY.as_ref(), &["keys", "signing", &stranger]);
+    crate::support::process::run(crate::support::binary(), &["keys", "signing", &stranger]);
     site.fails(&format!("devices add pump --gateway gw-0 --sign {stranger}"), 64, "unknown-key");
     site.ok("devices add pump --gateway gw-0");
     site.fails(&format!("devices add other --gateway gw-0 --sign {stranger}"), 64, "--trust");
@@ -64,7 +65,7 @@ fn commands_are_sent_listed_and_cancelled_through_the_cloud() {
     let url = format!("{}/v1/devices/pump/commands/second/result", site.gateways[0].url());
     let result = std::thread::scope(|scope| {
         let waiting = scope.spawn(|| site.ok("devices command send pump stop --gateway gw-0 --id second --wait 60s"));
-        while !waiting.is_finished() && ureq::post(&url).send("{\"detail\":7}").is_err() {
+        while !waiting.is_finished() && web::post(&url).send("{\"detail\":7}").is_err() {
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
         waiting.join().unwrap()

@@ -7,18 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{PATIENCE, Site, WAVES, post};
-use crate::support::BINARY;
+use crate::support::binary;
 use crate::support::gateway::Gateway;
-use crate::support::process::{program, run};
+pub(super) use crate::support::process::release_script as script;
+use crate::support::process::run;
 
 pub(super) const INSTALLED: &str = env!("CARGO_PKG_VERSION");
 const SHORT_TRIAL: &str = "upgrade_trial = \"2s\"";
-
-/// Returns a program that runs the shell commands `before`, and then the gateway.
-pub(super) fn script(version: &str, before: &str) -> String {
-    let real = program(Path::new(BINARY)).display().to_string();
-    format!("#!/bin/sh\n[ \"$1\" = --version ] && echo tidegate {version} && exit\n{before}\nexec {real} \"$@\"\n")
-}
 
 impl Site {
     pub(super) fn publish(&self, version: &str, content: impl AsRef<[u8]>, options: &str) -> String {
@@ -154,6 +149,11 @@ fn a_program_that_hangs_stops_at_the_canary_whatever_other_processes_say() {
         scope.spawn(|| claim_readiness(&name_file));
         site.expect_failure("9.0.1", "did not start within 20s");
     });
+}
+
+#[test]
+fn a_program_that_freezes_in_its_trial_stops_at_the_canary() {
+    let mut site = Site::start(2, "upgrade_trial = \"14s\"");
     site.publish("9.0.2", script("9.0.2", "(sleep 4; kill -STOP $$) &"), "");
     site.expect_failure("9.0.2", "its last lines: ");
 }
@@ -172,7 +172,7 @@ fn an_upgrade_during_an_outage_is_tried_again() {
     site.publish("9.0.1", script("9.0.1", &format!("mkdir {once} && kill -STOP {pid}")), "");
     // The server may stop before it answers.
     let line = ["release", "rollout", "9.0.1", "--gateway", "gw-0", "--config", site.server.config()];
-    let _command = crate::support::process::Running(std::process::Command::new(BINARY).args(line).spawn().unwrap());
+    let _command = crate::support::process::Running(std::process::Command::new(binary()).args(line).spawn().unwrap());
     site.gateways[0]
         .wait_for("to give up for now", PATIENCE, |gateway| gateway.log().contains("tried again once it can"));
     site.server.signal("CONT");
@@ -210,14 +210,13 @@ fn a_gateway_that_joined_without_upgrades_or_runs_in_a_container_refuses() {
     site.publish("9.0.1", script("9.0.1", ""), "");
     let (token, gateway) = (site.server.join_token(&[]), Gateway::builder().name("gw-0").start());
     site.gateways.push(gateway);
-    let (code, _, said) =
-        run(Path::new(BINARY), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
+    let (code, _, said) = run(binary(), &["join", &token, "--no-upgrades", "--config", site.gateways[0].config()]);
     assert_eq!(code, 0, "{said}");
     site.wait_version("gw-0", INSTALLED);
     site.fails("release rollout 9.0.1 --gateway gw-0 --wait", 1, "downlink.upgrades = true");
 
     site.gateways[0].stop();
-    let mut command = std::process::Command::new(BINARY);
+    let mut command = std::process::Command::new(binary());
     command.args(["edge", "--config", site.gateways[0].config()]).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
     let _pod = crate::support::process::Running(command.spawn().unwrap());
     site.fails("release rollout 9.0.1 --gateway gw-0 --wait", 1, "runs in a container");

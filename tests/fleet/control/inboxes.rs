@@ -10,12 +10,12 @@ use futures_util::StreamExt as _;
 use futures_util::stream;
 use pulsar::message::Codec;
 use pulsar::message::proto::{self, BaseCommand, base_command::Type};
-use tidegate_cloud::topics::{Cluster, FanoutWriter, OutgoingMessage, SendError};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::frame;
+use tidegate_topics::{Cluster, FanoutWriter, OutgoingMessage, SendError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -23,7 +23,6 @@ use tokio_util::codec::Decoder as _;
 
 use super::topics::{message, reader, ready, take, texts};
 use crate::support::broker::{Broker, Options};
-use crate::support::setting;
 
 /// Concurrent writes, the same number as in the controller.
 const WINDOW: usize = 256;
@@ -40,7 +39,7 @@ async fn send_all(inboxes: &FanoutWriter, messages: Vec<(String, OutgoingMessage
 async fn terminated_inbox_topic_does_not_block_cloud_messages_to_other_gateways() {
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "many");
-    let gateways = usize::try_from(setting("TIDEGATE_TEST_INBOXES", 300)).unwrap();
+    let gateways: usize = 300;
     let tasks = Tasks::new();
     let inboxes = FanoutWriter::new(&tasks, cluster.clone(), Clock::system());
     let messages = |round: usize| {
@@ -137,7 +136,7 @@ async fn unresponsive_inbox_does_not_block_other_inboxes() {
             of.spawn_contained("false connection", serve(stream, at.clone(), counts.clone()));
         }
     });
-    let pulsar = tidegate_config::cloud::Pulsar { service: url, ..CloudConfig::default().pulsar };
+    let pulsar = tidegate_cloud_config::Pulsar { service: url, ..CloudConfig::default().pulsar };
     let inboxes = FanoutWriter::new(&tasks, Cluster::of(&pulsar).unwrap(), Clock::system());
     let (told, tells) = mpsc::channel();
     let mute = inboxes.clone();

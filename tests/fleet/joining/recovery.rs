@@ -10,14 +10,16 @@ use tidegate_config::joined::Joined;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::join::{Fingerprint, JoinRequest, JoinToken, SharedSecret, TokenKind};
 
-use super::forged::{Loot, forged};
+use super::forged::forged;
 use super::post;
 use crate::support::cloud::stored_in;
 use crate::support::gateway::Gateway;
+use crate::support::loot::Loot;
 use crate::support::process::{Tidegate, pause_since};
 use crate::support::proxy::Proxy;
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
+use crate::support::web;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -200,7 +202,7 @@ async fn owner_has_the_gateways_back_within_a_day_of_running_time() {
         timed
             .gateway
             .wait_for("to leave the thief", PATIENCE, |process| process.log().contains("configuration reloaded"));
-        let request = ureq::post(format!("{}/v1/devices/after-return/events", timed.gateway.url()));
+        let request = web::post(format!("{}/v1/devices/after-return/events", timed.gateway.url()));
         request.header("content-type", "application/json").send("{}").unwrap();
         let last = timed.gateway.stored();
         owner.wait_until(&format!("/v1/audit?gateway={}", timed.gateway.name), |audit| {
@@ -233,6 +235,7 @@ fn used_up_data_limit_does_not_put_off_the_daily_contact() {
     // A server can use up the reserve too. The dates lie ahead, so that no new month resets the usage.
     let used = json!({
         "day": i32::MAX, "day_bytes": 0, "month": i32::MAX, "month_bytes": 9 << 20, "from_reserve": [0, 8 << 20],
+        "undated": [{ "secs": 0, "nanos": 0 }, { "secs": 0, "nanos": 0 }], "unconfirmed_bytes": 0,
     });
     let format = tidegate_common::sys::state_file::StateFormat::new("link-usage", 1, 1 << 20);
     format.write(&gateway.data_dir().join("link-usage.json"), &json!({ "link": used, "lanes": {} })).unwrap();

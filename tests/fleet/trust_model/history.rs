@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use tidegate_cloud::fleet::state::membership::record::ExclusionKind;
+use tidegate_control::state::membership::record::ExclusionKind;
 use tidegate_fleet::artifact::assignment::NUMBER_MAX;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, Role, TrustBundle};
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -408,7 +408,7 @@ impl Drop for History {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.log.join("\n"));
-            eprintln!("TIDEGATE_TEST_SEED={} TIDEGATE_TEST_HISTORIES=1 repeats this history", self.seed);
+            eprintln!("TIDEGATE_TEST_SIZE=long TIDEGATE_TEST_SEED={} begins with this history", self.seed);
         }
     }
 }

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use tidegate_cloud::fleet::state::membership::Standing;
-use tidegate_cloud::fleet::state::membership::record::{Change, ExclusionKind, Join, Permit};
-use tidegate_cloud::fleet::state::rollout::GatewayName;
-use tidegate_cloud::topics::Cut;
+use tidegate_control::state::membership::Standing;
+use tidegate_control::state::membership::record::{Change, ExclusionKind, Join, Permit};
+use tidegate_control::state::rollout::GatewayName;
 use tidegate_fleet::artifact::{
     BrokerAccess, BundleChain, Envelope, PublicKey, Role, Sha256Digest, Signing, TrustBundle,
 };
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
+use tidegate_topics::Cut;
 
 use super::cloud::{Disk, Server};
 use super::gateway::Gateway;

@@ -1,22 +1,16 @@
 //! Kills the gateway at random moments while programs save state. Writes answered with 204 must survive, and
 //! overwritten values must not return.
-//!
-//! `TIDEGATE_TEST_KILL_ROUNDS=200 cargo test --test end_to_end ingest::dapr::kill -- --nocapture` is the long version. A
-//! failing run prints its seed; `TIDEGATE_TEST_SEED=…` repeats the schedule of kills.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{BINARY, SOON};
+use super::{SOON, binary};
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
-use crate::support::wait_for_count;
-
-const ROUNDS_IN_CI: u64 = 8;
+use crate::support::{size, wait_for_count, web};
 
 /// Number of concurrent programs, each of which saves its keys in turn.
 const PROGRAMS: u64 = 8;
@@ -31,8 +25,7 @@ struct KeyProgress {
 
 /// Saves increasing numbers until `stop`. Each call writes two keys, which must never differ.
 fn program(url: String, id: u64, stop: Arc<AtomicBool>, saved: Arc<AtomicU64>) -> Vec<KeyProgress> {
-    let agent: ureq::Agent =
-        ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(SOON)).build().into();
+    let agent: ureq::Agent = web::config().http_status_as_error(false).timeout_global(Some(SOON)).build().into();
     let mut known = vec![KeyProgress::default(); KEYS as usize];
     for n in 1.. {
         if stop.load(Ordering::Relaxed) {
@@ -63,12 +56,12 @@ fn number(edge: &Tidegate, key: &str) -> u64 {
 
 #[test]
 fn acknowledged_dapr_state_survives_kill() {
-    let rounds = crate::support::setting("TIDEGATE_TEST_KILL_ROUNDS", ROUNDS_IN_CI);
+    let rounds = size(8, 100);
     let mut random = Random::from_environment();
     let dir = tempfile::tempdir().unwrap();
     // A small limit, so that kills also hit journal compaction.
     let config = format!("[gateway]\ndata_dir = {:?}\n\n[state]\nmax_bytes = \"256KiB\"\n", dir.path().join("data"));
-    let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
+    let mut edge = Tidegate::start(binary(), "edge", dir.path(), &config);
     edge.wait_ready(SOON);
     let (stop, saved) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let programs: Vec<_> = (0..PROGRAMS)

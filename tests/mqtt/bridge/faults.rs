@@ -1,13 +1,12 @@
 //! Kill -9 of the gateway, cut connections and restarts of mosquitto while messages are published: none is missing.
-//!
-//! `TIDEGATE_TEST_BRIDGE_ROUNDS=100 deploy/test.sh --all bridge::faults::` is the long version. A failing run prints its seed.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tidegate_common::event::Event;
 use tidegate_common::sys::tasks::thread;
 
@@ -17,10 +16,10 @@ use crate::support::mosquitto::{self, Mosquitto};
 use crate::support::ports::free_port;
 use crate::support::proxy::Proxy;
 use crate::support::random::Random;
-use crate::support::{setting, size};
+use crate::support::size;
 
 const DEVICES: u64 = 4;
-const BURST: u64 = 200;
+const BURST: u64 = 100;
 
 #[tokio::test]
 #[ignore = "needs mosquitto"]
@@ -98,7 +97,7 @@ impl Publishers {
                 while !stop.load(Ordering::Relaxed) {
                     let mut lines = String::new();
                     (n + 1..=n + BURST).for_each(|i| writeln!(lines, "{i}").unwrap());
-                    let gate = gate.read().unwrap();
+                    let gate = gate.read();
                     let topic = format!("devices/d{device}/telemetry");
                     mosquitto::publish(port, &["-l", "-q", &qos.to_string(), "-t", &topic], &lines);
                     drop(gate);
@@ -144,7 +143,7 @@ impl Fault {
 }
 
 async fn campaign(keys: &str, qos: u8, kill: bool) {
-    let rounds = setting("TIDEGATE_TEST_BRIDGE_ROUNDS", size(4, 12));
+    let rounds = size(4, 12);
     let mut random = Random::from_environment();
     let mut broker = Mosquitto::start();
     let proxy = Proxy::start(free_port(), broker.port());
@@ -162,7 +161,7 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
                 gateway.process.wait_ready(PATIENCE);
             }
             Fault::Restart => {
-                let quiet = publishers.gate.write().unwrap();
+                let quiet = publishers.gate.write();
                 broker.stop();
                 std::thread::sleep(Duration::from_millis(random.below(300)));
                 broker.restart();

@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use tidegate_config::{CloudConfig, EdgeConfig};
+use tidegate_cloud_config::CloudConfig;
+use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::SecretKey;
 
 use super::actor::{Actor, Answer};
 use super::section;
-use crate::security::identity::harness::{BINARY, SOON, text, tidegate};
+use crate::security::identity::harness::{SOON, binary, text, tidegate};
 use crate::support::broker::Broker;
 use crate::support::joining::{Admission, join, join_section};
 use crate::support::keys::Keys;
@@ -52,7 +53,7 @@ pub struct Machine {
 impl Machine {
     fn start(mode: &'static str, dir: PathBuf, http: Vec<(u16, bool)>, mqtt: Vec<(u16, bool)>) -> Self {
         let address = SocketAddr::from(([127, 0, 0, 1], http[0].0));
-        let process = Tidegate::start_with_file(Path::new(BINARY), mode, dir.join(format!("{mode}.toml")), address);
+        let process = Tidegate::start_with_file(binary(), mode, dir.join(format!("{mode}.toml")), address);
         let name = if mode == "edge" { "press-7.example" } else { HOST };
         Self { name, dir, http, mqtt, process }
     }
@@ -255,7 +256,7 @@ fn follow(steps: &str, file: &Path) {
                 fs::write(file, config.to_string()).unwrap();
             }
             ("sh", commands) => {
-                let script = format!("sudo() {{ \"$@\"; }}\ntidegate() {{ '{BINARY}' \"$@\"; }}\n{commands}");
+                let script = format!("sudo() {{ \"$@\"; }}\ntidegate() {{ {:?} \"$@\"; }}\n{commands}", binary());
                 let done = Command::new("sh")
                     .args(["-ec", &script])
                     .env("TIDEGATE_CONFIG", file)

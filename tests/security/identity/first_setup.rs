@@ -8,10 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use super::harness::{BINARY, SOON, text, tidegate};
+use super::harness::{SOON, binary, text, tidegate};
 use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::run;
+use crate::support::web;
 
 /// A gateway process configured by a file, with overrides from the environment.
 struct Edge(Child);
@@ -19,7 +20,7 @@ struct Edge(Child);
 impl Edge {
     fn start(config: &Path, data: &Path, ca: &Path) -> Self {
         let http = format!("127.0.0.1:{}", free_port());
-        let child = Command::new(BINARY)
+        let child = Command::new(binary())
             .args(["edge", "--config", text(config)])
             .envs([("TIDEGATE_HTTP_LISTEN", http.as_str()), ("TIDEGATE_MQTT_LISTEN", "off")])
             .envs([("TIDEGATE_GATEWAY_DATA_DIR", data), ("TIDEGATE_TLS_CLIENT_CA_FILE", ca)])
@@ -29,7 +30,7 @@ impl Edge {
             .unwrap();
         let edge = Self(child);
         let begun = Instant::now();
-        while ureq::get(format!("http://{http}/readyz")).call().is_err() {
+        while web::get(format!("http://{http}/readyz")).call().is_err() {
             assert!(begun.elapsed() < SOON, "not ready");
             thread::sleep(Duration::from_millis(50));
         }
@@ -159,7 +160,7 @@ fn devices_command_errors_give_remedy_and_exit_code_64() {
         (vec!["keys", "device", "a", "--dir", tls], "tidegate keys server"),
         (vec!["keys", "list", "--dir", tls], "cannot read"),
     ] {
-        let (code, out, err) = run(Path::new(BINARY), &args);
+        let (code, out, err) = run(binary(), &args);
         assert!(code == 64 && out.is_empty() && err.contains(said), "{args:?}: {code} {err}");
     }
     for what in ["devices", "keys"] {

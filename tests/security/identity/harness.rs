@@ -18,11 +18,10 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+pub use crate::support::binary;
 use crate::support::gateway::Gateway;
 use crate::support::mqtt::{self, Bytes, Client, Options, PATIENCE, Reply};
 use crate::support::process::run;
-
-pub const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Timeout for every wait.
 pub const SOON: Duration = Duration::from_secs(60);
@@ -156,7 +155,7 @@ impl Gateway {
 
 /// Runs a command that must succeed, and returns what it printed.
 pub fn tidegate(args: &[&str]) -> String {
-    let (code, out, err) = run(Path::new(BINARY), args);
+    let (code, out, err) = run(binary(), args);
     assert_eq!(code, 0, "tidegate {args:?}: {err}");
     out.trim_end().to_owned()
 }

@@ -2,14 +2,15 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::{Mutex, MutexGuard};
 use toml::{Table, Value};
 
 use super::super::process::Tidegate;
+use super::super::{binary, web};
 use super::{Options, Ports, Server};
 
 /// The limit for a start and for a stop. Both take milliseconds on an idle machine.
@@ -25,13 +26,13 @@ impl Embedded {
         let (file, keys) = (dir.join("cloud.toml"), keys(dir, ports, options));
         std::fs::write(&file, format!("[pulsar]\nclusters = [{name:?}]\n\n[broker]\n{keys}")).unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], ports.service));
-        let mut process = Tidegate::start_with_file(Path::new(env!("CARGO_BIN_EXE_tidegate")), "broker", file, address);
+        let mut process = Tidegate::start_with_file(binary(), "broker", file, address);
         wait_ready(&mut process);
         Self(Mutex::new(process))
     }
 
     fn process(&self) -> MutexGuard<'_, Tidegate> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -70,7 +71,7 @@ impl Drop for Embedded {
 /// Waits for any answer of the admin API; a broker that wants a token answers with 401.
 fn wait_ready(process: &mut Tidegate) {
     let url = format!("{}/admin/v2/clusters", process.url());
-    let ask = || ureq::get(&url).config().http_status_as_error(false).timeout_global(Some(WITHIN)).build().call();
+    let ask = || web::get(&url).config().http_status_as_error(false).timeout_global(Some(WITHIN)).build().call();
     process.wait_for("to answer", WITHIN, |_| ask().is_ok());
 }
 

@@ -1,4 +1,4 @@
-//! Encodes a sample as the uplink would, with and without `[[summary]]` tables, and scales it to a month. [pure]
+//! Encodes a sample as the uplink would, with and without `[[summary]]` tables, and scales it to a month. `[pure]`
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -202,10 +202,7 @@ impl Link<'_> {
 fn append_entry(entries: &mut BytesMut, stream: &str, sampled: &SampledEvent) {
     if let Ok((event, _)) = record::decode(&sampled.record) {
         let seq = sampled.seq;
-        wire::batch_entry(
-            entries,
-            &OutgoingEvent { seq, late: false, stream, run_start: None, event, traceparent: None },
-        );
+        wire::batch_entry(entries, &OutgoingEvent { seq, late: false, stream, run_start: None, event });
     }
 }
 

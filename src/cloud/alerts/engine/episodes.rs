@@ -1,13 +1,13 @@
-//! Turns the episodes of gateways into alerts, and heals them from the status in their reports. [pure]
+//! Turns the episodes of gateways into alerts, and heals them from the status in their reports. `[pure]`
 //!
 //! The lane `episodes` is the source of truth. A status only fills in for events that were lost or are stuck.
 
 use super::record::{Cause, EpisodeSource, Record};
 use super::table::GatewayTable;
 use super::{Engine, Gateways, Now};
-use crate::fleet::views::problems::GatewayCondition;
 use tidegate_api::alerts::{Alert, Key, State};
 use tidegate_common::sys::text::{escape, shorten, truncate};
+use tidegate_control::views::problems::GatewayCondition;
 use tidegate_readings::rules::{Episode, EpisodeState, Rule};
 
 /// Time for which a new alert waits for others to be sent with, and for its own end.

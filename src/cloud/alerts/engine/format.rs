@@ -1,4 +1,4 @@
-//! Defines the stored state of the alerts. [pure]
+//! Defines the stored state of the alerts. `[pure]`
 //!
 //! The engine's types of the same names explain the fields. A reader ignores unknown ones, except in rules and
 //! receivers, which it shares with the descriptions topic.
@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::stored::follow::Bookmark;
 use tidegate_config::receivers::Receiver;
 use tidegate_readings::rules::{Rule, Severity, When};
+use tidegate_store::stored::follow::Bookmark;
 
 #[derive(Serialize, Deserialize)]
 pub struct SavedState {

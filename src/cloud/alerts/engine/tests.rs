@@ -6,10 +6,10 @@ use super::episodes::{CLOSE_AFTER_MS, GROUP_WAIT_MS, OPEN_AFTER_MS};
 use super::record::FLAP_WINDOW_MS;
 use super::table::{PER_DEVICE_MAX, PER_GATEWAY_MAX};
 use super::*;
-use crate::alerts::conditions::{offline_gateways, unhealthy_gateways};
-use crate::fleet::state::reports::ReportedAlerts;
+use crate::conditions::{offline_gateways, unhealthy_gateways};
 use tidegate_common::event::Timestamp;
 use tidegate_config::receivers::NotifyFormat;
+use tidegate_control::state::reports::ReportedAlerts;
 use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::health::Problem;
 use tidegate_readings::rules::{Episode, EpisodeState, When};
@@ -190,6 +190,8 @@ fn flapping_alert_is_damped_at_any_pace() {
 }
 
 proptest! {
+    #![proptest_config(tidegate_common::cases!(256))]
+
     /// Episodes of one key may overlap, as those of two clones do.
     #[test]
     fn last_word_is_the_true_state(steps in proptest::collection::vec((0..2usize, 0..6u32, any::<bool>()), 1..40)) {

@@ -1,4 +1,4 @@
-//! Packs consecutive buckets of a series into a *block*, which is one value in the database. [pure]
+//! Packs consecutive buckets of a series into a *block*, which is one value in the database. `[pure]`
 //!
 //! A *bucket* summarizes one step of time, and its *slot* is the number of that step.
 //!
@@ -22,7 +22,7 @@ use std::ops::Range;
 
 use prost::encoding::{decode_varint, encode_varint};
 
-use crate::history::level::{Buckets, Level};
+use crate::level::{Buckets, Level};
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_readings::steps::{Numbers, StateChange, Summary};
 
@@ -283,6 +283,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn any_bucket_keeps_all_but_its_sums_exactly(
             values in prop::collection::vec((prop::option::of(double_or_short_decimal()), prop::option::of(".*")), 1..5),

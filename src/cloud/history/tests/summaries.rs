@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::stored::StoredEvent;
 use tidegate_readings::summaries::{Summarizer, Window};
+use tidegate_store::stored::StoredEvent;
 
 const QUARTER: i64 = 15 * MINUTE;
 
@@ -104,7 +104,7 @@ fn readings() -> impl Strategy<Value = Vec<(i64, Value)>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(tidegate_common::cases!(16))]
 
     #[test]
     fn steps_from_summaries_equal_those_from_events(

@@ -3,22 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{ErasureSet, Erasures, place_of_sink};
-use crate::store::compaction::erase::{FileEraseError, FileEraser};
-use crate::store::sinks::LaneLock;
-use crate::store::sinks::clickhouse::{self, ClickHouseError};
-use crate::store::sinks::postgres::{self, PostgresError};
+use crate::compaction::erase::{FileEraseError, FileEraser};
+use crate::sinks::LaneLock;
+use crate::sinks::clickhouse::{self, ClickHouseError};
+use crate::sinks::postgres::{self, PostgresError};
 use tidegate_api::erasures::Erasure;
+use tidegate_cloud_config::Sink;
 use tidegate_common::sys::tasks::{self, Tasks};
-use tidegate_config::cloud::Sink;
 
 /// Time between two checks that the sink still reflects all erasures. A writer that reopens the sink causes one too.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
@@ -137,7 +138,7 @@ impl Eraser {
 
     fn erase_from_files(&self, set: &ErasureSet) -> Result<(), EraseError> {
         let Some(files) = &self.files else { return Ok(()) };
-        let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = files.lock();
         let pass = files.erase(set, &|erasure, events| self.count(erasure, events)).map_err(FileEraseError::from)?;
         let done = set.all().iter().map(|erasure| erasure.id.clone()).filter(|id| !pass.pending.contains(id));
         self.erasures.update_progress(&self.place, |progress| progress.done = done.collect());

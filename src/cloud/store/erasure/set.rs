@@ -1,4 +1,4 @@
-//! Decides which events the fleet's erasures cover. [pure]
+//! Decides which events the fleet's erasures cover. `[pure]`
 //!
 //! An erasure *covers* an event of its gateway and device if both of these hold:
 //! - The event or one of its readings lies in the range, at the time by which charts and exports select it.
@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
-use crate::store::ndjson::{self, Attributes, EventOrigin};
-use crate::store::stored::StoredEvent;
+use crate::ndjson::{self, Attributes, EventOrigin};
+use crate::stored::StoredEvent;
 use tidegate_api::erasures::Erasure;
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::time::RECEIVED_TIME;

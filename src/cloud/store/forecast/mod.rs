@@ -13,9 +13,8 @@ use self::broker::{MeasureError, Partition};
 use self::disk::{Disk, Outlook};
 use self::history::HistoryGrowth;
 use tidegate_api::status::{Prediction, PredictionSubject};
+use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::sys::files::free_bytes;
-use tidegate_config::CloudConfig;
-use tidegate_config::cloud::Sink;
 
 pub mod broker;
 mod disk;
@@ -28,7 +27,7 @@ const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 const DAY_MS: i64 = 24 * HOUR_MS;
 /// Growth is measured over the last week, but at least over an hour.
-pub(crate) const GROWTH_WINDOW_MS_MIN: i64 = HOUR_MS;
+pub const GROWTH_WINDOW_MS_MIN: i64 = HOUR_MS;
 const GROWTH_WINDOW_MS_MAX: i64 = 7 * DAY_MS;
 
 /// Data that grows at a steady rate up to a limit.
@@ -119,9 +118,9 @@ impl<'c> Forecast<'c> {
                 broker::predict(self.config, partitions, room_bytes)
             }
             Err(error) => {
-                let error = error.to_string();
-                let (cause, remedy) = error.split_once("; ").unwrap_or((&error, "check pulsar.admin"));
-                unknown(PredictionSubject::Broker, "the broker keeps events", cause, remedy)
+                let diagnosis = error.diagnosis();
+                let remedy = diagnosis.remedy.as_deref().unwrap_or("check pulsar.admin");
+                unknown(PredictionSubject::Broker, "the broker keeps events", &diagnosis.cause, remedy)
             }
         });
         let outlook = self.disks.values().find(|disk| disk.history.is_some()).map(Disk::outlook);

@@ -1,4 +1,4 @@
-//! Keeps a lane's checkpoint in the rows of a table or bucket that several processes write. [pure]
+//! Keeps a lane's checkpoint in the rows of a table or bucket that several processes write. `[pure]`
 //!
 //! There is one row for each stream, and one named `#N` for the position of partition N. A commit writes the rows that
 //! it changes with a new version, and only if they still have the versions that this process knows. So a former owner
@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::audit::{SnapshotError, Summary};
-use crate::store::checkpoint::{Checkpoint, Position};
+use crate::checkpoint::{Checkpoint, Position};
+use tidegate_audit::{SnapshotError, Summary};
 
 /// A version is a counter times this number, plus the random ID of its writer. Each writer's versions rise.
 pub const WRITERS: i64 = 1 << 22;
@@ -147,8 +147,8 @@ fn partition(row: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::EventArrival;
-    use crate::topics::EntryId;
+    use tidegate_audit::EventArrival;
+    use tidegate_topics::EntryId;
 
     type Table = BTreeMap<String, Row>;
 

@@ -1,4 +1,4 @@
-//! Encodes the state of a lane in the file sink. [pure]
+//! Encodes the state of a lane in the file sink. `[pure]`
 //!
 //! The state names the file being written and its committed bytes, and includes the lane writer's checkpoint. Every
 //! commit replaces the whole state file, so a large audit is kept beside it (`audit_log`).
@@ -9,7 +9,7 @@ use std::io::Read;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::checkpoint::Checkpoint;
+use crate::checkpoint::Checkpoint;
 use tidegate_common::sys::state_file::{self, FormatError, StateFormat};
 
 /// Name of the file with the state of the last commit.
@@ -74,7 +74,7 @@ pub enum StateError {
 pub fn decode(bytes: &[u8]) -> Result<(FileSinkState, Checkpoint), StateError> {
     let body = FORMAT.decode(bytes).map_err(|error| match error {
         FormatError::Damaged => StateError::Damaged,
-        FormatError::TooNew { .. } | FormatError::UnknownContent => StateError::OtherVersion,
+        FormatError::OtherVersion { .. } | FormatError::UnknownContent => StateError::OtherVersion,
     })?;
     let (header, snapshot) = split_line(body).ok_or(StateError::OtherVersion)?;
     serde_json::from_slice(header).ok().zip(Checkpoint::restore(snapshot).ok()).ok_or(StateError::OtherVersion)
@@ -107,9 +107,9 @@ pub fn encode(state: &FileSinkState, checkpoint: &Checkpoint) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::checkpoint::Position;
-    use crate::topics::EntryId;
+    use crate::checkpoint::Position;
     use tidegate_common::formats::{Sample, Unknown};
+    use tidegate_topics::EntryId;
 
     #[test]
     fn sink_state_round_trips_and_detects_any_damage() {

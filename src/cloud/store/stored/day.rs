@@ -1,4 +1,4 @@
-//! Decides in which folder an event lies, and which folders can have the events of a range of time. [pure]
+//! Decides in which folder an event lies, and which folders can have the events of a range of time. `[pure]`
 
 use std::ops::Range;
 
@@ -107,6 +107,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn folder_of_an_event_reaches_each_of_its_readings(
             time_ms in NOW_MS..NOW_MS + DAY_MS,

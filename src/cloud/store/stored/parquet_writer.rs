@@ -30,7 +30,7 @@ pub const VERSION: &str = "1";
 pub const CHECKSUMS_KEY: &str = "tidegate.checksums";
 
 /// A query for one device reads whole row groups. Smaller ones would make the footer of a fleet's day slow to read.
-const GROUP_ROWS_MAX: usize = 32_768;
+const GROUP_ROWS_MAX: usize = if cfg!(test) { 4096 } else { 32_768 };
 const GROUP_TEXT_BYTES_MAX: usize = 12 << 20;
 /// A query decompresses whole pages.
 const PAGE_BYTES: usize = 512 << 10;
@@ -216,10 +216,10 @@ pub(super) fn to_io(error: ParquetError) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::stored::day::Day;
-    use crate::store::stored::parquet_reader::ParquetFile;
-    use crate::store::stored::scan::Selection;
-    use crate::store::stored::{FileError, FileKind, StoredFile, listing};
+    use crate::stored::day::Day;
+    use crate::stored::parquet_reader::ParquetFile;
+    use crate::stored::scan::Selection;
+    use crate::stored::{FileError, FileKind, StoredFile, listing};
 
     /// Writes a file with one row and one more column, as a later release may. Returns the device that is read from it.
     fn read_later_file(version: &str) -> Result<String, FileError> {

@@ -1,4 +1,4 @@
-//! Defines the columns of the Parquet files, and turns a line into a row and back, byte for byte. [pure]
+//! Defines the columns of the Parquet files, and turns a line into a row and back, byte for byte. `[pure]`
 //!
 //! Every file has all columns, with fixed types, because Polars 2.2 fails on a column that only later files have.
 //! docs/reference/sinks.md describes them for users.
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::event::FrameId;
-use crate::store::ndjson;
+use crate::ndjson;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::series::Text;
 use tidegate_readings::steps::TimeSpan;
@@ -113,7 +113,6 @@ pub(super) enum OwnedCell {
 #[serde(default, bound(deserialize = "'de: 'l"))]
 pub struct Line<'l> {
     position: Option<Text<'l>>,
-    #[serde(alias = "node")] // in files from before 0.3.0
     gateway: Option<Text<'l>>,
     run: Option<Text<'l>>,
     lane: Option<Text<'l>>,
@@ -368,6 +367,10 @@ impl Rows {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.cells.is_empty()
+    }
+
     pub fn len(&self) -> usize {
         self.cells.len() / Column::ALL.len()
     }
@@ -403,7 +406,7 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
-    use crate::store::ndjson::{Attributes, EventOrigin};
+    use crate::ndjson::{Attributes, EventOrigin};
 
     /// Returns the line that comes back from a row, and whether the row needed its original.
     fn round_trip(line: &str) -> (String, bool) {
@@ -417,12 +420,14 @@ mod tests {
 
     #[test]
     fn line_of_another_shape_is_kept_whole() {
-        for line in ["{\"node\":\"a\",\"time\":\"2026-01-31T12:00:00.0Z\",\"new\":1}\n", "[]\n", "cut off"] {
+        for line in ["{\"gateway\":\"a\",\"time\":\"2026-01-31T12:00:00.0Z\",\"new\":1}\n", "[]\n", "cut off"] {
             assert_eq!(round_trip(line), (line.to_owned(), true));
         }
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn line_of_the_sink_comes_back_from_its_columns(
             text in "\\PC{0,20}|[\\x00-\\x1f]{0,9}",

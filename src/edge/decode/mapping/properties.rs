@@ -1,4 +1,4 @@
-//! Turns the properties of an MQTT 5.0 message into attributes of its event. [pure]
+//! Turns the properties of an MQTT 5.0 message into attributes of its event. `[pure]`
 //!
 //! A property never makes an event invalid or too large, and never sets an attribute that the gateway owns.
 
@@ -212,6 +212,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn event_with_user_properties_stays_valid_and_within_size(
             user in prop::collection::vec(("(?s).{0,4}|[a-z]{50,80}|id|tgscore", "(?s).{0,40}|x{1000,1050}"), 0..40),

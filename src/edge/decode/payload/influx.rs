@@ -1,4 +1,4 @@
-//! Converts Influx line protocol into JSON, line by line. [pure]
+//! Converts Influx line protocol into JSON, line by line. `[pure]`
 //!
 //! ```text
 //! cpu,host=a idle=97.5,cores=4i 1700000000000000000
@@ -321,6 +321,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn line_protocol_parser_yields_valid_json_or_errors(text in r#"(m|°|1|i| v=|[ ,="\\\n\r#?]){0,24}"#) {
             let found = parsed(text.as_bytes().iter().map(|b| if *b == b'?' { 0xff } else { *b }).collect::<Vec<_>>());

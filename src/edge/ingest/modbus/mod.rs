@@ -1,7 +1,7 @@
 //! Polls the devices of `[[modbus]]`, and stores their values as events.
 //!
 //! ```text
-//! poller, one task per device ─► line ─► tcp or rtu ─► frame [pure]
+//! poller, one task per device ─► line ─► tcp or rtu ─► frame `[pure]`
 //!    └─► registers [pure] ─► events ─► outbox
 //! ```
 //! Devices with the same address take turns on one [`Line`], and a silent one is asked less often.
@@ -20,10 +20,11 @@ mod tcp;
 mod transactions;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
@@ -94,7 +95,7 @@ struct PollContext {
     router: Router,
     clock: Clock,
     /// The moment from which all poll intervals count.
-    epoch: Instant,
+    started: Instant,
     /// The number of polls that were stored.
     events: Arc<AtomicU64>,
 }
@@ -112,14 +113,14 @@ impl Device {
     }
 
     fn status(&self) -> MutexGuard<'_, ModbusStatus> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        self.status.lock()
     }
 }
 
 impl ModbusDevices {
     pub fn new(gateway: &str, router: Router, commands: Commands, clock: Clock, metrics: &Metrics) -> Self {
         let context =
-            PollContext { gateway: gateway.to_owned(), router, clock, epoch: Instant::now(), events: Arc::default() };
+            PollContext { gateway: gateway.to_owned(), router, clock, started: Instant::now(), events: Arc::default() };
         Self {
             context,
             commands,
@@ -198,7 +199,7 @@ impl ModbusDevices {
     }
 
     fn new_line(&self, config: &Modbus) -> Line {
-        let mut ids_by_url = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ids_by_url = self.ids.lock();
         if ids_by_url.len() > ADDRESSES_MAX {
             ids_by_url.retain(|_, ids| Arc::strong_count(ids) > 1);
         }
@@ -207,7 +208,7 @@ impl ModbusDevices {
     }
 
     fn running(&self) -> MutexGuard<'_, Vec<Arc<Device>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Groups a device's values into reads, and turns the registers into values. [pure]
+//! Groups a device's values into reads, and turns the registers into values. `[pure]`
 //!
 //! A *span* is a range of addresses in one table. A *scale factor* is a register with the power of ten by which a value
 //! is multiplied. A value's *raw* form is its bits in the right order, before they are read as a number.
@@ -316,6 +316,8 @@ mod tests {
     }
 
     proptest::proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         #[test]
         fn every_modbus_read_has_the_scale_factors_of_its_values(
             pairs in proptest::collection::vec((0..300_u16, 0..100_u16), 1..30),

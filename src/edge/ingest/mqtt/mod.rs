@@ -1,5 +1,5 @@
 //! Implements the MQTT server for ingest and local messaging: versions 3.1, 3.1.1 and 5.0 over TCP, TLS and
-//! WebSocket. [pure]
+//! WebSocket. `[pure]`
 //!
 //! ```text
 //! bytes ─► packet (decode, strict) ─► connection ─┬─► broker (no I/O): sessions, subscriptions, retained, wills
@@ -33,8 +33,8 @@ mod websocket;
 
 use std::sync::Arc;
 
-use crate::ingest::http_settings::Settings;
-use crate::ingest::memory_budget::MemoryBudget;
+use crate::http_settings::Settings;
+use crate::memory_budget::MemoryBudget;
 use tidegate_commands::Commands;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;

@@ -1,4 +1,4 @@
-//! Chooses how many pack messages to request in advance, just enough to keep the link busy. [pure]
+//! Chooses how many pack messages to request in advance, just enough to keep the link busy. `[pure]`
 //!
 //! Messages in flight when the process is killed are transferred again. On a slow link, where a piece takes longer than
 //! a round trip, one message at a time is requested, which keeps the link almost as busy.
@@ -95,7 +95,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         #[test]
         fn model_download_prefetches_enough_for_fast_links_and_one_message_on_slow_links(

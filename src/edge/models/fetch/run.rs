@@ -4,9 +4,10 @@
 //! disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pulsar::message::proto::ServerError;
 use tokio::sync::{MutexGuard, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -59,7 +60,7 @@ impl SharedStore {
         work: impl FnOnce(&mut ModelStore<Files>) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, FetchError> {
         let store = Arc::clone(&self.0);
-        let done = move || work(&mut store.lock().unwrap_or_else(PoisonError::into_inner));
+        let done = move || work(&mut store.lock());
         blocking(done).await?.map_err(FetchError::from)
     }
 }
@@ -215,7 +216,7 @@ struct FetchRun<'j> {
 /// An open Pulsar reader on a model's topic, with the timing of its requests.
 struct OpenPack {
     pack: u64,
-    epoch: u64,
+    reader_id: u64,
     reader: PackReader,
     /// Whether the topic's last message has been received.
     ended: bool,
@@ -225,6 +226,10 @@ struct OpenPack {
 }
 
 impl OpenPack {
+    fn end_event(&self) -> FetchEvent {
+        FetchEvent::End { reader_id: self.reader_id }
+    }
+
     fn permit(&mut self) {
         self.requests.push_back((Instant::now(), self.requests.is_empty()));
         self.reader.permit();
@@ -428,9 +433,9 @@ impl FetchRun<'_> {
                     self.wait_while_paused().await;
                 }
                 (FetchAction::Abandon { pack }, _) => return Err(damaged(&self.topic(pack))),
-                (FetchAction::Read { epoch, pack, from }, before) => {
+                (FetchAction::Read { reader_id, pack, from }, before) => {
                     let locator = locators.entry(pack).or_insert_with(|| EntryLocator::new(0));
-                    match self.read(before.take(), (pack, epoch), from, locator).await {
+                    match self.read(before.take(), (pack, reader_id), from, locator).await {
                         Ok(opened) => {
                             let opened = before.insert(opened.ok_or_else(|| missing(&self.topic(pack)))?);
                             prefetch.record_round_trip(opened.reader.round_trip());
@@ -438,7 +443,7 @@ impl FetchRun<'_> {
                         Err(error) => self.lost(&mut fetch, error).await?,
                     }
                 }
-                (FetchAction::Permit { epoch }, Some(open)) if open.ended => fetch.handle(FetchEvent::End { epoch }),
+                (FetchAction::Permit { .. }, Some(open)) if open.ended => fetch.handle(open.end_event()),
                 (FetchAction::Permit { .. }, Some(reading)) => reading.permit(),
                 (FetchAction::Wait { until_ms }, Some(open_pack)) => {
                     match next(&mut open_pack.reader, self.until(until_ms)).await {
@@ -448,7 +453,7 @@ impl FetchRun<'_> {
                             self.lost(&mut fetch, error).await?;
                         }
                         Some(Ok(message)) => {
-                            let OpenPack { pack, epoch, .. } = *open_pack;
+                            let OpenPack { pack, reader_id, .. } = *open_pack;
                             let id = message.id;
                             let bytes = message.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
                             open_pack.record_arrival(&mut prefetch, bytes);
@@ -461,9 +466,9 @@ impl FetchRun<'_> {
                             }
                             let locator = locators.entry(pack).or_insert_with(|| EntryLocator::new(0));
                             open_pack.finish_message(content, id, locator);
-                            fetch.handle(FetchEvent::Message { epoch, bytes, content });
+                            fetch.handle(FetchEvent::Message { reader_id, bytes, content });
                             if open_pack.ended {
-                                fetch.handle(FetchEvent::End { epoch });
+                                fetch.handle(open_pack.end_event());
                             }
                             self.retry.outage.end();
                             self.report_progress(of_bytes.saturating_sub(missing_bytes), of_bytes);
@@ -485,7 +490,7 @@ impl FetchRun<'_> {
     async fn read(
         &self,
         before: Option<OpenPack>,
-        (pack, epoch): (u64, u64),
+        (pack, reader_id): (u64, u64),
         from: ReadStart,
         locator: &mut EntryLocator,
     ) -> Result<Option<OpenPack>, LinkError> {
@@ -505,7 +510,7 @@ impl FetchRun<'_> {
             if !std::mem::take(&mut at_first) || guess(locator) == at {
                 let requests = VecDeque::new();
                 let done = Instant::now();
-                return Ok(Some(OpenPack { pack, epoch, reader, ended: false, requests, done }));
+                return Ok(Some(OpenPack { pack, reader_id, reader, ended: false, requests, done }));
             }
         }
     }

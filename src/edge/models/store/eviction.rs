@@ -1,4 +1,4 @@
-//! Chooses which model versions to evict to make space for a new one. [pure]
+//! Chooses which model versions to evict to make space for a new one. `[pure]`
 
 /// A model version on disk, as seen by the eviction policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
+        #![proptest_config(tidegate_common::cases!(2_000))]
 
         #[test]
         fn model_eviction_frees_just_enough_oldest_unpinned_versions(

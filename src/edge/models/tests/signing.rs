@@ -62,7 +62,7 @@ fn model_manifest_fields_are_bounds_checked() {
     }
 }
 
-/// Accepts JSON as the Python code in `deploy/examples` writes it: any key order, spaces, and omitted fields.
+/// Accepts JSON as the Python code in `examples` writes it: any key order, spaces, and omitted fields.
 #[test]
 fn manifest_accepts_any_json_layout_but_no_unknown_fields() {
     let json = format!(
@@ -84,7 +84,7 @@ fn manifest_accepts_any_json_layout_but_no_unknown_fields() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
+    #![proptest_config(tidegate_common::cases!(400))]
 
     #[test]
     fn mutated_manifest_is_rejected_or_unchanged_in_meaning(

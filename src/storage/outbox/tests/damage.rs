@@ -56,7 +56,7 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
     for (seq, found) in &read {
         assert_eq!(*found, data(*seq), "{what}");
     }
-    let ledger = || metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a"), first).0;
+    let ledger = || metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a")).0;
     let lost = || ledger().losses().iter().map(|loss| loss.events).sum::<u64>();
     let lost_first = lost();
     assert_eq!(read.len() as u64 + lost_first, first - 1, "{what}: {:?}", ledger());
@@ -71,18 +71,20 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
 
 #[tokio::test]
 async fn flipped_outbox_byte_loses_at_most_one_block() {
+    let steps: u64 = size(16, 32, 32);
     let mut hit = 0;
-    for step in 0..32_u64 {
-        // Covers plain, compressed, encrypted and both, each with a clean and an unclean shutdown.
-        let made = if step % 8 < 2 {
-            config(&["a"])
-        } else {
-            sealed(Sealing { compress: step / 2 % 2 == 1, encrypt: step % 8 > 3 })
-        };
-        let (_dir, config) = stopped_with(step % 2 == 0, made).await;
+    // Covers plain, compressed, encrypted and both, each with a clean and an unclean shutdown.
+    let mut originals = Vec::new();
+    for kind in 0..8 {
+        let made =
+            if kind < 2 { config(&["a"]) } else { sealed(Sealing { compress: kind / 2 % 2 == 1, encrypt: kind > 3 }) };
+        originals.push(stopped_with(kind % 2 == 0, made).await);
+    }
+    for (step, (_, original)) in (0..steps).zip(originals.iter().cycle()) {
+        let (_dir, config) = copied(original);
         let path = stores(&config, "a")[0].join("db");
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
-        let at = file.metadata().unwrap().len() * step / 32 + step;
+        let at = file.metadata().unwrap().len() * step / steps + step;
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[!byte[0]], at).unwrap();
@@ -90,7 +92,7 @@ async fn flipped_outbox_byte_loses_at_most_one_block() {
         assert!(lost <= 1, "byte {at} cost {lost} events");
         hit += lost;
     }
-    assert!(hit > 5, "most bytes are events' bytes");
+    assert!(hit > 5 * steps / 32, "most bytes are events' bytes");
 }
 
 /// A copy of the outbox of `config`.
@@ -111,11 +113,10 @@ fn files_below(dir: &Path, out: &mut Vec<PathBuf>) {
 }
 
 /// Damages any file, including metadata, by flipping a byte, truncating it or zeroing 512 bytes.
-/// `TIDEGATE_TEST_DAMAGE=20000` sets the number of cases, and `TIDEGATE_TEST_SEED` repeats an earlier run.
 #[tokio::test]
 async fn outbox_opens_with_any_damaged_file_and_keeps_the_rest() {
-    let cases = setting("TIDEGATE_TEST_DAMAGE").unwrap_or(100);
-    let seed = setting("TIDEGATE_TEST_SEED").unwrap_or_else(tidegate_common::sys::random::bits);
+    let cases = size(30, 100, 5000);
+    let seed = seed();
     let mut random = Seeded(seed);
     let mut below = |n| random.below(n);
     let plain = with_ledger(stopped(true).await).await;
@@ -164,22 +165,20 @@ async fn corrupted_range_in_loss_log_does_not_mark_intact_events_as_lost() {
     assert_eq!(check(&config, "an entry that says too much").await, 3);
 }
 
-/// Earlier versions wrote no checksums.
 #[tokio::test]
-async fn loss_log_accepts_entry_without_checksum_only_for_existing_sequence_numbers() {
-    for (first, last, lost) in [(5, 6, 2), (EVENTS + 1, EVENTS + 100, 0)] {
-        let (_dir, config) = stopped(true).await;
-        let entry = format!("\n{{\"first\":{first},\"last\":{last},\"events\":0,\"reason\":\"full\",\"at_ms\":5}}\n");
-        fs::write(config.gateway.data_dir.join("outbox/a/ledger"), entry).unwrap();
-        assert_eq!(check(&config, "an entry without a checksum").await, lost);
-    }
+async fn loss_log_entry_without_checksum_hides_no_event() {
+    let (_dir, config) = stopped(true).await;
+    let entry = r#"{"first":5,"last":6,"events":2,"reason":"full","at_ms":5}"#;
+    fs::write(config.gateway.data_dir.join("outbox/a/ledger"), format!("\n{entry}\n")).unwrap();
+    assert_eq!(check(&config, "an entry without a checksum").await, 0);
 }
 
 #[tokio::test]
 async fn truncated_zeroed_or_missing_segment_never_causes_sequence_reuse() {
     for clean in [true, false] {
+        let (_dir, original) = stopped(clean).await;
         for part in 0..5 {
-            let (_dir, config) = stopped(clean).await;
+            let (_dir, config) = copied(&original);
             let path = stores(&config, "a")[0].join("db");
             let file = OpenOptions::new().write(true).open(&path).unwrap();
             let len = file.metadata().unwrap().len();
@@ -187,13 +186,13 @@ async fn truncated_zeroed_or_missing_segment_never_causes_sequence_reuse() {
             let lost = check(&config, &format!("cut to {part}/5, clean {clean}")).await;
             assert!(lost > 0);
         }
-        let (_dir, config) = stopped(clean).await;
+        let (_dir, config) = copied(&original);
         let path = stores(&config, "a")[0].join("db");
         let file = OpenOptions::new().write(true).open(&path).unwrap();
         file.write_all_at(&[0; 4096], 20_000).unwrap();
         let lost = check(&config, "a zeroed page").await;
         assert!((1..40).contains(&lost), "{lost}");
-        let (_dir, config) = stopped(clean).await;
+        let (_dir, config) = copied(&original);
         fs::remove_dir_all(&stores(&config, "a")[0]).unwrap();
         assert_eq!(check(&config, "the whole store is gone").await, EVENTS);
     }
@@ -227,7 +226,7 @@ async fn segment_damaged_during_reading_is_skipped_and_logged_as_lost() {
     assert!(reader.read(200, 300_000).await.is_err(), "its index says there is something");
     outbox.writer("a").unwrap().append(vec![ours("after")]).await.unwrap();
     assert_eq!(reader.read(200, 100).await.unwrap()[0].seq, EVENTS + 1, "the index is made again");
-    let (ledger, _) = metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a"), EVENTS);
+    let (ledger, _) = metadata::read_loss_log(&config.gateway.data_dir.join("outbox/a"));
     assert_eq!(ledger.losses()[0].gap(), (200, EVENTS));
     // Earlier events stay unconfirmed, and the cursor skips the gap when it gets there.
     reader.confirm(199);

@@ -8,12 +8,12 @@ use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
 use super::{ClickHouseError, Server, ServerError};
-use crate::store::erasure::eraser::{Database, TRUSTED_AFTER_S};
-use crate::store::erasure::set::{covers, range_ms};
-use crate::store::stored::StoredEvent;
+use crate::erasure::eraser::{Database, TRUSTED_AFTER_S};
+use crate::erasure::set::{covers, range_ms};
+use crate::stored::StoredEvent;
 use tidegate_api::erasures::Erasure;
+use tidegate_cloud_config::ClickHouseSink;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
-use tidegate_config::cloud::ClickHouseSink;
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 /// Timeout of a request, long enough to rewrite a large table.

@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use proptest::prelude::*;
 
 use super::*;
-use crate::audit::{EventArrival, Verdict};
-use crate::store::checkpoint::Position;
-use crate::topics::EntryId;
+use crate::checkpoint::Position;
+use tidegate_audit::{EventArrival, Verdict};
+use tidegate_common::testing::size;
+use tidegate_topics::EntryId;
 
 struct LaneFixture {
     dir: tempfile::TempDir,
@@ -124,15 +125,18 @@ fn recovered_log_keeps_the_time_of_its_last_event() {
 }
 
 #[test]
-fn file_of_an_unsupported_format_stops_the_sink() {
-    let mut lane = LaneFixture::new();
-    lane.complete(1);
-    let name = lane.names().remove(0);
-    let line = br#"{"gateway":"a","incarnation":"b","lane":"lane","seq":1}"#;
-    lane.backup().keys().for_each(|name| fs::remove_file(lane.path(name)).unwrap());
-    fs::write(lane.path(&name), zstd::encode_all(&line[..], 1).unwrap()).unwrap();
-    let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
-    assert!(error.contains(&name) && error.ends_with("out of the sink's directory"), "{error}");
+fn file_of_an_unsupported_format_stops_the_sink_and_stays_untouched() {
+    for line in [r#"{"gateway":"a","lane":"lane","seq":1}"#, r#"{"run":"b","lane":"lane","seq":1}"#] {
+        let mut lane = LaneFixture::new();
+        lane.complete(1);
+        let name = lane.names().remove(0);
+        lane.backup().keys().for_each(|name| fs::remove_file(lane.path(name)).unwrap());
+        let file = zstd::encode_all(line.as_bytes(), 1).unwrap();
+        fs::write(lane.path(&name), &file).unwrap();
+        let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
+        assert!(error.contains(&name) && error.ends_with("out of the sink's directory"), "{error}");
+        assert_eq!(fs::read(lane.path(&name)).unwrap(), file);
+    }
 }
 
 #[test]
@@ -367,7 +371,7 @@ fn failed_sink_write_or_sync_keeps_the_previous_commit() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(40))]
 
     #[test]
     fn file_sink_loses_no_event_across_restores_and_damage(
@@ -432,7 +436,7 @@ fn commit_streams(lane: &LaneFixture, open: &mut (LaneFiles, Checkpoint), stream
 
 #[test]
 fn commit_writes_only_the_streams_that_have_changed() {
-    let [alone, among_many] = [1, 100_000].map(|known| {
+    let [alone, among_many] = [1, size(2000, 10_000, 100_000)].map(|known| {
         let lane = LaneFixture::new();
         let mut open = lane.open();
         commit_streams(&lane, &mut open, known, 1);
@@ -469,4 +473,19 @@ fn damaged_outdated_or_longer_audit_log_costs_no_event() {
         commit_streams(&lane, &mut lane.open(), 1, 3);
         assert_eq!(lane.counted(), 111);
     }
+}
+
+/// `/dev/null` accepts every write and fails every sync, so this test also notices a missing sync.
+#[test]
+fn files_commit_fails_unless_its_events_are_synced() {
+    let lane = LaneFixture::new();
+    let (mut files, mut checkpoint) = lane.open();
+    write(&mut files, &mut checkpoint, 2);
+    files.commit(&checkpoint).unwrap();
+    files.open.as_mut().unwrap().file = File::options().write(true).open("/dev/null").unwrap();
+    write(&mut files, &mut checkpoint, 4);
+    let Err(error) = files.commit(&checkpoint) else { panic!("the commit succeeded without a sync") };
+    assert!(error.to_string().contains("cannot sync"), "{error}");
+    drop(files);
+    assert_eq!(lane.counted(), 2);
 }

@@ -1,11 +1,11 @@
-//! Fills in the topic template. [pure]
+//! Fills in the topic template. `[pure]`
 //!
 //! Senders choose the names. A name must neither reach another level of the topic, nor make the broker disconnect.
 
 use percent_encoding::percent_encode_byte;
 
+use tidegate_cloud_config::MqttSink;
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
-use tidegate_config::cloud::MqttSink;
 
 /// Stands for a name that the event lacks.
 const NO_NAME: &str = "-";

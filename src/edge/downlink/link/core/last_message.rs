@@ -1,4 +1,4 @@
-//! Finds the newest readable message in the inbox. [pure]
+//! Finds the newest readable message in the inbox. `[pure]`
 //!
 //! Any producer can send a message that brokers cannot parse. They store it, but skip it on delivery. While it is the
 //! last message, brokers either refuse to return the last message ID or return one that is never delivered (Pulsar
@@ -91,7 +91,7 @@ impl LastMessageSearch {
         self.found = Some(message);
     }
 
-    /// Returns the time at which [`LinkCore::request_backlog`] must be called next.
+    /// Returns the time at which `LinkCore::request_backlog` must be called next.
     pub fn deadline(&self) -> Option<Instant> {
         self.check_at
     }

@@ -1,5 +1,5 @@
 //! Bounds a connection's final read: the data that its socket had received when the same client reconnected or shutdown
-//! began. [pure]
+//! began. `[pure]`
 
 use std::time::{Duration, Instant};
 
@@ -53,6 +53,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(tidegate_common::cases!(256))]
+
         /// Each step is: bytes that arrive, bytes read (0 under backpressure), whether the outbox accepts them
         /// immediately, and elapsed milliseconds.
         #[test]

@@ -1,7 +1,6 @@
 //! Runs the broker's background tasks: timers, journal compaction, `$SYS` updates and forwarding of wills.
 
 use std::convert::Infallible;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,10 +9,10 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::SharedBroker;
-use crate::ingest::memory_budget::MemoryReservation;
-use crate::ingest::mqtt::event_forwarder::EventForwarder;
-use crate::ingest::mqtt::metrics::{MessageOutcome, MqttMetrics};
-use crate::ingest::mqtt::sys_topics::{self, SysTopics};
+use crate::memory_budget::MemoryReservation;
+use crate::mqtt::event_forwarder::EventForwarder;
+use crate::mqtt::metrics::{MessageOutcome, MqttMetrics};
+use crate::mqtt::sys_topics::{self, SysTopics};
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::polls;
 use tidegate_common::sys::tasks::Tasks;
@@ -68,7 +67,7 @@ impl SharedBroker {
         let stop = stopping.clone();
         tasks.spawn("mqtt journal compaction", async move { until(&stop, shared.run_compactions()).await });
         let BackgroundContext { forwarder, counters, outbox, links, sys_interval } = context;
-        let unstored = self.0.will_receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let unstored = self.0.will_receiver.lock().take();
         if let Some(receiver) = unstored {
             let wills = WillForwarder { broker: self.clone(), receiver, forwarder, counters: counters.clone() };
             let stop = stopping.clone();

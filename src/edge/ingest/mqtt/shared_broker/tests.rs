@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::ingest::mqtt::event_forwarder::EventForwarder;
-use crate::ingest::mqtt::metrics::MqttMetrics;
-use crate::ingest::router::Router;
+use crate::mqtt::event_forwarder::EventForwarder;
+use crate::mqtt::metrics::MqttMetrics;
+use crate::router::Router;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
@@ -78,7 +78,7 @@ async fn wills_queued_for_the_outbox_are_bounded_in_bytes() {
         let ((), effects) = seat.with_guard(|turn| turn.connect(with_will(n, 60_000), who));
         assert_eq!(effects.close, None);
     }
-    let mut unstored = hub.0.will_receiver.lock().unwrap().take().unwrap();
+    let mut unstored = hub.0.will_receiver.lock().take().unwrap();
     let mut bytes = 0;
     while let Ok((will, _lease)) = unstored.try_recv() {
         bytes += will.bytes as u64;

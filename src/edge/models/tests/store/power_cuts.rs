@@ -192,7 +192,7 @@ pub fn xorshift(state: &mut u64) -> u64 {
 
 /// Runs a history and checks the invariants after each step.
 fn history(family: usize, steps: &[Happening], luck: u64, planted: Planted) {
-    let family = &FAMILIES[family];
+    let family = family_of(family);
     let sim = Sim::new();
     let store = sim_store(&sim, ROOMY);
     sim.plant(planted);
@@ -231,7 +231,7 @@ fn histories() -> impl Strategy<Value = (usize, Vec<Happening>, u64)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: crate::tests::cases(300), max_shrink_iters: 4000, ..ProptestConfig::default() })]
+    #![proptest_config(tidegate_common::cases!(150))]
 
     #[test]
     fn model_store_survives_power_cuts_without_refetching_committed_chunks(

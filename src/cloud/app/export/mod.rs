@@ -1,0 +1,159 @@
+//! Streams stored events as CSV, Parquet or NDJSON. Events are selected by their own time, and memory does not grow
+//! with their number.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use self::job::{BodyWriter, Job};
+use crate::keeper::Keeper;
+use crate::stream::Filter;
+use tidegate_api::exports::Progress;
+use tidegate_cloud_config::history::COPY;
+use tidegate_cloud_config::{FilesSink, PostgresSink, Sink};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::{random, tasks};
+use tidegate_readings::series::SeriesTables;
+
+mod job;
+mod ledger;
+mod table;
+
+/// The earliest time that an event can have, in Unix milliseconds: the year 1900.
+pub const EARLIEST_MS: i64 = -2_208_988_800_000;
+/// The latest time that an event can have, in Unix milliseconds: the year 2262.
+pub const LATEST_MS: i64 = 9_223_372_036_000;
+
+const RUNNING_MAX: usize = 4;
+/// Number of exports whose progress is remembered, including finished ones.
+const LISTED_MAX: usize = 32;
+/// Number of chunks that may wait for the client. A full queue blocks the export.
+const QUEUED_CHUNKS_MAX: usize = 4;
+const ONLY_COPY_NOTE: &str = "this cloud can read only the last days again; query its sink for older events";
+const EVENT_TIME_NOTE: &str = "readings whose event has a time outside the range are missing, as in a SenML pack that \
+                               arrived later; name one device to get them from PostgreSQL too";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    Csv,
+    Parquet,
+    Ndjson,
+}
+
+pub struct Plan {
+    pub filter: Filter,
+    /// A pattern for the names of the devices. A single name is in `filter`, which narrows the search.
+    pub devices: Option<Box<str>>,
+    /// A pattern for the names of the series.
+    pub series: Option<String>,
+    pub from: Timestamp,
+    /// Exclusive.
+    pub to: Timestamp,
+    pub format: Format,
+    pub tables: Arc<SeriesTables>,
+}
+
+/// An export that has started.
+pub struct Export {
+    pub id: String,
+    /// The bytes of the file. They end with an error if the export fails.
+    pub body: mpsc::Receiver<io::Result<Bytes>>,
+}
+
+/// A reason why an export cannot start now, or not in this process.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    #[error("{RUNNING_MAX} exports are running; try again when one has finished")]
+    TooMany,
+    #[error("this process cannot read the stored events; ask the one that keeps the history")]
+    NoSource,
+    #[error("cannot start a thread: {0}")]
+    Thread(#[source] io::Error),
+}
+
+/// The running and recently finished exports of this process. Cheap to clone.
+#[derive(Clone)]
+pub struct Exports {
+    keeper: Keeper,
+    stopping: CancellationToken,
+    /// The progress of each export, oldest first.
+    listed: Arc<Mutex<VecDeque<Arc<Mutex<Progress>>>>>,
+}
+
+enum Source {
+    Files(FilesSink),
+    Postgres(PostgresSink),
+}
+
+impl Plan {
+    fn has_range(&self) -> bool {
+        self.from.unix_ms() > EARLIEST_MS || self.to.unix_ms() < LATEST_MS
+    }
+}
+
+impl Exports {
+    pub fn new(keeper: Keeper, stopping: CancellationToken) -> Self {
+        Self { keeper, stopping, listed: Arc::default() }
+    }
+
+    pub fn progress(&self, id: &str) -> Option<Progress> {
+        lock(&self.listed).iter().map(|progress| lock(progress).clone()).find(|progress| progress.id == id)
+    }
+
+    pub fn start(&self, plan: Plan) -> Result<Export, ExportError> {
+        let source = self.choose_source()?;
+        let mut listed = lock(&self.listed);
+        if listed.iter().filter(|progress| !lock(progress).is_finished).count() >= RUNNING_MAX {
+            return Err(ExportError::TooMany);
+        }
+        let id = random::hex16();
+        let note = match &source {
+            Source::Files(files) if files.name == COPY => Some(ONLY_COPY_NOTE.to_owned()),
+            Source::Postgres(_) if plan.has_range() && plan.filter.device.is_none() => Some(EVENT_TIME_NOTE.to_owned()),
+            Source::Files(_) | Source::Postgres(_) => None,
+        };
+        let progress = Arc::new(Mutex::new(Progress { id: id.clone(), note, ..Progress::default() }));
+
+        let (chunks, body) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let writer = BodyWriter { chunks, runtime: Handle::current(), stopping: self.stopping.clone() };
+        let job = Job { plan, source, keeper: self.keeper.clone(), progress: progress.clone(), body: writer };
+        tasks::background_thread("export", move || job.run()).map_err(ExportError::Thread)?;
+
+        if listed.len() >= LISTED_MAX
+            && let Some(oldest_finished) = listed.iter().position(|progress| lock(progress).is_finished)
+        {
+            listed.remove(oldest_finished);
+        }
+        listed.push_back(progress);
+        Ok(Export { id, body })
+    }
+
+    /// Prefers the user's files sink, then PostgreSQL, and last the copy of recent events that history keeps.
+    fn choose_source(&self) -> Result<Source, ExportError> {
+        let config = self.keeper.config();
+        if let Some(files) = config.local_files()
+            && files.name != COPY
+        {
+            return Ok(Source::Files(files.clone()));
+        }
+        for sink in &config.sinks {
+            if let Sink::Postgres(postgres) = sink {
+                return Ok(Source::Postgres(postgres.clone()));
+            }
+        }
+        match config.local_files() {
+            Some(copy) if self.keeper.history().is_some() => Ok(Source::Files(copy.clone())),
+            _ => Err(ExportError::NoSource),
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock()
+}

@@ -1,0 +1,18 @@
+//! The cloud process. Connects the other crates in `src/cloud`, and serves them over HTTP.
+//!
+//! ```text
+//! run                                  starts and stops the process
+//! api                                  all HTTP handlers
+//! stream  export  replay  migrate      live events, exports, replays, the move to another cluster
+//! keeper                               runs history and alerts in one process
+//! ```
+//! A module imports only modules in the rows below it, or to its left. `tests/architecture.rs` checks
+//! this.
+
+pub mod api;
+mod export;
+mod keeper;
+pub mod migrate;
+mod replay;
+pub mod run;
+mod stream;

@@ -1,0 +1,122 @@
+//! Decides whether a gateway may run a stack of documents, and when its stack must follow its groups and labels.
+//! `[pure]`
+
+use std::collections::BTreeMap;
+
+use super::artifact;
+use super::documents::Documents;
+use super::membership::Members;
+use super::rollout::{BATCH_MAX, EventKind, GatewayName, RolloutId, Rollouts, Stack, TargetDigest};
+use tidegate_config::layers::{LAYERS_MAX, Labels, Layer, ScopeError};
+
+/// The parts of the state that decide a gateway's stack.
+pub struct Layers<'s> {
+    pub(super) members: &'s Members,
+    pub(super) documents: &'s Documents,
+    pub(super) rollouts: &'s Rollouts,
+}
+
+/// The leader's next step for a gateway that is in no rollout.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LayerChange {
+    /// Enroll it in this rollout, after storing these labels if there are any.
+    Join(RolloutId, Option<Labels>),
+    /// It has left a group, or a label has changed.
+    Assign(Stack),
+}
+
+/// The stack that a rollout would give to a gateway.
+pub struct NextStack {
+    pub stack: Stack,
+    /// Whether its labels must be appended to the log first.
+    pub has_new_labels: bool,
+}
+
+/// The reason why a gateway would reject a stack.
+#[derive(Debug, thiserror::Error)]
+pub enum StackError {
+    #[error("it would have more than {LAYERS_MAX} layers; put it into fewer groups")]
+    TooManyLayers,
+    /// A document is not for this gateway, or needs a layer or a label that it lacks.
+    #[error("the {layer} layer, version {version}, {reason}")]
+    OutOfScope { layer: Layer, version: u64, reason: ScopeError },
+}
+
+impl Layers<'_> {
+    /// Returns the stack that a rollout of `document` in `layer` gives to `gateway`.
+    pub fn stack_after(
+        &self,
+        gateway: &GatewayName,
+        layer: Option<&Layer>,
+        document: Option<TargetDigest>,
+    ) -> Result<NextStack, StackError> {
+        let logged = self.rollouts.next_stack(gateway, layer, document);
+        let stack = self.with_current_labels(gateway, logged.clone())?;
+        Ok(NextStack { has_new_labels: stack != logged, stack })
+    }
+
+    /// Returns the next step that brings `gateway` in line with its groups and labels.
+    pub fn next_change(&self, gateway: &GatewayName) -> Result<Option<LayerChange>, StackError> {
+        if self.rollouts.rollout_of(gateway).is_some() {
+            return Ok(None);
+        }
+        let groups = self.members.groups(gateway);
+        let assigned = self.rollouts.assignment(gateway).map(|assigned| assigned.stack).unwrap_or_default();
+        let wanted = self.with_current_labels(gateway, assigned.clone().within(groups));
+        // The layer of a former group goes first, because it may conflict with that of the new one.
+        let has_left_group = wanted.as_ref().is_ok_and(|wanted| wanted.layers() != assigned.layers());
+        if !has_left_group && let Some(rollout) = self.rollouts.to_join(gateway, groups) {
+            return Ok(Some(LayerChange::Join(rollout.clone(), self.new_labels(gateway, rollout)?)));
+        }
+        // An invalid stack fails only here, because the rollout above may replace the layer at fault.
+        let wanted = wanted?;
+        Ok(if wanted == assigned { None } else { Some(LayerChange::Assign(wanted)) })
+    }
+
+    /// Returns the labels that the log lacks before `gateway` can join `rollout`.
+    fn new_labels(&self, gateway: &GatewayName, rollout: &RolloutId) -> Result<Option<Labels>, StackError> {
+        let Some(spec) = self.rollouts.created(rollout).filter(|spec| spec.model.is_none()) else { return Ok(None) };
+        let next = self.stack_after(gateway, spec.layer, spec.target)?;
+        Ok(next.has_new_labels.then_some(next.stack.labels))
+    }
+
+    /// Returns `stack` with those of the gateway's current labels that its documents use.
+    fn with_current_labels(&self, name: &GatewayName, mut stack: Stack) -> Result<Stack, StackError> {
+        let layers: Vec<Layer> = stack.layers().iter().map(|(layer, _)| layer.clone()).collect();
+        if layers.len() > LAYERS_MAX {
+            return Err(StackError::TooManyLayers);
+        }
+        let no_labels = Labels::new();
+        let labels = self.members.get(name).map_or(&no_labels, |gateway| &gateway.profile.labels);
+        let mut used = Labels::new();
+        for (layer, digest) in stack.layers() {
+            // Right after a start, the document may not have been read yet.
+            let Some(document) = self.documents.get(artifact(*digest)) else { return Ok(stack) };
+            if let Err(reason) = document.scope.check(name.as_str(), &layers, labels) {
+                return Err(StackError::OutOfScope { layer: layer.clone(), version: document.version, reason });
+            }
+            for (label, value) in labels {
+                if document.scope.variables.contains_key(label) {
+                    used.insert(label.clone(), value.clone());
+                }
+            }
+        }
+        stack.labels = used;
+        Ok(stack)
+    }
+}
+
+/// Returns the events that store the labels of these gateways.
+pub fn labeled(gateways: impl IntoIterator<Item = (GatewayName, Labels)>) -> Vec<EventKind> {
+    let mut by_labels = BTreeMap::<Labels, Vec<GatewayName>>::new();
+    for (gateway, labels) in gateways {
+        by_labels.entry(labels).or_default().push(gateway);
+    }
+    let mut events = Vec::new();
+    for (labels, gateways) in by_labels {
+        for batch in gateways.chunks(BATCH_MAX) {
+            events.push(EventKind::Labeled { gateways: batch.to_vec(), labels: labels.clone() });
+        }
+    }
+    events
+}

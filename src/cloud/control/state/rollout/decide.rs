@@ -1,0 +1,62 @@
+//! Decides which events the controller appends to the rollout log next. `[pure]`
+
+use super::event::{EventKind, RolloutId};
+use super::fold::Rollouts;
+use super::waves::Rollout;
+use super::{ALL_PPM, DRAFT_MS_MAX, OnFailure, UnixMs};
+use tidegate_api::rollouts::Stage;
+
+impl Rollouts {
+    /// Decides the next step of each rollout, such as advancing or aborting, and returns the steps as log events.
+    ///
+    /// There is at most one event per rollout. The leader appends them to the log, and they take effect when they are
+    /// read back.
+    pub fn decide(&self, now_ms: UnixMs) -> Vec<EventKind> {
+        let next_step = |(id, rollout): (&RolloutId, &Rollout)| match rollout.stage {
+            Stage::Running => decide_one(id, rollout, now_ms),
+            // An active rollout that is not running is a draft.
+            _ if draft_ends_ms(rollout) <= now_ms => Some(EventKind::Aborted {
+                rollout: id.clone(),
+                reason: "the draft was not started within a day".to_owned(),
+            }),
+            _ => None,
+        };
+        self.active().filter_map(next_step).collect()
+    }
+}
+
+fn draft_ends_ms(draft: &Rollout) -> UnixMs {
+    draft.created_ms.saturating_add(DRAFT_MS_MAX)
+}
+
+fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<EventKind> {
+    if rollout.is_past_threshold() {
+        let reason = stop_reason(rollout);
+        return match rollout.plan.on_failure {
+            OnFailure::Abort => Some(EventKind::Aborted { rollout: id.clone(), reason }),
+            OnFailure::Pause if rollout.paused.is_none() => Some(EventKind::Paused { rollout: id.clone(), reason }),
+            OnFailure::Pause => None,
+        };
+    }
+    if rollout.soaked_at_ms().is_none() && rollout.needs_soak_start() {
+        return Some(EventKind::Soaking { rollout: id.clone() });
+    }
+    if !rollout.can_advance() || rollout.soaked_at_ms()? > now_ms {
+        return None;
+    }
+    Some(match rollout.next_wave() {
+        Some((wave, _)) => EventKind::Advanced { rollout: id.clone(), wave },
+        None => EventKind::Completed { rollout: id.clone() },
+    })
+}
+
+/// Tells the operator why a rollout is past its threshold.
+fn stop_reason(rollout: &Rollout) -> String {
+    let progress = rollout.progress();
+    let failures = format!("{} of {} exposed gateways failed", progress.failed, progress.exposed);
+    if !rollout.exceeds_failure_limits() {
+        return format!("{failures}; too few are left, because {} must succeed", progress.needed);
+    }
+    let share = f64::from(rollout.plan.failures_share_max_ppm) / f64::from(ALL_PPM) * 100.0;
+    format!("{failures}; the limits are {} gateways and {share} %", rollout.plan.failures_max)
+}
