@@ -34,17 +34,23 @@ tier=quick names=()
 for argument; do
   case $argument in
     -h | --help) usage && exit 0 ;;
-    --full | --long) tier=${argument#--} ;;
+    --full | --long)
+      [ "$tier" = quick ] || refuse 'choose only one tier'
+      tier=${argument#--}
+      ;;
     -*) refuse "unknown option $argument" ;;
     *) names+=("$argument") ;;
   esac
 done
 export TIDEGATE_TEST_SIZE=${TIDEGATE_TEST_SIZE:-$tier}
 [[ $TIDEGATE_TEST_SIZE =~ ^(quick|full|long)$ ]] || refuse "unknown TIDEGATE_TEST_SIZE $TIDEGATE_TEST_SIZE"
+[[ ${TIDEGATE_TEST_SEED:-} =~ ^[0-9]*$ ]] || refuse "TIDEGATE_TEST_SEED $TIDEGATE_TEST_SEED is no whole number"
+[[ ${TIDEGATE_TEST_BROKER:-embedded} =~ ^(embedded|pulsar)$ ]] || refuse "unknown TIDEGATE_TEST_BROKER $TIDEGATE_TEST_BROKER"
 # A gateway reports a data directory in memory as a problem, and Debian 13 keeps /tmp there.
 [ "$(stat -f -c %T "${TMPDIR:-/tmp}")" != tmpfs ] || export TMPDIR=/var/tmp
-work=$(mktemp -d)
-trap 'kill_jobs; kill_shared_pulsar; rm -rf "$work"' EXIT
+work=$(realpath "$(mktemp -d)")
+trap 'kill_jobs; kill_test_processes; kill_shared_pulsar; rm -rf "$work"' EXIT
+trap 'show_unfinished_tests; exit 130' INT
 
 need_rust
 need protoc=protobuf-compiler cc=build-essential ps=procps

@@ -56,9 +56,8 @@ run_part() {
       ;;
     pulsar-*)
       export TIDEGATE_TEST_SIZE=full TIDEGATE_TEST_PULSAR_VERSION=${1#pulsar-}
-      if ! deploy/pulsar/pulsar.sh fetch --version "$TIDEGATE_TEST_PULSAR_VERSION"; then
-        # Pulsar 5 needs Java 21, which Debian 12 does not have.
-        [ "$1" = pulsar-5.0.1 ] || return 69
+      # Pulsar 5 needs Java 21, which Debian 12 does not have.
+      if [ "$1" = pulsar-5.0.1 ] && ! compgen -G '/usr/lib/jvm/*-2[15]*/bin/java' >/dev/null; then
         echo "test.sh: Pulsar 5.0.1 cannot run here, so the tests use 4.2.4, the newest version for Java 17" >&2
         TIDEGATE_TEST_PULSAR_VERSION=4.2.4
       fi

@@ -6,9 +6,18 @@
 readonly PROGRAMS_AT_ONCE=3 THREADS_PER_CPU=2 THREADS_MAX=16 PROGRAM_TIME_MAX=20m
 # The cloud lowers the priority of history, exports and backups. Beside other tests those would starve, unless all
 # threads have the lowest priority. `env` undoes that Bash ignores SIGINT in the background.
-readonly AS_TEST=(nice -n 19 env --default-signal=INT)
+readonly TEST_MARK=STARTED_BY_TEST_SH=$$-$RANDOM
+readonly AS_TEST=(nice -n 19 env --default-signal=INT "$TEST_MARK")
+
+# Ends the servers that an interrupted test has left. They have lost their parent, but kept its environment.
+kill_test_processes() {
+  grep -lsxzF "$TEST_MARK" /proc/[0-9]*/environ | cut -d / -f 3 | xargs -r kill -KILL 2>/dev/null || true
+}
+
+show_unfinished_tests() { grep -ahsE '^test .* (FAILED$|has been running)' "$work"/*.log || true; }
 
 # build_tests [OPTION OF cargo test …]: writes "PROGRAM<tab>PACKAGE'S DIRECTORY" for each test program to $work/programs.
+# shellcheck disable=SC2120 # full.sh passes options
 build_tests() {
   cargo test "$@" --no-run --locked --message-format json-render-diagnostics |
     sed -nE 's|.*"manifest_path":"([^"]*)/Cargo.toml".*"profile":\{[^}]*"test":true\}.*"executable":"([^"]*)".*|\2\t\1|p' |
@@ -21,7 +30,8 @@ run_program() {
   local log=$work/$name.log
   cd "$2" || return
   export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((threads < THREADS_MAX ? threads : THREADS_MAX))}
-  if timeout --foreground --verbose "$PROGRAM_TIME_MAX" "${AS_TEST[@]}" "$1" "${@:3}" >"$log" 2>&1; then
+  if timeout --foreground --verbose "$PROGRAM_TIME_MAX" "${AS_TEST[@]}" "$1" "${@:3}" >"$log" 2>&1 &&
+    grep -aq '^test result: ok' "$log"; then
     grep -a '^test result: ' "$log" | tail -n 1 | tee "$work/passed/$name" |
       awk -v name="${name%-*}" '$4 > 0 { printf "%-24s %4d passed in %s\n", name, $4, $NF }'
   else
