@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::broker::provision::{config_for, provision};
 use crate::support::broker::Broker;
 use crate::support::gateway::Gateway;
 use crate::support::process::run;
-use crate::support::provision::{config_for, provision};
 use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
 use crate::support::site::{CloudOptions, PATIENCE, Site};

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::broker::provision::{api, config_for, everything, provision};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
-use crate::support::provision::{api, config_for, everything, provision};
 use crate::support::pulsar_client::{client, receive, send};
 use serde_json::json;
 use tidegate_cloud_config::{CloudConfig, Cluster, Lane};

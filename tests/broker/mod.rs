@@ -4,5 +4,6 @@ mod embedded;
 mod geo_replication;
 mod migration;
 mod operations;
+pub mod provision;
 mod provisioning;
 mod standalone;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::broker::provision::{api, config_for, everything, failure, provision};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
-use crate::support::provision::{api, config_for, everything, failure, provision};
 use crate::support::pulsar_client::{client, receive, send};
 use tidegate_cli::broker::provision::{ProvisionArgs, run};
 use tidegate_cloud_config::{Cluster, Lane};

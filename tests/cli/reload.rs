@@ -5,13 +5,14 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use crate::broker::provision;
 use crate::support::broker::Broker;
 use crate::support::count::count;
 use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::mqtt::{Client, Options};
 use crate::support::process::Tidegate;
-use crate::support::{provision, web};
+use crate::support::web;
 
 const SOON: Duration = Duration::from_secs(60);
 

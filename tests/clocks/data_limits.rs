@@ -6,10 +6,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use crate::broker::provision::{config_for, provision};
 use crate::support::broker::Broker;
 use crate::support::gateway::{Gateway, zone_far_from_midnight};
 use crate::support::models::noise;
-use crate::support::provision::{config_for, provision};
 use crate::support::running_time::RunningTime;
 use crate::support::site::PATIENCE;
 use crate::support::web;

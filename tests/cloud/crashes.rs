@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::time::Duration;
 
+use crate::broker::provision::{config_for, provision};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::cloud::{Cloud, NO_HISTORY};
@@ -15,7 +16,6 @@ use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Tidegate, run};
-use crate::support::provision::{config_for, provision};
 use crate::support::{binary, web};
 use pulsar::producer::Message;
 use serde_json::json;

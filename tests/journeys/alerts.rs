@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use tidegate_support::mail::MailServer;
 use tidegate_support::mqtt::Options;
+use tidegate_support::receiver::Receiver;
 
 use crate::plant::{Plant, wait};
 
@@ -27,6 +28,16 @@ fn alert_reaches_ntfy_a_chat_a_webhook_and_alertmanager() {
 
     plant.post("sensor-1", json!({ "temperature": 21.5 }));
     receivers[0].wait_line("RESOLVED too-warm");
+}
+
+#[test]
+fn alert_reaches_a_receiver_that_was_busy_at_first() {
+    let plant = Plant::start();
+    let phone = Receiver::start();
+    plant.ok(&format!("alerts receivers set phone --url {} --format text", phone.url));
+    plant.ok(TOO_WARM);
+    plant.post("sensor-1", json!({ "temperature": 35 }));
+    phone.wait_line(SUMMARY);
 }
 
 #[test]

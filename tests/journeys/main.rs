@@ -3,8 +3,9 @@
 //! A journey runs real processes and the documented commands, and checks what the person finally gets. It uses the
 //! default settings. Only ports, directories and waiting times differ. Edge cases belong to the other tests.
 //!
-//! Some promises take minutes to check, so they have no journey. `tests/fleet` has the standby cluster, and
-//! `tests/cloud/console` has the console in a browser. `scripts/checks` has the installer and the packages.
+//! Some promises take minutes to check, so they have no journey. `tests/fleet` has the standby cluster and the
+//! renewal of certificates. `tests/cloud` has the console in a browser and the size limit of stored events.
+//! `scripts/checks` has the installer and the packages, and `examples/anomaly/run.sh` has the training script.
 
 #![allow(clippy::unwrap_used)] // tests fail by panicking
 #![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own

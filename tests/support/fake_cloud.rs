@@ -10,8 +10,8 @@ use pulsar::consumer::InitialPosition;
 
 use super::broker::Broker;
 use super::keys::Keys;
-use super::provision;
 use super::pulsar_client::{Client, client, send};
+use super::setup::provision_tenant;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -54,9 +54,7 @@ pub struct FakeCloud {
 impl FakeCloud {
     /// Provisions `tenant` and starts collecting reports from `gateways`.
     pub async fn start(broker: &Broker, tenant: &str, gateways: &[&str]) -> Self {
-        let mut config = provision::config_for(broker, tenant);
-        config.lanes.push(tidegate_cloud_config::Lane { name: "alarms".into(), ..config.lanes[0].clone() });
-        tokio::task::spawn_blocking(move || provision::provision(&config, false).unwrap()).await.unwrap();
+        provision_tenant(broker, tenant, &["telemetry", "alarms"]);
         // Create the topics explicitly, independent of the namespace's auto-creation policy.
         let mine = gateways.iter().flat_map(|gateway| {
             [names::Shard::FIRST.inbox_topic(tenant, gateway), names::Shard::FIRST.commands_topic(tenant, gateway)]

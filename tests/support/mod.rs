@@ -38,7 +38,6 @@ pub mod pgbouncer;
 pub mod ports;
 pub mod postgres;
 pub mod process;
-pub mod provision;
 pub mod proxy;
 pub mod pulsar_client;
 pub mod python;

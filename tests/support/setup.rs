@@ -28,6 +28,15 @@ pub fn provision_replicated(binary: &Path, dir: &Path, clusters: [&Broker; 2], p
     provision_as(binary, dir, &toml);
 }
 
+/// Provisions `tenant`, whose lanes get the default number of partitions.
+pub fn provision_tenant(broker: &Broker, tenant: &str, lanes: &[&str]) {
+    let mut toml = format!("{}tenant = {tenant:?}\n", cloud_toml(broker, &[], 0));
+    for lane in lanes {
+        toml += &format!("\n[[lane]]\nname = {lane:?}\n");
+    }
+    provision_as(super::binary(), tempfile::tempdir().expect("create a directory").path(), &toml);
+}
+
 fn provision_as(binary: &Path, dir: &Path, toml: &str) {
     let file = dir.join("provision.toml");
     std::fs::write(&file, toml).expect("write the configuration");

@@ -18,7 +18,7 @@ use super::gateway::{Gateway, GatewayBuilder};
 use super::joining::{Admission, fake_token, start_cloud_revoking};
 use super::keys::{ARTIFACT, CONTROLLER, ROOT, key, signed_document, write_key};
 use super::process::{Tidegate, pause_since, run};
-use super::provision::{config_for, provision};
+use super::setup::provision_tenant;
 use super::web;
 
 /// Timeout for any step. Only a hang exceeds it.
@@ -59,7 +59,7 @@ impl Site {
     /// Provisions the tenant and starts one cloud process, without waiting for it.
     pub fn with_cloud(broker: impl Into<Arc<Broker>>, tenant: &str, options: CloudOptions<'_>) -> Self {
         let mut site = Self::new(broker, tenant);
-        provision(&config_for(&site.broker, tenant), false).unwrap();
+        provision_tenant(&site.broker, tenant, &["telemetry"]);
         site.add_cloud(options);
         site
     }

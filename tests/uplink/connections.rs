@@ -6,9 +6,9 @@ use std::time::Duration;
 use pulsar::message::proto::ProducerAccessMode;
 use tidegate_pulsar::wire::{Address, Connector, requests};
 
+use crate::broker::provision::{config_for, provision};
 use crate::support::broker::{Broker, Options};
 use crate::support::namespace::is_in_namespace;
-use crate::support::provision::{config_for, provision};
 use crate::support::site::Site;
 use crate::support::uplink::{InProcessUplink, config};
 use crate::support::{eventually, web};

@@ -7,13 +7,13 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tidegate_fleet::report::Outcome;
 
+use crate::broker::provision::{config_for, provision};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::gateway::{Gateway, zone_far_from_midnight};
 use crate::support::joining::{fake_token, join};
 use crate::support::models::noise;
 use crate::support::namespace::is_in_namespace;
-use crate::support::provision::{config_for, provision};
 use crate::support::site::{PATIENCE, Site};
 use crate::support::web;
 

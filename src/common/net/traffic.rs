@@ -73,8 +73,9 @@ struct Sample {
 
 /// Resolves `host`, and counts an estimate for it even if the future is dropped.
 pub(super) async fn lookup(host: &str, port: u16, traffic: &ByteCounter) -> io::Result<Vec<SocketAddr>> {
-    let is_name = host.parse::<std::net::IpAddr>().is_err();
-    let _guard = is_name.then(|| LookupGuard { started: Instant::now(), name_bytes: host.len(), traffic });
+    // A busy machine can be slow to resolve `localhost`, but asks no server for it (RFC 6761, section 6.3).
+    let needs_server = host.parse::<std::net::IpAddr>().is_err() && !host.eq_ignore_ascii_case("localhost");
+    let _guard = needs_server.then(|| LookupGuard { started: Instant::now(), name_bytes: host.len(), traffic });
     Ok(tokio::net::lookup_host((host, port)).await?.collect())
 }
 
@@ -240,6 +241,16 @@ mod tests {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         socket
+    }
+
+    #[test]
+    fn slow_lookup_of_localhost_counts_nothing() {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let traffic = ByteCounter::default();
+        // The lookup waits for this thread.
+        runtime.spawn_blocking(|| std::thread::sleep(LOCAL_LOOKUP_MAX * 10));
+        runtime.block_on(lookup("localhost", 6650, &traffic)).unwrap();
+        assert_eq!(traffic.bytes(), 0);
     }
 
     #[tokio::test]

@@ -5,12 +5,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::subscribers::{site, stream_of};
+use crate::broker::provision::config_for;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
 use crate::support::eventually;
 use crate::support::lane_producer::LaneProducer;
 use crate::support::process;
-use crate::support::provision::config_for;
 use crate::support::{binary, web};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;

@@ -100,7 +100,7 @@ async fn device_command_is_signed_and_written_to_gateway_topic() {
     told(&send(&["--id", "c1", "--data", "{\"in\":1.0}", "--expires", "1h"]), 0, &["c1"]);
     told(&send(&["--id", "c 1"]), 64, &["422"]);
     told(&send(&["--expires", "10000d"]), 64, &["at most 365d"]);
-    let config = crate::support::provision::config_for(&site.broker, "devices");
+    let config = crate::broker::provision::config_for(&site.broker, "devices");
     let cluster = Cluster::of(&config.pulsar).unwrap();
     let (heard, hears) = std::sync::mpsc::channel();
     let tasks = Tasks::new();

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::fake_gateways::{BAD, FakeGateways, key_of};
 use super::site::{document, plan, start_site};
-use crate::support::provision::config_for;
+use crate::broker::provision::config_for;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_control::state::membership::record::{Change, Join, Permit, Record};

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use prost::Message as _;
 use pulsar::message::proto::MessageMetadata;
 
+use crate::broker::provision::{config_for, provision};
 use crate::support::broker::Broker;
 use crate::support::eventually;
-use crate::support::provision::{config_for, provision};
 use crate::support::raw_producer::{Checksum, RawProducer};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;

@@ -7,11 +7,11 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use tidegate_common::security::jwt::issuer::sign_hs256;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
+use crate::broker::provision;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::fake_cloud::in_seconds;
 use crate::support::ports::free_ports;
-use crate::support::provision;
 use crate::support::proxy::Proxy;
 
 /// This key and the next are for tests only.

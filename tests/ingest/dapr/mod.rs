@@ -7,9 +7,9 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::broker::provision::{config_for, provision};
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
-use crate::support::provision::{config_for, provision};
 use crate::support::{binary, web};
 use crate::support::{nodejs, setup, topic};
 

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::row::{Cell, Column, Row, SCHEMA};
 
 /// The key in the footer with the version of the format. A later release raises it only if a reader must not ignore
-/// what that release has added. A file without it has version 1.
+/// what that release has added.
 pub const VERSION_KEY: &str = "tidegate.version";
 pub const VERSION: &str = "1";
 

@@ -6,7 +6,7 @@ use tidegate_cloud_config::CloudConfig;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::credentials::Credentials;
 
-use super::broker::Broker;
+use crate::support::broker::Broker;
 
 pub fn config_for(broker: &Broker, tenant: &str) -> CloudConfig {
     let mut config = CloudConfig::default();
