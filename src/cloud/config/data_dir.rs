@@ -1,4 +1,4 @@
-//! The `[cloud]` section: the data directory, and the directories that are in it by default.
+//! The `[cloud]` section: the role, the data directory, and the directories that are in it by default.
 
 use std::path::{Path, PathBuf};
 
@@ -6,11 +6,22 @@ use super::history::History;
 use super::{Broker, CloudConfig, FilesSink, Sink};
 use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
 use tidegate_config::syntax::table::{key, section};
-use tidegate_config::syntax::value_types::FilePath;
+use tidegate_config::syntax::value_types::{FilePath, OneOf};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    Control,
+    Worker,
+}
+
+const ROLES: OneOf<Role> = OneOf(&[("control", Role::Control), ("worker", Role::Worker)]);
 
 section! {
-    /// `[cloud]`: the data directory of this process.
+    /// `[cloud]`: the role and the data directory of this process.
     "cloud" => Cloud {
+        /// A fleet has one control process, which does everything. A worker only helps it to store into PostgreSQL or
+        /// ClickHouse, and serves health, metrics and the live stream. See docs/how-to/large-fleets.md.
+        role: Role = Role::Control, key(ROLES);
         /// Directory for all persistent data: the file `local.token`, snapshots that speed up a start, and by default
         /// the stored events, the history and the embedded broker's messages. Models are here while they are uploaded
         /// and verified, so allow space for eight of `models.max_bytes`.
@@ -19,6 +30,10 @@ section! {
 }
 
 impl Cloud {
+    pub fn is_worker(&self) -> bool {
+        self.role == Role::Worker
+    }
+
     pub(super) fn broker_dir(&self) -> PathBuf {
         self.data_dir.join("broker")
     }

@@ -63,7 +63,7 @@ impl CloudConfig {
 
 /// Adds the sink [`COPY`] if history needs it.
 pub(crate) fn add_copy(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) {
-    if !config.history.enabled || config.local_files().is_some() {
+    if config.cloud.is_worker() || !config.history.enabled || config.local_files().is_some() {
         return;
     }
     if let Some(index) = config.sinks.iter().position(|sink| sink.name() == COPY) {

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 pub use self::backup::Backup;
 pub use self::broker::{Broker, Cluster, ControlPlane, Pulsar};
-pub use self::data_dir::Cloud;
+pub use self::data_dir::{Cloud, Role};
 use self::history::History;
 pub use self::mqtt_sink::MqttSink;
 pub use self::sections::{Control, Http, Join, Lane, Models};

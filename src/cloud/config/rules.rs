@@ -1,6 +1,6 @@
 //! Validation rules that involve several keys of `cloud.toml`.
 
-use super::{CloudConfig, Cluster, Control, Http, Join, Lane, Models, Pulsar};
+use super::{Cloud, CloudConfig, Cluster, Control, Http, Join, Lane, Models, Pulsar};
 use super::{backup, broker, sinks};
 use tidegate_config::shared::rules::{Credentials, check_readable, check_unique_names};
 use tidegate_config::shared::tls::ClientCertificates;
@@ -15,6 +15,7 @@ pub(crate) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     broker::check_clusters(config, reader);
     sinks::check(&config.sinks, reader);
     backup::check(&config.backup, reader);
+    check_worker(config, reader);
     check_control(&config.control, reader);
     check_join(&config.join, reader);
     warn_of_exposure(config, reader);
@@ -28,6 +29,29 @@ pub(crate) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
         urls: vec![pulsar.service.as_str()],
     }
     .check::<Pulsar>(reader);
+}
+
+/// Refuses a worker the jobs that only the control process does.
+fn check_worker(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
+    if !config.cloud.is_worker() {
+        return;
+    }
+    let role = KeyPath::of::<Cloud>("role");
+    for sink in config.sinks.iter().filter(|sink| sink.dir().is_some()) {
+        let text = format!(
+            "is \"worker\", but only the control process can have the sink {}; list only its [[sink]] tables of the \
+             kinds \"postgres\" and \"clickhouse\" here",
+            sink.name()
+        );
+        reader.error(role, text);
+    }
+    if config.is_embedded {
+        let text = "is \"worker\", but only the control process can run the broker; set pulsar.service to its address";
+        reader.error(role, text);
+    }
+    if config.backup.place().is_some() {
+        reader.error(role, "is \"worker\", but only the control process makes the backup; remove [backup] here");
+    }
 }
 
 fn check_lanes(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
