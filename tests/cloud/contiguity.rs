@@ -154,7 +154,7 @@ async fn message_with_non_utf8_metadata_is_skipped_without_blocking_lane() {
 }
 
 /// Sends a message that brokers store, but cannot parse and therefore skip.
-pub async fn send_unreadable(broker: &Broker, topic: &str) {
+async fn send_unreadable(broker: &Broker, topic: &str) {
     let mut producer = RawProducer::open(broker, topic).await;
     producer.send(Checksum::Right, b"\xff\xff", b"x").await;
     producer.finish().await;

@@ -157,7 +157,6 @@ fn open_all(dir: &Path) -> io::Result<Vec<(PathBuf, File)>> {
 fn read_log(path: &Path, file: File) -> io::Result<Vec<StoredLine>> {
     let name = path.file_name().unwrap().to_string_lossy();
     let is_open = name.ends_with(".partial");
-    // The objects of a shared bucket have no such number.
     let log = name.split(['-', '.']).nth(5).and_then(|number| number.parse().ok()).unwrap_or(0);
     let mut lines = Vec::new();
     for text in BufReader::new(zstd::Decoder::new(file)?).lines() {

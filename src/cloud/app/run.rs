@@ -261,10 +261,8 @@ impl SinkStarter<'_> {
         let locks = uploaded_lanes.iter().map(|(monitor, _, lock)| (&**monitor.lane(), lock.clone())).collect();
         eraser::start(self.tasks, sink, locks, &self.config.cloud.data_dir, self.erasures);
         if let Sink::Files(files) = sink {
-            if !files.shared {
-                let lanes = uploaded_lanes.iter().map(|(monitor, _, lock)| (monitor.clone(), lock.clone())).collect();
-                compaction::start(self.tasks, files, lanes, self.clock);
-            }
+            let lanes = uploaded_lanes.iter().map(|(monitor, _, lock)| (monitor.clone(), lock.clone())).collect();
+            compaction::start(self.tasks, files, lanes, self.clock);
             let uploader = Uploader { config: files.clone(), lanes: uploaded_lanes };
             self.tasks.spawn_contained("completed files", uploader.run(self.tasks.stopping().clone()));
         }

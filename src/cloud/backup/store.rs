@@ -89,7 +89,7 @@ impl Store {
     fn write(&self, key: &str, bytes: &[u8]) -> Result<(), BackupError> {
         match &self.medium {
             Medium::Dir(dir) => Ok(files::replace(&dir.join(key), bytes).map_err(FileError::at(&dir.join(key)))?),
-            Medium::Bucket(client) => Ok(client.put_bytes(key, bytes, false).map(drop)?),
+            Medium::Bucket(client) => Ok(client.put_bytes(key, bytes)?),
         }
     }
 }

@@ -13,7 +13,7 @@ use tidegate_config::syntax::names::LANE_NAME;
 use tidegate_config::syntax::reader::{ConfigReader, KeyPath, TableReader};
 use tidegate_config::syntax::table::{Key, Section, changes, key, section};
 use tidegate_config::syntax::units::{DAY, MIB, SECOND, TIB};
-use tidegate_config::syntax::value_types::{Count, FilePath, Flag, OneOf, Optional, Size, Time};
+use tidegate_config::syntax::value_types::{Count, FilePath, OneOf, Optional, Size, Time};
 
 /// Maximum size of an object that S3 accepts in a single PutObject request.
 const OBJECT_BYTES_MAX: u64 = 5 << 30;
@@ -115,10 +115,6 @@ section! {
         /// Completed files are uploaded there and then deleted locally. See docs/reference/sinks.md.
         bucket: Option<String> = None,
             key(Optional(BucketUrl)).example("\"https://s3.eu-central-1.amazonaws.com/plant-events/tidegate\"");
-        /// Whether several cloud processes share this sink through its `bucket`, which then also holds the checkpoint.
-        /// Each commit becomes one object, after `rotate_after` or at most 30 s. The server must support conditional
-        /// writes. See docs/reference/sinks.md.
-        shared: bool = false, key(Flag);
         /// AWS region of the bucket. Most S3-compatible servers accept any value.
         region: String = "us-east-1".into(), key(REGION);
         /// Access key ID for the bucket. If not set, the environment variable AWS_ACCESS_KEY_ID is used.
@@ -280,10 +276,6 @@ fn check_bucket(files: &FilesSink, index: usize, reader: &mut ConfigReader<'_>) 
     if files.bucket.is_some() && (files.keep_for.is_some() || files.max_bytes.is_some()) {
         let text = "would lose the files that keep_for or max_bytes deletes; use the bucket's lifecycle rules instead";
         reader.error(key("bucket"), text);
-    }
-    if files.shared && files.bucket.is_none() {
-        let text = "needs a bucket for its checkpoint; set bucket, or use a database";
-        reader.error(key("shared"), text);
     }
     if files.bucket.is_some() && files.rotate_bytes > OBJECT_BYTES_MAX {
         let text = "is more than the 5 GiB that S3 accepts in one upload; write at most 5GiB, or leave out bucket";

@@ -87,7 +87,7 @@ fn remove_unfinished(dir: &Path) {
         let path = entry.unwrap().path();
         if path.is_dir() {
             remove_unfinished(&path);
-        } else if path.extension().is_some_and(|e| e != "zst" && e != "parquet") {
+        } else if path.extension().is_some_and(|e| e != "parquet") {
             std::fs::remove_file(path).unwrap();
         }
     }

@@ -51,8 +51,7 @@ async fn list(shared: &ApiContext, id: Option<&str>) -> Result<ErasureList, Prob
     let selected: Vec<_> = set.all().iter().filter(|erasure| id.is_none_or(|id| id == erasure.id)).collect();
 
     let is_reached = |sink: &&Sink| match sink {
-        Sink::Files(files) => !files.shared,
-        Sink::Postgres(_) | Sink::ClickHouse(_) => true,
+        Sink::Files(_) | Sink::Postgres(_) | Sink::ClickHouse(_) => true,
         Sink::Mqtt(_) => false,
     };
     let mut places: Vec<_> = config.sinks.iter().filter(is_reached).map(|sink| place_of_sink(sink.name())).collect();

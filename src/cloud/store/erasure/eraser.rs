@@ -71,7 +71,7 @@ struct Eraser {
 pub fn start(tasks: &Tasks, sink: &Sink, lanes: Vec<(&str, LaneLock)>, data_dir: &Path, erasures: &Erasures) {
     let stopping = tasks.stopping().clone();
     let files = match sink {
-        Sink::Files(config) if !config.shared => {
+        Sink::Files(config) => {
             let clean_path = data_dir.join(format!("erased-files-{}", config.name));
             Some(Arc::new(Mutex::new(FileEraser::new(&config.dir, lanes, clean_path, stopping.clone()))))
         }

@@ -329,7 +329,7 @@ impl LaneWriter {
         match position {
             // A database deduplicates rows by Pulsar position. After a failover to a replica, it may lack rows that the
             // checkpoint covers.
-            None if is_redelivery && self.sink.has_keys() => {}
+            None if is_redelivery && self.sink.is_shared() => {}
             None if is_redelivery => {
                 self.metrics.redelivered.inc();
                 return Ok(());
@@ -348,7 +348,7 @@ impl LaneWriter {
                 match self.checkpoint.audit.observe(stream, seq, EventArrival { partition, at_ms, is_redelivery }) {
                     Verdict::New => {}
                     // Detect the redelivery by its position, as for events without a stream.
-                    Verdict::Unchecked if is_redelivery && !self.sink.has_keys() => {
+                    Verdict::Unchecked if is_redelivery && !self.sink.is_shared() => {
                         self.metrics.redelivered.inc();
                         return Ok(());
                     }

@@ -33,7 +33,7 @@ pub const PART: &str = "bucket";
 /// Interval between scans for completed files.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Error from using a bucket. A file stays on the local disk, and other events stay in Pulsar.
+/// Error from using a bucket. A file that was not uploaded stays on the local disk.
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
     #[error("cannot {action} {}: {source}", path.display())]
@@ -49,18 +49,6 @@ pub enum BucketError {
     Trust(#[from] TlsError),
     #[error("a request to {bucket} ({name}) failed: {reason}; nothing is lost, and it will be retried")]
     Request { bucket: String, name: String, reason: String },
-    #[error(
-        "the server of {bucket} lets two writers create the same object (If-None-Match), so processes cannot share \
-         it; use a server with conditional writes, or remove shared from the [[sink]]"
-    )]
-    Unconditional { bucket: String },
-    #[error(
-        "another process has changed the checkpoint in {bucket}, or objects in _checkpoints/ were restored or \
-         deleted; resuming from what is there"
-    )]
-    Changed { bucket: String },
-    #[error("{name} in {bucket} is damaged or from another version; run the version that wrote it, or rename the sink")]
-    Checkpoint { bucket: String, name: String },
 }
 
 /// Background task that uploads the completed files of one sink.
@@ -130,7 +118,7 @@ impl Uploader {
             let (hash, bytes) = digest(&path).map_err(io("read", &path))?;
             let body = || File::open(&path).map_err(io("open", &path));
             let name = file.name.strip_suffix(READY).unwrap_or(&file.name);
-            client.put(&object_key(lane, &day.folder(), name, PARQUET, &hash), &hash, bytes, false, body)?;
+            client.put(&object_key(lane, &day.folder(), name, &hash), &hash, bytes, body)?;
             fs::remove_file(&path).map_err(io("remove", &path))?;
             metrics.uploaded.inc();
         }
@@ -139,9 +127,9 @@ impl Uploader {
 }
 
 /// Returns the key of the file `name` with this SHA-256 `hash`, relative to the bucket's prefix.
-pub fn object_key(lane: &str, folder: &str, name: &str, extension: &str, hash: &[u8]) -> String {
-    let stem = name.strip_suffix(extension).unwrap_or(name);
-    format!("{lane}/{folder}/{stem}-{}{extension}", to_hex(&hash[..6]))
+fn object_key(lane: &str, folder: &str, name: &str, hash: &[u8]) -> String {
+    let stem = name.strip_suffix(PARQUET).unwrap_or(name);
+    format!("{lane}/{folder}/{stem}-{}{PARQUET}", to_hex(&hash[..6]))
 }
 
 /// Returns the SHA-256 hash of a file and its length in bytes.

@@ -5,7 +5,6 @@
 
 mod audit_log;
 pub mod bucket;
-mod bucket_sink;
 pub mod clickhouse;
 mod converted;
 mod file_sink;
@@ -27,7 +26,6 @@ use futures_util::future::{LocalBoxFuture, ready};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use self::bucket::BucketError;
 use self::clickhouse::ClickHouseError;
 pub use self::file_sink::{LaneLock, open as open_files};
 use self::files::FilesError;
@@ -105,8 +103,6 @@ pub enum SinkError {
     #[error(transparent)]
     Files(#[from] FilesError),
     #[error(transparent)]
-    Bucket(#[from] BucketError),
-    #[error(transparent)]
     Postgres(#[from] PostgresError),
     #[error(transparent)]
     ClickHouse(#[from] ClickHouseError),
@@ -121,7 +117,6 @@ impl SinkError {
         matches!(
             self,
             Self::Files(FilesError::Changed { .. })
-                | Self::Bucket(BucketError::Changed { .. })
                 | Self::Postgres(PostgresError::Changed { .. })
                 | Self::ClickHouse(ClickHouseError::Overtaken { .. })
         )
@@ -145,14 +140,10 @@ pub trait LaneSink {
     /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault.
     fn is_local(&self) -> bool;
 
-    /// Returns whether processes divide the lane's partitions among themselves.
+    /// Returns whether the sink is a database. Processes then divide the lane's partitions among themselves, and an
+    /// event that is written again replaces its earlier copy.
     fn is_shared(&self) -> bool {
         !self.is_local()
-    }
-
-    /// Returns whether an event that is written again replaces its earlier copy.
-    fn has_keys(&self) -> bool {
-        self.is_shared()
     }
 
     /// Adds an event to the next commit and returns its size in bytes.
@@ -213,7 +204,6 @@ pub fn open(
     stopping: &CancellationToken,
 ) -> Result<OpenOutcome, SinkError> {
     match sink {
-        Sink::Files(config) if config.shared => Ok(bucket_sink::open(config, &pulsar.subscription, lane, clock)?),
         Sink::Files(config) => open_files(config, lane_lock, lane, clock),
         Sink::Postgres(config) => postgres::open(config, pulsar, lane, clock, runtime, stopping),
         Sink::ClickHouse(config) => clickhouse::open(config, &pulsar.subscription, lane, clock),
@@ -224,24 +214,22 @@ pub fn open(
 /// Returns the last checkpoint of a sink that cannot be opened, if it can still be read, as on a full disk.
 pub fn last_checkpoint(sink: &Sink, lane: &str) -> Option<Checkpoint> {
     match sink {
-        Sink::Files(config) if !config.shared => file_sink::read_checkpoint(&config.dir.join(lane)).ok()?,
-        Sink::Files(_) | Sink::Postgres(_) | Sink::ClickHouse(_) | Sink::Mqtt(_) => None,
+        Sink::Files(config) => file_sink::read_checkpoint(&config.dir.join(lane)).ok()?,
+        Sink::Postgres(_) | Sink::ClickHouse(_) | Sink::Mqtt(_) => None,
     }
 }
 
 /// Returns whether several processes can store one lane in `sink` at the same time.
 pub fn is_shared(sink: &Sink) -> bool {
     match sink {
-        Sink::Files(files) => files.shared,
         Sink::Postgres(_) | Sink::ClickHouse(_) => true,
-        Sink::Mqtt(_) => false,
+        Sink::Files(_) | Sink::Mqtt(_) => false,
     }
 }
 
 /// Returns the maximum time that an event may wait for its commit.
 pub fn commit_after(sink: &Sink) -> Duration {
     match sink {
-        Sink::Files(config) if config.shared => config.rotate_after.min(bucket_sink::COMMIT_AFTER_MAX),
         Sink::Files(config) => config.commit_after,
         Sink::Postgres(config) => config.commit_after,
         Sink::ClickHouse(config) => config.commit_after,

@@ -28,7 +28,7 @@ const CHECKSUM: &str = "x-amz-checksum-sha256";
 /// Maximum number of bytes read from the body of an error response.
 const ERROR_BODY_BYTES_MAX: u64 = 64 << 10;
 
-/// Maximum size of an object that is read, in bytes. A commit has 16 MiB of events, and at most all streams.
+/// Maximum size of an object that is read, in bytes.
 const OBJECT_BYTES_MAX: u64 = 1 << 30;
 
 /// All keys are relative to the prefix of the URL.
@@ -38,7 +38,7 @@ pub struct S3Client {
     /// Empty, or ending in `/`.
     prefix: String,
     key: Credentials,
-    pub url: String,
+    url: String,
 }
 
 impl S3Client {
@@ -58,23 +58,25 @@ impl S3Client {
         Ok(Self { agent, bucket, prefix, key: load_credentials(config)?, url: url.to_owned() })
     }
 
-    /// Uploads a `body` with this SHA-256 `hash` and length. With `is_new`, returns `false` if the object exists.
+    /// Uploads a `body` with this SHA-256 `hash` and length.
     pub fn put<B: AsSendBody>(
         &self,
         key: &str,
         hash: &[u8],
         bytes: u64,
-        is_new: bool,
         body: impl Fn() -> Result<B, BucketError>,
-    ) -> Result<bool, BucketError> {
+    ) -> Result<(), BucketError> {
         let name = format!("{}{key}", self.prefix);
         let sum = STANDARD.encode(hash);
         let send = |sum: Option<&str>| {
-            let headers = sum.map(|sum| (CHECKSUM, sum)).into_iter().chain(is_new.then_some(("if-none-match", "*")));
             let mut action = self.bucket.put_object(Some(&self.key), &name);
-            headers.clone().for_each(|(name, value)| action.headers_mut().insert(name, value));
-            let request = self.agent.put(action.sign(SIGNATURE_VALIDITY).as_str());
-            let request = headers.fold(request, |request, (name, value)| request.header(name, value));
+            if let Some(sum) = sum {
+                action.headers_mut().insert(CHECKSUM, sum);
+            }
+            let mut request = self.agent.put(action.sign(SIGNATURE_VALIDITY).as_str());
+            if let Some(sum) = sum {
+                request = request.header(CHECKSUM, sum);
+            }
             let time = RESPONSE_TIMEOUT + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND);
             request.config().timeout_global(Some(time)).build().send(body()?).map_err(|e| self.error(key, e))
         };
@@ -83,21 +85,17 @@ impl S3Client {
             // Some servers reject headers that they do not support.
             answer = send(None)?;
         }
-        // S3 answers 409 while another conditional write to the key is in flight.
-        if is_new && matches!(answer.status(), StatusCode::PRECONDITION_FAILED | StatusCode::CONFLICT) {
-            return Ok(false);
-        }
         // S3 returns an ETag for every stored object (S3 API, PutObject). A web console returns 200 for any request.
         if self.check(key, Ok(answer))?.headers().contains_key(ETAG) {
-            Ok(true)
+            Ok(())
         } else {
             Err(self.error(key, "the response is not from S3 (is this the URL of the server's web console?)"))
         }
     }
 
     /// Like [`Self::put`], for bytes in memory.
-    pub fn put_bytes(&self, key: &str, bytes: &[u8], is_new: bool) -> Result<bool, BucketError> {
-        self.put(key, digest(&SHA256, bytes).as_ref(), bytes.len() as u64, is_new, || Ok(bytes))
+    pub fn put_bytes(&self, key: &str, bytes: &[u8]) -> Result<(), BucketError> {
+        self.put(key, digest(&SHA256, bytes).as_ref(), bytes.len() as u64, || Ok(bytes))
     }
 
     pub fn get(&self, key: &str) -> Result<Option<Vec<u8>>, BucketError> {
@@ -115,17 +113,6 @@ impl S3Client {
     pub fn delete(&self, key: &str) -> Result<(), BucketError> {
         let url = self.bucket.delete_object(Some(&self.key), &format!("{}{key}", self.prefix)).sign(SIGNATURE_VALIDITY);
         self.check_found(key, self.agent.delete(url.as_str()).call()).map(drop)
-    }
-
-    /// Returns the numbers that follow `start` in the first 1,000 keys that begin with it (S3 API, ListObjectsV2).
-    pub fn list_numbers(&self, start: &str) -> Result<Vec<u64>, BucketError> {
-        let mut action = self.bucket.get_object(Some(&self.key), "");
-        action.query_mut().insert("list-type", "2");
-        action.query_mut().insert("prefix", format!("{}{start}", self.prefix));
-        let mut answer = self.check(start, self.agent.get(action.sign(SIGNATURE_VALIDITY).as_str()).call())?;
-        let text = answer.body_mut().read_to_string().map_err(|e| self.error(start, e))?;
-        let number = |rest: &str| rest.split_once('<')?.0.rsplit_once(start)?.1.parse().ok();
-        Ok(text.split("<Key>").skip(1).filter_map(number).collect())
     }
 
     fn check_found(&self, key: &str, sent: Sent) -> Result<Option<Response<Body>>, BucketError> {

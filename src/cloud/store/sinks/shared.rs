@@ -1,4 +1,4 @@
-//! Keeps a lane's checkpoint in the rows of a table or bucket that several processes write. `[pure]`
+//! Keeps a lane's checkpoint in the rows of a table that several processes write. `[pure]`
 //!
 //! There is one row for each stream, and one named `#N` for the position of partition N. A commit writes the rows that
 //! it changes with a new version, and only if they still have the versions that this process knows. So a former owner
