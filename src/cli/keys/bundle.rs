@@ -2,24 +2,26 @@
 
 use std::path::{Path, PathBuf};
 
+use super::address_check;
 use super::signer::{Signer, SignerArgs};
 use crate::shared::bundle::{self, Changes};
 use crate::shared::embedded;
 use crate::shared::error::CliError;
 use crate::shared::new_key::NewKey;
 use crate::shared::pulsar_args::{ServiceUrlError, service_url};
+use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::{self, OFFLINE_DIR, ROOT_KEYS};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
-use tidegate_fleet::artifact::PublicKey;
+use tidegate_fleet::artifact::{PublicKey, TrustBundle};
 use tidegate_fleet::artifact::bundle::split_address;
 use tidegate_pulsar::wire::Address;
 
 pub(super) const AFTER: &str = "\
 The trust bundle tells joined gateways where the server and the broker are, and which CAs and signing keys to trust.
 This command takes the tenant, the broker's CAs and the controller key from cloud.toml, and keeps all other values.
-It shows each change that no option asked for, and asks before it signs. Run it on the server, or on a copy of its
-configuration directory.
+It tries each new address. It asks before it signs other addresses or CAs, or a change that no option asked for. Run it
+on the server, or on a copy of its configuration directory.
 
   tidegate keys bundle --key root-1.key --address new.example:6651 --address new.example:8900
   tidegate keys bundle --key root-1.key --artifact-key tidegate-pub-ed25519:...
@@ -95,8 +97,31 @@ pub(super) fn run(args: &Args, clock: &Clock) -> Result<String, CliError> {
         }
     }
     let new = signer.draft(&changes)?;
-    signer.confirm("", &asked_for(args, &signer), &new)?;
+    signer.confirm(&plan(&signer, &new), &asked_for(args, &signer), &new)?;
     Ok(signer.save(&new)?.trim_end().to_owned())
+}
+
+/// Describes the changes that can cut gateways off. The text is empty if there are none.
+fn plan(signer: &Signer, new: &TrustBundle) -> String {
+    let Some(previous) = &signer.previous else { return String::new() };
+    let mut changes = address_check::describe_changes(previous, new);
+    if new.cas != previous.cas {
+        changes += "  The CA certificates change.\n";
+    }
+    if changes.is_empty() {
+        return changes;
+    }
+    for certificate in ServerCertificate::all_of(&signer.config) {
+        // Saving the bundle adds its hosts to a certificate that Tidegate has issued.
+        let addresses: &[String] = if certificate.can_be_renewed() { &[] } else { &new.addresses };
+        for problem in bundle::certificate_problems(&certificate, &new.cas, addresses) {
+            changes += &format!("  The bundle MAY BE WRONG: it {problem}\n");
+        }
+    }
+    format!(
+        "This changes how gateways reach the server:\n{changes}After a mistake, they deliver nothing until they have \
+         fetched a corrected bundle from the old address.\n"
+    )
 }
 
 /// Returns the place for the everyday root key, if this server has no bundle and no root key yet.

@@ -1,6 +1,8 @@
 //! `tidegate keys`: creates a private CA, gateway and device certificates, signing keys and outbox encryption keys.
 
 #[cfg(feature = "cloud")]
+mod address_check;
+#[cfg(feature = "cloud")]
 mod bundle;
 mod list;
 #[cfg(feature = "cloud")]

@@ -289,16 +289,23 @@ fn disagreements(config: &CloudConfig, bundle: &TrustBundle) -> Result<Vec<Strin
     if bundle.addresses.iter().all(|address| port_of(address) != Some(listen.port())) {
         found.push(format!("has no address with the port of {key}, which works only if a router forwards the port"));
     }
-    for ServerCertificate { files } in ServerCertificate::all_of(config) {
-        let chain = certificates::read(&files.certificate).unwrap_or_default();
-        let file = files.certificate.display();
-        // The cloud does not start with an unreadable certificate, and says so.
-        let Some(first) = chain.first() else { continue };
-        if !chain.iter().any(|link| bundle.cas.iter().any(|ca| is_issued_by(link, &ca.0))) {
-            found.push(format!("has no CA that issued {file}"));
-        }
-        let uncovered = bundle.addresses.iter().find(|address| !covers(first, address));
-        found.extend(uncovered.map(|address| format!("has the address {address}, which {file} does not name")));
+    for certificate in ServerCertificate::all_of(config) {
+        found.extend(certificate_problems(&certificate, &bundle.cas, &bundle.addresses));
     }
     Ok(found)
+}
+
+/// Returns why gateways would reject `certificate` if their bundle had these values. The bundle is each text's subject.
+pub fn certificate_problems(certificate: &ServerCertificate, cas: &[CaCertificate], addresses: &[String]) -> Vec<String> {
+    let chain = certificates::read(&certificate.files.certificate).unwrap_or_default();
+    let file = certificate.files.certificate.display();
+    let mut found = Vec::new();
+    // The cloud does not start with an unreadable certificate, and says so.
+    let Some(first) = chain.first() else { return found };
+    if !chain.iter().any(|link| cas.iter().any(|ca| is_issued_by(link, &ca.0))) {
+        found.push(format!("has no CA that issued {file}"));
+    }
+    let uncovered = addresses.iter().find(|address| !covers(first, address));
+    found.extend(uncovered.map(|address| format!("has the address {address}, which {file} does not name")));
+    found
 }

@@ -129,6 +129,9 @@ impl Setup {
             // Events flow without these keys.
             Err(e) => eprintln!("tidegate: warning: nothing can be pushed without signing keys: {e}"),
         }
+        if edge.joined.is_some() {
+            signing_keys::use_earlier(&mut cloud, dir);
+        }
         let joins = cloud.join.bundle_file.is_some()
             && standalone_files::delivers_to(
                 &LocalConfig::load(Some(&edge_file), process_env()).map_err(config_error)?,

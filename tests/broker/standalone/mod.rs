@@ -191,6 +191,36 @@ fn standalone_applies_both_config_files_and_environment_overrides() {
 }
 
 #[test]
+fn standalone_renews_after_a_restart_with_the_users_own_files() {
+    let mut workspace = Workspace::new();
+    let metrics = format!("http://127.0.0.1:{}/metrics", workspace.ports[0]);
+    let run_until_renewed = |workspace: &mut Workspace, line: &str, events: u64| {
+        workspace.start(line);
+        workspace.wait("the renewal", |workspace| {
+            let log = workspace.read("err");
+            assert!(!log.contains("responded with 404"), "{log}");
+            web::get(&metrics).call().unwrap().body_mut().read_to_string().unwrap().contains("credentials_renewed 1\n")
+        });
+        workspace.post(21);
+        workspace.wait_audited(events);
+        workspace.stop("-INT");
+    };
+    run_until_renewed(&mut workspace, "standalone", 1);
+    let secret = fs::read(workspace.path("tidegate-data/join.secret")).unwrap();
+
+    // The user's file lacks the keys that the first start has added.
+    let generated = workspace.read("tidegate-data/cloud.toml");
+    let own = generated.split_once("[control]").unwrap().0.replace("$CONFIG_DIR", "tidegate-data");
+    fs::write(workspace.path("own.toml"), &own).unwrap();
+    run_until_renewed(&mut workspace, "standalone --cloud-config own.toml", 2);
+    assert_eq!(workspace.read("own.toml"), own);
+
+    fs::write(workspace.path("tidegate-data/cloud.toml"), &own).unwrap();
+    run_until_renewed(&mut workspace, "standalone", 3);
+    assert_eq!(fs::read(workspace.path("tidegate-data/join.secret")).unwrap(), secret);
+}
+
+#[test]
 fn standalone_explains_busy_port_and_second_instance() {
     let mut workspace = Workspace::new();
     let keys = [("edge", "http"), ("edge", "mqtt"), ("cloud", "broker"), ("cloud", "http")];

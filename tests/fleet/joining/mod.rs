@@ -1,5 +1,6 @@
 //! Gateways that join with a token: set-up, renewal, revocation, clones and forged events.
 
+mod addresses;
 mod boards;
 mod forged;
 mod gateway;

@@ -248,7 +248,7 @@ fn keys_bundle_asks_before_it_signs_what_a_thief_of_the_server_planted() {
         assert!(code == 64 && err.contains(about) && err.contains("nothing was signed"), "{err}");
         assert_eq!(fs::read(server.path("bundle.json")).unwrap(), before);
     };
-    server.succeed(&words("keys bundle --address new.example:6651"));
+    server.succeed(&words("keys bundle --yes --address new.example:6651"));
     fs::copy(thief.path("cloud/controller.key"), server.path("cloud/controller.key")).unwrap();
     asks("keys bundle", "controller keys");
 

@@ -3,7 +3,7 @@
 //! The first pass replaces this gateway's known secrets wherever they occur. The second replaces anything that looks
 //! like a secret.
 
-use regex_lite::Regex;
+use regex_lite::{Captures, Regex};
 
 const REMOVED: &str = "(removed)";
 
@@ -11,7 +11,7 @@ const REMOVED: &str = "(removed)";
 /// only [`PATTERNS`] can redact them.
 const KNOWN_MIN: usize = 6;
 
-/// Regular expressions that match likely secrets, each with its replacement.
+/// Regular expressions that match likely secrets, each with its replacement. A match of the group `prose` stays.
 const PATTERNS: [(&str, &str); 8] = [
     // Private keys in PEM format.
     (r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\z)", REMOVED),
@@ -32,6 +32,8 @@ const PATTERNS: [(&str, &str); 8] = [
             r#"(?i)((?:password|passwd|passphrase|secret|token|api[_-]?key|access[_-]?key|private[_-]?key|"#,
             r#"credentials?|token_sha256)["']?\s*[=:]\s*\[?\s*|--(?:password|token|secret|api-key)[= ])"#,
             r#"("[^"\n]*"|'[^'\n]*'|[^\s,;"'\]}]+)"#,
+            // These colons assign nothing. One follows the module of a log line, and one comes before an error's cause.
+            r"|(?P<prose>\btidegate\w*(?:::\w+)+: |\b(?:renew the credentials|(?:requires a|a valid) token): )",
         ),
         "${1}(removed)",
     ),
@@ -59,8 +61,16 @@ impl Redactor {
 
     pub fn redact(&self, text: &str) -> String {
         let known = self.known.iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), REMOVED));
-        self.patterns.iter().fold(known, |text, (look, left)| look.replace_all(&text, *left).into_owned())
+        self.patterns.iter().fold(known, |text, (pattern, template)| {
+            pattern.replace_all(&text, |found: &Captures<'_>| replacement(found, template)).into_owned()
+        })
     }
+}
+
+fn replacement(found: &Captures<'_>, template: &str) -> String {
+    let mut text = String::new();
+    found.expand(if found.name("prose").is_some() { "${0}" } else { template }, &mut text);
+    text
 }
 
 #[cfg(test)]
@@ -91,6 +101,16 @@ mod tests {
             ),
         ] {
             assert_eq!(scrub.redact(text), clean);
+        }
+    }
+
+    #[test]
+    fn log_line_keeps_its_words_and_loses_its_secrets() {
+        let redactor = Redactor::new([]);
+        for start in ["INFO tidegate_common::security::local_token:", "cannot renew the credentials:"] {
+            let line = format!("{start} created the local token file");
+            assert_eq!(redactor.redact(&line), line);
+            assert_eq!(redactor.redact(&format!("{start} token: s3cret")), format!("{start} token: (removed)"));
         }
     }
 }
