@@ -7,9 +7,11 @@ use serde_json::{Value, json};
 use tidegate_common::event::Timestamp;
 
 use super::oracle::{self, Verdict, require};
-use super::schedule::{GatewayStep, ServerStep, Step};
-use super::truth::{DAY_MS, Device, HOUR_MS, Reading, Rollout, Truth, max_batch_of, name_of, version_of};
-use super::world::{BACKUP_INTERVAL, Machine, RELEASE_VARIABLE, World, copy_dir};
+use super::schedule::{Artifact, GatewayStep, ServerStep, Step, WrongClock};
+use super::truth::{
+    DAY_MS, Device, HOUR_MS, MINUTE_MS, Reading, Rollout, Truth, WINDOW_MS, max_batch_of, name_of, version_of,
+};
+use super::world::{BACKUP_INTERVAL, MODEL, Machine, RELEASE_VARIABLE, World, copy_dir};
 use crate::support::binary;
 use crate::support::process::program;
 
@@ -20,6 +22,8 @@ const TICK: Duration = Duration::from_secs(15);
 const SETTLE_MS_MAX: i64 = HOUR_MS / 2;
 /// After this time, all windows have ended, and no rollout waits for a gateway that is away.
 const PAUSE: Duration = Duration::from_secs(30 * 60);
+/// A gateway whose clock looks right waits for the true time only if its backlog is five minutes old.
+const OUTAGE: Duration = Duration::from_secs(6 * 60);
 
 const RULES: &str = r#"
 [[alert]]
@@ -103,6 +107,9 @@ impl Scenario {
         }
         self.truth.apply(step, &(begun_ms..self.world.now_ms()));
         self.post_everywhere();
+        if matches!(step, Step::Gateway(_, GatewayStep::BootOffline(_))) {
+            self.skip_when_idle(OUTAGE);
+        }
         self.settle();
     }
 
@@ -131,6 +138,7 @@ impl Scenario {
                 let file = world.file("document.toml", &document);
                 self.roll_out(&format!("config push {file} --yes"), None);
             }
+            ServerStep::RestoreDuring(artifact) => self.restore_server_during(artifact),
             ServerStep::Upgrade => {
                 let version = self.publish_release("");
                 self.roll_out(&format!("release rollout {version}"), None);
@@ -153,7 +161,25 @@ impl Scenario {
                 machine.kill();
                 machine.start();
             }
-            GatewayStep::BootIn1970 => self.boot_in_1970(index),
+            GatewayStep::Boot(clock) => {
+                self.reboot(index, clock);
+                // A known gap: a time that looks right is sent at once, and stays.
+                if matches!(clock, WrongClock::Stale | WrongClock::Ahead) {
+                    self.wait_until(|world, _| oracle::shows_wrong_clock(world, index));
+                }
+            }
+            GatewayStep::BootOffline(clock) => {
+                machine.link.close();
+                self.reboot(index, clock);
+            }
+            GatewayStep::SynchronizeClock => {
+                machine.time.synchronize();
+                // The next readings must be later than the corrected ones, whatever error those have.
+                self.skip_when_idle(TICK);
+            }
+            GatewayStep::SwitchOn if self.truth.plant.gateways[index].has_wrong_clock() => {
+                self.reboot(index, WrongClock::Unset);
+            }
             GatewayStep::SwitchOff => machine.kill(),
             GatewayStep::SwitchOn => machine.boot(),
             GatewayStep::FillDisk => machine.disk.fill(),
@@ -197,20 +223,26 @@ impl Scenario {
         if victim.is_none() && plant.members().any(|index| !plant.delivers(index)) {
             self.pause();
         }
+        self.start_rollout(command, victim);
+    }
+
+    fn start_rollout(&mut self, command: &str, victim: Option<usize>) {
         let target = victim.map_or_else(|| "--all".to_owned(), |index| format!("--gateway {}", name_of(index)));
         let id = format!("step-{}", self.steps);
         self.world.command(&format!("{command} {target} --id {id} --waves 100% --soak 0s"));
         self.truth.last_rollout = Some(Rollout { id, is_good: victim.is_none() });
     }
 
-    fn boot_in_1970(&mut self, index: usize) {
-        let machine = &mut self.world.machines[index];
-        machine.kill();
-        machine.time.reboot();
-        machine.time.set_clock(HOUR_MS);
-        machine.start();
-        self.wait_until(|world, _| oracle::shows_problem(world, index, "clock-wrong"));
-        self.world.machines[index].time.synchronize();
+    fn reboot(&mut self, index: usize, clock: WrongClock) {
+        self.world.machines[index].kill();
+        let cut_ms = self.world.now_ms();
+        self.skip_when_idle(if clock == WrongClock::Stale { OUTAGE } else { TICK });
+        self.world.machines[index].boot_at(match clock {
+            WrongClock::Unset => 0,
+            WrongClock::Stale => cut_ms,
+            WrongClock::Behind => cut_ms - 40 * DAY_MS,
+            WrongClock::Ahead => cut_ms + 400 * DAY_MS,
+        });
     }
 
     /// The copy has a backlog, which both machines deliver.
@@ -247,6 +279,47 @@ impl Scenario {
     fn restore_server_without(&mut self, away: usize) {
         // The lost events are then only those below, and no summary is among them.
         self.pause();
+        self.keep_next_backup();
+
+        let first_reading = self.truth.readings.len();
+        for machine in self.delivering() {
+            self.post(machine, machine, Device::Freezer);
+        }
+        self.wait_until(|world, truth| oracle::has_stored(world, first_reading..truth.readings.len()));
+        self.world.machines[away].link.close();
+        for reading in &mut self.truth.readings[first_reading..] {
+            reading.is_forgotten = reading.machine == away;
+        }
+        self.restore_kept_backup();
+    }
+
+    fn restore_server_during(&mut self, artifact: Artifact) {
+        let command = match artifact {
+            Artifact::Release => format!("release rollout {}", self.publish_release("")),
+            Artifact::Model => {
+                let version = (self.truth.plant.models + 1).to_string();
+                self.world.command(&format!("model publish {MODEL} {}", self.world.file("limits.json", &version)));
+                format!("model rollout {MODEL} {version}")
+            }
+        };
+        self.pause();
+        // One gateway holds the rollout up until the backup is made. The others get as far as they can.
+        let delivering = self.delivering();
+        let slow = delivering[self.steps % delivering.len()];
+        self.world.machines[slow].link.silence(true);
+        self.start_rollout(&command, None);
+        self.keep_next_backup();
+        self.world.machines[slow].link.silence(false);
+        self.wait_until(oracle::check_rollout);
+        self.restore_kept_backup();
+    }
+
+    fn delivering(&self) -> Vec<usize> {
+        self.truth.plant.members().filter(|machine| self.truth.plant.delivers(*machine)).collect()
+    }
+
+    /// Waits for a backup of all that has happened so far, and sets a copy aside.
+    fn keep_next_backup(&mut self) {
         let now_ms = self.world.now_ms();
         self.skip_when_idle(BACKUP_INTERVAL);
         self.wait_until(|world, _| {
@@ -257,18 +330,10 @@ impl Scenario {
         self.world.server.kill9();
         copy_dir(&backup, &old_backup);
         self.world.server.process.restart();
+    }
 
-        let first_reading = self.truth.readings.len();
-        let delivering: Vec<usize> = self.truth.plant.members().filter(|at| self.truth.plant.delivers(*at)).collect();
-        for machine in delivering {
-            self.post(machine, machine, Device::Freezer);
-        }
-        self.wait_until(|world, truth| oracle::has_stored(world, first_reading..truth.readings.len()));
-        self.world.machines[away].link.close();
-        for reading in &mut self.truth.readings[first_reading..] {
-            reading.is_forgotten = reading.machine == away;
-        }
-
+    fn restore_kept_backup(&mut self) {
+        let [backup, old_backup] = ["backup", "old-backup"].map(|name| self.world.path(name));
         self.world.server.kill9();
         fs::remove_dir_all(&backup).unwrap();
         fs::rename(old_backup, backup).unwrap();
@@ -291,14 +356,23 @@ impl Scenario {
         let id = self.truth.readings.len();
         let magnitude = 1 + id as i64 * 37 % 101;
         let value = if device == Device::Pump || state.is_freezer_warm { magnitude } else { -magnitude };
+        let has_own_time = !state.has_wrong_clock();
+        // The window and the day of a corrected time must be certain.
+        while !has_own_time && !(MINUTE_MS / 6..WINDOW_MS - MINUTE_MS / 2).contains(&(self.world.now_ms() % WINDOW_MS))
+        {
+            self.skip_when_idle(TICK);
+        }
         // No two readings have the same time, so their order in a chart is certain.
         let time_ms = self.world.now_ms().max(self.truth.readings.last().map_or(0, |last| last.time_ms + 1));
         let notifications_before = self.world.receiver.bodies().len();
-        let event = json!({
+        let mut event = json!({
             "specversion": "1.0", "id": id.to_string(), "source": "/plant", "type": "reading", "subject": device.name(),
-            "time": Timestamp::from_unix_ms(time_ms), "data": { "value": value },
+            "data": { "value": value },
         });
-        if !self.world.machines[machine].post(&event) {
+        if has_own_time {
+            event["time"] = json!(Timestamp::from_unix_ms(time_ms));
+        }
+        if !self.world.machines[machine].send(&event) {
             return assert!(state.is_disk_full, "{} refuses a reading, although it has room", name_of(machine));
         }
         self.truth.readings.push(Reading {
@@ -307,6 +381,7 @@ impl Scenario {
             device,
             value,
             time_ms,
+            has_own_time,
             acknowledged_ms: self.world.now_ms(),
             notifications_before,
             is_settled: false,

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::truth::{Plant, ServerState};
+use super::truth::{ClockState, Plant, ServerState};
 use crate::support::random::Random;
 
 const FIVE_YEARS: Duration = Duration::from_secs(1826 * 86_400);
@@ -37,6 +37,26 @@ pub enum ServerStep {
     Upgrade,
     /// Has the key's name in `tidegate keys rotate`.
     Rotate(&'static str),
+    /// Restores the server from a backup that was made during a rollout, which the gateways have finished since.
+    RestoreDuring(Artifact),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Artifact {
+    Model,
+    Release,
+}
+
+/// The time with which a machine boots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WrongClock {
+    /// 1970, as without a battery.
+    Unset,
+    /// The time at which the power failed, which looks right.
+    Stale,
+    /// A time that the gateway has already seen pass.
+    Behind,
+    Ahead,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,9 +69,13 @@ pub enum GatewayStep {
     SilenceLink,
     RepairLink,
     Kill,
-    /// Boots with an unset clock, which a time service corrects later.
-    BootIn1970,
+    /// Boots without a time service. Its devices then send over MQTT, and leave the time to the gateway.
+    Boot(WrongClock),
+    /// Boots in the same way after the whole site has lost power. The link stays down, and the freezer is warm.
+    BootOffline(WrongClock),
+    SynchronizeClock,
     SwitchOff,
+    /// A machine without a time service boots in 1970.
     SwitchOn,
     FillDisk,
     FreeDisk,
@@ -71,7 +95,7 @@ enum Card {
     Gateway(GatewayStep),
 }
 
-const CHANGES: [Card; 22] = [
+const CHANGES: [Card; 21] = [
     Card::Server(ServerStep::Kill),
     Card::Server(ServerStep::SwitchOff),
     Card::Server(ServerStep::FillDisk),
@@ -86,7 +110,6 @@ const CHANGES: [Card; 22] = [
     Card::Gateway(GatewayStep::CutLink),
     Card::Gateway(GatewayStep::SilenceLink),
     Card::Gateway(GatewayStep::Kill),
-    Card::Gateway(GatewayStep::BootIn1970),
     Card::Gateway(GatewayStep::SwitchOff),
     Card::Gateway(GatewayStep::FillDisk),
     Card::Gateway(GatewayStep::PushBadDocument),
@@ -96,11 +119,15 @@ const CHANGES: [Card; 22] = [
     Card::Gateway(GatewayStep::MissRestore),
 ];
 
-/// One card for each fault of [`CHANGES`], so every deck leaves a healthy fleet.
-const REPAIRS: [Card; 8] = [
+/// One card for each fault of [`CHANGES`] and [`draw_variants`], so every deck leaves a healthy fleet.
+const REPAIRS: [Card; 12] = [
     Card::Server(ServerStep::SwitchOn),
     Card::Server(ServerStep::FreeDisk),
+    Card::Gateway(GatewayStep::SynchronizeClock),
+    Card::Gateway(GatewayStep::SynchronizeClock),
     Card::Gateway(GatewayStep::CoolFreezer),
+    Card::Gateway(GatewayStep::CoolFreezer),
+    Card::Gateway(GatewayStep::RepairLink),
     Card::Gateway(GatewayStep::RepairLink),
     Card::Gateway(GatewayStep::RepairLink),
     Card::Gateway(GatewayStep::RepairLink),
@@ -115,17 +142,14 @@ pub fn draw(seed: u64, decks: u64) -> Vec<Step> {
     let mut plant = Plant::new();
     let mut steps = Vec::new();
     for _ in 0..decks {
-        let mut deck = [&CHANGES[..], &REPAIRS, &[Card::Wait; WAITS_PER_DECK]].concat();
+        let mut deck = [&CHANGES[..], &draw_variants(&mut random), &REPAIRS, &[Card::Wait; WAITS_PER_DECK]].concat();
         shuffle(&mut deck, &mut random);
         while !deck.is_empty() {
             let index = deck.iter().position(|card| can_play(*card, &plant)).expect("each fault has its repair");
             let step = match deck.remove(index) {
                 Card::Wait => Step::Wait(waits.pop().unwrap()),
                 Card::Server(step) => Step::Server(step),
-                Card::Gateway(step) => {
-                    let targets = targets(step, &plant);
-                    Step::Gateway(targets[random.below(targets.len() as u64) as usize], step)
-                }
+                Card::Gateway(step) => Step::Gateway(choose(&targets(step, &plant), &mut random), step),
             };
             plant.apply(step);
             steps.push(step);
@@ -133,6 +157,20 @@ pub fn draw(seed: u64, decks: u64) -> Vec<Step> {
     }
     steps.extend(waits.into_iter().map(Step::Wait));
     steps
+}
+
+/// Returns the changes of which a deck has only one variant.
+fn draw_variants(random: &mut Random) -> [Card; 3] {
+    let clocks = [WrongClock::Unset, WrongClock::Unset, WrongClock::Stale, WrongClock::Behind, WrongClock::Ahead];
+    [
+        Card::Gateway(GatewayStep::Boot(choose(&clocks, random))),
+        Card::Gateway(GatewayStep::BootOffline(choose(&clocks, random))),
+        Card::Server(ServerStep::RestoreDuring(choose(&[Artifact::Model, Artifact::Release], random))),
+    ]
+}
+
+fn choose<T: Copy>(choices: &[T], random: &mut Random) -> T {
+    choices[random.below(choices.len() as u64) as usize]
 }
 
 /// Divides the five years into `count` waits.
@@ -159,7 +197,7 @@ fn can_play(card: Card, plant: &Plant) -> bool {
             plant.server == ServerState::Healthy
         }
         // A gateway with a full disk may refuse a change, and the oracle could not tell what it should run.
-        Card::Server(ServerStep::Push | ServerStep::Upgrade) => {
+        Card::Server(ServerStep::Push | ServerStep::Upgrade | ServerStep::RestoreDuring(_)) => {
             let has_room = plant.members().all(|index| !plant.gateways[index].is_disk_full);
             has_room && plant.members().any(|index| plant.delivers(index))
         }
@@ -172,21 +210,27 @@ fn targets(step: GatewayStep, plant: &Plant) -> Vec<usize> {
     let is_target = |index: &usize| {
         let gateway = &plant.gateways[*index];
         let delivers = plant.delivers(*index);
+        let can_boot = gateway.is_on && !gateway.has_wrong_clock();
+        let needs_no_repair = delivers && !gateway.is_freezer_warm && !gateway.has_wrong_clock();
         match step {
             GatewayStep::WarmFreezer => !gateway.is_freezer_warm,
             GatewayStep::CoolFreezer => gateway.is_freezer_warm,
             GatewayStep::CutLink | GatewayStep::SilenceLink => gateway.has_link,
             GatewayStep::RepairLink => !gateway.has_link,
-            GatewayStep::Kill | GatewayStep::SwitchOff => gateway.is_on,
+            GatewayStep::Kill => gateway.is_on,
+            // Nobody could tell the times of this boot's readings afterward. `tests/clocks` covers that.
+            GatewayStep::SwitchOff => gateway.is_on && gateway.clock != ClockState::Uncorrected,
+            GatewayStep::Boot(_) => can_boot && delivers,
+            GatewayStep::BootOffline(_) => can_boot && gateway.has_link && !gateway.is_freezer_warm,
+            GatewayStep::SynchronizeClock => gateway.is_on && gateway.has_wrong_clock(),
             GatewayStep::SwitchOn => !gateway.is_on,
             GatewayStep::FreeDisk => gateway.is_disk_full,
-            GatewayStep::BootIn1970
-            | GatewayStep::FillDisk
+            GatewayStep::FillDisk
             | GatewayStep::PushBadDocument
             | GatewayStep::RollOutBadRelease
             | GatewayStep::MissRestore => delivers,
-            GatewayStep::Clone => delivers && !gateway.is_freezer_warm && members < GATEWAYS_MAX,
-            GatewayStep::Remove => delivers && !gateway.is_freezer_warm && members > GATEWAYS_MIN,
+            GatewayStep::Clone => needs_no_repair && members < GATEWAYS_MAX,
+            GatewayStep::Remove => needs_no_repair && members > GATEWAYS_MIN,
         }
     };
     plant.members().filter(is_target).collect()

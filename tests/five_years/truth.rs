@@ -1,10 +1,11 @@
 //! The facts that the test knows because it has caused them. Nothing here comes from Tidegate's code or its answers,
 //! except for which readings were acknowledged.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::schedule::{GatewayStep, ServerStep, Step};
+use super::schedule::{Artifact, GatewayStep, ServerStep, Step};
 
 pub const MINUTE_MS: i64 = 60_000;
 pub const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -15,6 +16,8 @@ pub const WINDOW_MS: i64 = 15 * MINUTE_MS;
 const KEPT_MS: i64 = 6 * DAY_MS;
 /// A server that was off warns of a jump of its clock for a week of running time. This is a day more.
 const CLOCK_WARNING: Duration = Duration::from_secs(8 * 86_400);
+/// A time that a gateway has corrected is this close to the true one.
+const CORRECTION_ERROR_MS_MAX: i64 = 2000;
 const FIRST_GATEWAYS: usize = 3;
 
 /// The condition of all machines. It follows from the steps alone.
@@ -29,6 +32,17 @@ pub struct Plant {
     pub releases: u64,
     /// The number of the last good one.
     pub good_release: Option<u64>,
+    /// The number of the model's versions so far. Each has its number as its content.
+    pub models: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClockState {
+    Synchronized,
+    /// The clock is wrong, and the gateway may not have heard the true time since it has booted.
+    Uncorrected,
+    /// The clock is wrong, but the server could tell the gateway by how much.
+    Corrected,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +59,7 @@ pub struct GatewayState {
     pub has_link: bool,
     pub is_disk_full: bool,
     pub is_freezer_warm: bool,
+    pub clock: ClockState,
     /// Whether it has been away ever since the server was restored.
     pub has_missed_restore: bool,
 }
@@ -58,6 +73,8 @@ pub struct Truth {
     pub absences: Periods,
     pub full_disks: Periods,
     pub last_rollout: Option<Rollout>,
+    /// The machine from which each clone has its card.
+    originals: BTreeMap<usize, usize>,
 }
 
 #[derive(Clone, Debug)]
@@ -68,6 +85,8 @@ pub struct Reading {
     pub device: Device,
     pub value: i64,
     pub time_ms: i64,
+    /// Whether the device has sent `time_ms`. Otherwise the reading has its time from a gateway with a wrong clock.
+    pub has_own_time: bool,
     pub acknowledged_ms: i64,
     /// The number of notifications that had arrived before it was sent.
     pub notifications_before: usize,
@@ -117,6 +136,7 @@ impl Plant {
             documents: 0,
             releases: 0,
             good_release: None,
+            models: 0,
         }
     }
 
@@ -139,15 +159,25 @@ impl Plant {
             Step::Server(ServerStep::FillDisk) => self.server = ServerState::DiskFull,
             Step::Server(ServerStep::SwitchOn | ServerStep::FreeDisk) => self.server = ServerState::Healthy,
             Step::Server(ServerStep::Push) => self.documents += 1,
-            Step::Server(ServerStep::Upgrade) => {
+            Step::Server(ServerStep::RestoreDuring(Artifact::Model)) => self.models += 1,
+            Step::Server(ServerStep::Upgrade | ServerStep::RestoreDuring(Artifact::Release)) => {
                 self.releases += 1;
                 self.good_release = Some(self.releases);
             }
             Step::Gateway(machine, step) => self.apply_to_gateway(machine, step),
         }
-        for gateway in &mut self.gateways {
-            if self.server != ServerState::Off && !gateway.is_away() {
+        let is_restore =
+            matches!(step, Step::Server(ServerStep::RestoreDuring(_)) | Step::Gateway(_, GatewayStep::MissRestore));
+        for machine in 0..self.gateways.len() {
+            let delivers = self.delivers(machine);
+            let gateway = &mut self.gateways[machine];
+            if gateway.is_away() {
+                gateway.has_missed_restore |= is_restore;
+            } else if self.server != ServerState::Off {
                 gateway.has_missed_restore = false;
+            }
+            if delivers && gateway.has_wrong_clock() {
+                gateway.clock = ClockState::Corrected;
             }
         }
     }
@@ -155,13 +185,25 @@ impl Plant {
     fn apply_to_gateway(&mut self, machine: usize, step: GatewayStep) {
         let gateway = &mut self.gateways[machine];
         match step {
-            GatewayStep::Kill | GatewayStep::BootIn1970 | GatewayStep::PushBadDocument => {}
+            GatewayStep::Kill | GatewayStep::PushBadDocument => {}
+            GatewayStep::Boot(_) => gateway.clock = ClockState::Uncorrected,
+            GatewayStep::BootOffline(_) => {
+                gateway.clock = ClockState::Uncorrected;
+                gateway.has_link = false;
+                gateway.is_freezer_warm = true;
+            }
+            GatewayStep::SynchronizeClock => gateway.clock = ClockState::Synchronized,
             GatewayStep::WarmFreezer => gateway.is_freezer_warm = true,
             GatewayStep::CoolFreezer => gateway.is_freezer_warm = false,
-            GatewayStep::CutLink | GatewayStep::SilenceLink => gateway.has_link = false,
+            GatewayStep::CutLink | GatewayStep::SilenceLink | GatewayStep::MissRestore => gateway.has_link = false,
             GatewayStep::RepairLink => gateway.has_link = true,
             GatewayStep::SwitchOff => gateway.is_on = false,
-            GatewayStep::SwitchOn => gateway.is_on = true,
+            GatewayStep::SwitchOn => {
+                gateway.is_on = true;
+                if gateway.has_wrong_clock() {
+                    gateway.clock = ClockState::Uncorrected;
+                }
+            }
             GatewayStep::FillDisk => gateway.is_disk_full = true,
             GatewayStep::FreeDisk => gateway.is_disk_full = false,
             GatewayStep::RollOutBadRelease => self.releases += 1,
@@ -169,12 +211,6 @@ impl Plant {
             GatewayStep::Remove => {
                 gateway.is_member = false;
                 gateway.is_on = false;
-            }
-            GatewayStep::MissRestore => {
-                gateway.has_link = false;
-                for gateway in &mut self.gateways {
-                    gateway.has_missed_restore = gateway.is_away();
-                }
             }
         }
     }
@@ -187,8 +223,13 @@ impl GatewayState {
         has_link: true,
         is_disk_full: false,
         is_freezer_warm: false,
+        clock: ClockState::Synchronized,
         has_missed_restore: false,
     };
+
+    pub fn has_wrong_clock(&self) -> bool {
+        self.clock != ClockState::Synchronized
+    }
 
     pub fn is_away(&self) -> bool {
         !self.is_on || !self.has_link
@@ -204,11 +245,15 @@ impl Truth {
             absences: Periods::default(),
             full_disks: Periods::default(),
             last_rollout: None,
+            originals: BTreeMap::new(),
         }
     }
 
     /// Notes a step whose action has lasted `during_ms`. Its faults begin with the end of that, and end with the start.
     pub fn apply(&mut self, step: Step, during_ms: &Range<i64>) {
+        if let Step::Gateway(original, GatewayStep::Clone) = step {
+            self.originals.insert(self.plant.gateways.len(), original);
+        }
         self.plant.apply(step);
         for (machine, gateway) in self.plant.gateways.iter().enumerate() {
             self.absences.update(machine, gateway.is_away(), during_ms);
@@ -230,6 +275,16 @@ impl Truth {
         }
     }
 
+    /// Returns how many raw events may have expired on a machine's card: those that it had while it was full.
+    pub fn expired_max(&self, machine: usize) -> u64 {
+        let lineage: Vec<usize> =
+            std::iter::successors(Some(machine), |clone| self.originals.get(clone).copied()).collect();
+        let full_disks = self.full_disks.0.iter().filter(|(of, _)| lineage.contains(of));
+        let Some(freed_ms) = full_disks.map(|(_, span)| span.end).max() else { return 0 };
+        let raw = lineage.iter().flat_map(|machine| self.readings_of(*machine, Device::Pump));
+        raw.filter(|reading| reading.time_ms <= freed_ms).count() as u64
+    }
+
     pub fn readings_of(&self, gateway: usize, device: Device) -> impl Iterator<Item = &Reading> {
         self.readings.iter().filter(move |reading| reading.gateway == gateway && reading.device == device)
     }
@@ -238,6 +293,15 @@ impl Truth {
 impl Reading {
     pub fn is_warm(&self) -> bool {
         self.device == Device::Freezer && self.value > 0
+    }
+
+    /// Returns how far the time that Tidegate shows may be from `time_ms`.
+    pub fn error_ms_max(&self) -> i64 {
+        if self.has_own_time { 0 } else { self.acknowledged_ms - self.time_ms + CORRECTION_ERROR_MS_MAX }
+    }
+
+    pub fn is_at(&self, time_ms: i64) -> bool {
+        (time_ms - self.time_ms).abs() <= self.error_ms_max()
     }
 
     pub fn window_ms(&self) -> Range<i64> {

@@ -317,7 +317,7 @@ fn binary(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-fn variable(mut n: usize) -> Vec<u8> {
+pub fn variable(mut n: usize) -> Vec<u8> {
     let mut out = Vec::new();
     loop {
         let more = u8::from(n > 0x7F) << 7;

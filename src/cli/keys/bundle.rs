@@ -13,8 +13,8 @@ use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::{self, OFFLINE_DIR, ROOT_KEYS};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
-use tidegate_fleet::artifact::{PublicKey, TrustBundle};
 use tidegate_fleet::artifact::bundle::split_address;
+use tidegate_fleet::artifact::{PublicKey, TrustBundle};
 use tidegate_pulsar::wire::Address;
 
 pub(super) const AFTER: &str = "\

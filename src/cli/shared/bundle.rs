@@ -296,7 +296,11 @@ fn disagreements(config: &CloudConfig, bundle: &TrustBundle) -> Result<Vec<Strin
 }
 
 /// Returns why gateways would reject `certificate` if their bundle had these values. The bundle is each text's subject.
-pub fn certificate_problems(certificate: &ServerCertificate, cas: &[CaCertificate], addresses: &[String]) -> Vec<String> {
+pub fn certificate_problems(
+    certificate: &ServerCertificate,
+    cas: &[CaCertificate],
+    addresses: &[String],
+) -> Vec<String> {
     let chain = certificates::read(&certificate.files.certificate).unwrap_or_default();
     let file = certificate.files.certificate.display();
     let mut found = Vec::new();

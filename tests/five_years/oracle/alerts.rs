@@ -4,7 +4,7 @@ use serde_json::Value;
 use tidegate_api::alerts::{Alert, AlertsView, State};
 use tidegate_common::event::Timestamp;
 
-use super::{Verdict, require};
+use super::{CLOCK_WRONG, Verdict, require};
 use crate::five_years::truth::{Device, MINUTE_MS, Reading, Truth, name_of};
 use crate::five_years::world::World;
 
@@ -44,6 +44,11 @@ impl OpenAlerts {
         self.find(WARM, machine).is_some()
     }
 
+    fn problems_of(&self, machine: usize) -> impl Iterator<Item = &Alert> {
+        let firing = self.0.iter().filter(|alert| alert.key.rule == UNHEALTHY && alert.state == State::Firing);
+        firing.filter(move |alert| alert.key.gateway == name_of(machine))
+    }
+
     fn is_firing(&self, rule: &str, machine: usize) -> bool {
         self.find(rule, machine).is_some_and(|alert| alert.state == State::Firing)
     }
@@ -60,6 +65,7 @@ pub fn check_open_alerts(world: &World, truth: &Truth, begun_ms: i64) -> Result<
     for alert in &alerts.0 {
         let machine = truth.plant.members().find(|machine| name_of(*machine) == alert.key.gateway);
         let may_be_open = machine.is_some_and(|machine| match alert.key.rule.as_str() {
+            UNHEALTHY if is_about_clock(alert) && truth.plant.gateways[machine].has_wrong_clock() => true,
             OFFLINE | UNHEALTHY => !truth.plant.delivers(machine),
             // These have checks of their own.
             WARM | "audit-gap" => true,
@@ -77,12 +83,19 @@ pub fn check_open_alerts(world: &World, truth: &Truth, begun_ms: i64) -> Result<
             let seems_current = alerts.find(WARM, machine).is_some_and(|alert| alert.stale_since_ms.is_none());
             require(!seems_current, || format!("{name} is away, but its alert does not show its age"))?;
         } else if gateway.is_disk_full {
-            let is_raised = is_offline || alerts.is_firing(UNHEALTHY, machine);
+            let is_raised = is_offline || alerts.problems_of(machine).any(|alert| !is_about_clock(alert));
             require(is_raised, || format!("false ok: the disk of {name} is full, but no alert fires"))?;
+        } else if gateway.has_wrong_clock() {
+            let is_raised = alerts.problems_of(machine).any(is_about_clock);
+            require(is_raised, || format!("false ok: the clock of {name} is wrong, but no alert fires"))?;
         }
         check_freezer(truth, machine, begun_ms, alerts.is_warm(machine))?;
     }
     Ok(alerts)
+}
+
+fn is_about_clock(alert: &Alert) -> bool {
+    alert.key.series.starts_with(CLOCK_WRONG)
 }
 
 /// The alert must agree with the last reading that is due, or with a later one.
@@ -111,7 +124,8 @@ pub fn check_notifications(world: &World, truth: &Truth, begun_ms: i64, alerts: 
             // Episodes that follow each other closely, or that arrive together, share their notifications.
             let last_before = of_freezer.iter().rposition(|sent| sent.message < start.notifications_before);
             let is_notified = of_freezer[last_before.unwrap_or(0)..].iter().any(|sent| {
-                sent.since_ms <= start.acknowledged_ms && sent.until_ms.is_none_or(|until_ms| until_ms >= start.time_ms)
+                let has_begun = sent.since_ms <= start.acknowledged_ms || start.is_at(sent.since_ms);
+                has_begun && sent.until_ms.is_none_or(|until_ms| until_ms >= start.time_ms - start.error_ms_max())
             });
             require(is_notified, || format!("false ok: nobody was told of the episode that began with {start:?}"))?;
         }
@@ -134,8 +148,9 @@ pub fn assert_notifications_are_true(world: &World, truth: &Truth) {
             continue;
         };
         let change_at = |time_ms: i64| {
-            changes(truth, machine)
-                .find(|change| (change.time_ms - 1000..change.acknowledged_ms + 1000).contains(&time_ms))
+            changes(truth, machine).find(|change| {
+                change.is_at(time_ms) || (change.time_ms - 1000..change.acknowledged_ms + 1000).contains(&time_ms)
+            })
         };
         if sent.rule == WARM {
             assert!(change_at(sent.since_ms).is_some(), "no freezer became warm at the start of {sent:?}");

@@ -18,9 +18,15 @@ pub fn check_full_server(world: &World) -> Verdict {
 /// Returns the audit once it is current, and could include all readings that are due.
 pub fn read(world: &World, truth: &Truth, begun_ms: i64) -> Result<AuditResponse, String> {
     let audit: AuditResponse = world.get(PATH)?;
-    let Counters { reported_lost, accepted, order_violations, unchecked, .. } = audit.totals.counters;
+    let Counters { reported_lost, accepted, expired, order_violations, unchecked, .. } = audit.totals.counters;
     assert!(audit.forged.is_empty(), "events of the fleet count as forged: {:?}", audit.forged);
     assert_eq!([reported_lost, accepted, order_violations, unchecked], [0; 4], "{audit:?}");
+    for stream in &audit.streams {
+        let machine = (0..truth.plant.gateways.len()).find(|machine| name_of(*machine) == stream.gateway);
+        let expired_max = machine.filter(|_| stream.lane == "_raw").map_or(0, |machine| truth.expired_max(machine));
+        assert!(stream.counters.expired <= expired_max, "only {expired_max} events had to make room: {stream:?}");
+    }
+    assert_eq!(expired, audit.streams.iter().map(|stream| stream.counters.expired).sum::<u64>(), "{audit:?}");
     require(audit.problems.is_empty(), || format!("the audit has {:?}", audit.problems))?;
 
     for machine in truth.plant.members() {

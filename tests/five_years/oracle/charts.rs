@@ -26,6 +26,8 @@ struct Day {
     held_ms: i64,
     /// The sum of each number times the milliseconds for which it has held.
     weighted_sum: f64,
+    /// The sum of the possible errors in the times at which the numbers began and ceased to hold.
+    error_ms: i64,
 }
 
 pub fn check(world: &World, truth: &Truth, stored: &StoredEvents, alerts: &OpenAlerts) -> Verdict {
@@ -63,15 +65,17 @@ pub fn check(world: &World, truth: &Truth, stored: &StoredEvents, alerts: &OpenA
 fn check_series(chart: &Chart, readings: &[&Reading], now_ms: i64) -> Verdict {
     let [series] = &chart.device.series[..] else { return Err(format!("has {} series", chart.device.series.len())) };
     let last = readings[readings.len() - 1];
-    let has_last_value = series.number == Some(last.value as f64) && series.at_ms == last.time_ms;
+    let has_last_value = series.number == Some(last.value as f64) && last.is_at(series.at_ms);
     require(has_last_value, || format!("ends with {:?} at {}, and not with {last:?}", series.number, series.at_ms))?;
 
     let mut days = compute_days(readings, now_ms);
     for point in &series.points {
         let (start_ms, min, mean, max, count) = *point;
         let day = days.remove(&start_ms).ok_or_else(|| format!("has {point:?} on a day without a value"))?;
+        let tolerance = 1e-6 + (day.max - day.min) * day.error_ms as f64 / day.held_ms as f64;
         // Today's mean changes with every moment.
-        let is_mean_right = start_ms == day_of(now_ms) || (mean - day.weighted_sum / day.held_ms as f64).abs() < 1e-6;
+        let is_mean_right =
+            start_ms == day_of(now_ms) || (mean - day.weighted_sum / day.held_ms as f64).abs() < tolerance;
         let is_right = (min, max, count) == (day.min, day.max, day.count) && is_mean_right;
         require(is_right, || format!("has {point:?} for {day:?}"))?;
     }
@@ -86,12 +90,13 @@ fn compute_days(readings: &[&Reading], now_ms: i64) -> BTreeMap<i64, Day> {
         let next_ms = readings.get(index + 1).map_or(now_ms, |next| next.time_ms);
         let end_ms = next_ms.min(reading.time_ms + HOLD_MS);
         for start_ms in (day_of(reading.time_ms)..end_ms).step_by(DAY_MS as usize) {
-            let empty = Day { min: value, max: value, count: 0, held_ms: 0, weighted_sum: 0.0 };
+            let empty = Day { min: value, max: value, count: 0, held_ms: 0, weighted_sum: 0.0, error_ms: 0 };
             let day = days.entry(start_ms).or_insert(empty);
             let held_ms = end_ms.min(start_ms + DAY_MS) - reading.time_ms.max(start_ms);
             day.min = day.min.min(value);
             day.max = day.max.max(value);
             day.count += i64::from(start_ms <= reading.time_ms);
+            day.error_ms += 2 * reading.error_ms_max();
             day.held_ms += held_ms;
             day.weighted_sum += value * held_ms as f64;
         }

@@ -50,10 +50,12 @@ fn assert_readings_are_intact(events: &[Value], truth: &Truth) -> BTreeSet<usize
         let Some(id) = reading_id(event) else { continue };
         let reading = truth.readings.get(id).unwrap_or_else(|| panic!("nobody has acknowledged {event}"));
         assert!(stored.insert(id), "reading {id} is stored twice: {event}");
-        let found = json!([event["gateway"], event["subject"], time_ms(event), event["data"]]);
-        let sent =
-            json!([name_of(reading.gateway), reading.device.name(), reading.time_ms, { "value": reading.value }]);
+        let found = json!([event["gateway"], event["subject"], event["data"]]);
+        let sent = json!([name_of(reading.gateway), reading.device.name(), { "value": reading.value }]);
         assert!(found == sent, "reading {id} was sent as {sent}, but is stored as {found}");
+        assert!(reading.is_at(time_ms(event)), "reading {id} has a wrong time: {reading:?} is stored as {event}");
+        let mark = (!reading.has_own_time).then_some("corrected");
+        assert_eq!(event["extensions"]["tgclock"].as_str(), mark, "{reading:?} is stored as {event}");
         // An event that the cloud has asked for again is marked, and may come after newer ones.
         if event["late"] != true {
             let previous = newest.insert((reading.machine, reading.device.name()), id);

@@ -4,8 +4,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use tidegate_api::gateways::GatewayView;
 
-use super::{Verdict, require};
-use crate::five_years::truth::{MINUTE_MS, ServerState, Truth, max_batch_of, name_of, version_of};
+use super::{CLOCK_WRONG, Verdict, require};
+use crate::five_years::truth::{GatewayState, MINUTE_MS, ServerState, Truth, max_batch_of, name_of, version_of};
 use crate::five_years::world::World;
 
 /// A gateway counts as online for two heartbeat intervals of five minutes. Its last report may have been in flight.
@@ -49,7 +49,8 @@ pub fn check_views(world: &World, truth: &Truth) -> Verdict {
             require(is_flagged, || format!("false ok: the disk of {name} is full, but it has {:?}", view.problems))?;
         } else {
             require(view.present, || format!("{name} is stranded: {view:?}"))?;
-            require(view.problems.is_empty(), || format!("{name} is healthy, but has {:?}", view.problems))?;
+            let is_right = are_problems_of(gateway, view.problems.iter().map(|problem| &*problem.code));
+            require(is_right, || format!("{name} is {gateway:?}, but has {:?}", view.problems))?;
             let version = plant.good_release.map_or_else(|| env!("CARGO_PKG_VERSION").to_owned(), version_of);
             let is_current = view.software.as_ref() == Some(&version) && view.trial.is_none();
             require(is_current && view.rollout.is_none(), || format!("{name} should just run {version}: {view:?}"))?;
@@ -58,7 +59,7 @@ pub fn check_views(world: &World, truth: &Truth) -> Verdict {
     check_rollout(world, truth)
 }
 
-fn check_rollout(world: &World, truth: &Truth) -> Verdict {
+pub fn check_rollout(world: &World, truth: &Truth) -> Verdict {
     let Some(rollout) = &truth.last_rollout else { return Ok(()) };
     let view: Value = world.get(&format!("/v1/rollouts/{}", rollout.id))?;
     let is_completed = view["stage"] == "completed";
@@ -74,7 +75,7 @@ pub fn check_list(world: &World, truth: &Truth) -> Verdict {
     for machine in truth.plant.members() {
         let is_shown_as_ok = row_of(&list, machine)?.ends_with("  ok");
         let name = name_of(machine);
-        if truth.plant.delivers(machine) {
+        if truth.plant.delivers(machine) && !truth.plant.gateways[machine].has_wrong_clock() {
             require(is_shown_as_ok, || format!("{name} is healthy, but is not ok in\n{list}"))?;
         } else {
             require(!is_shown_as_ok, || {
@@ -93,31 +94,42 @@ pub fn check_machines(world: &World, truth: &Truth) -> Verdict {
         let machine = &world.machines[index];
         let status = machine.status().ok_or(format!("{name} has no status page"))?;
         let gateway = &plant.gateways[index];
-        let has_problems = status["problems"][0].is_object();
+        let mut codes =
+            status["problems"].as_array().into_iter().flatten().map(|problem| problem["code"].as_str().unwrap());
         if plant.delivers(index) {
-            require(!has_problems, || format!("{name} is healthy, but its page has {}", status["problems"]))?;
+            require(are_problems_of(gateway, codes), || {
+                format!("{name} is {gateway:?}, but its page has {}", status["problems"])
+            })?;
             let max_batch = &status["limits"]["batch_events_max"];
             let is_pushed = *max_batch == max_batch_of(plant.documents);
             require(is_pushed, || format!("false ok: {name} runs a wrong document, with max_batch = {max_batch}"))?;
             let release = machine.running_release();
             let is_upgraded = release == plant.good_release.map(version_of);
             require(is_upgraded, || format!("false ok: {name} really runs the release {release:?}"))?;
+            let model = machine.model_version();
+            require(model == plant.models, || format!("false ok: {name} really has version {model} of the model"))?;
         } else if gateway.is_disk_full || !gateway.has_link || plant.server == ServerState::Off {
+            let has_problems = codes.any(|code| code != CLOCK_WRONG);
             require(has_problems, || format!("false ok: {name} is {gateway:?}, but its page has no problem"))?;
         }
     }
     Ok(())
 }
 
-pub fn shows_problem(world: &World, machine: usize, code: &str) -> Verdict {
+pub fn shows_wrong_clock(world: &World, machine: usize) -> Verdict {
     let view: GatewayView = world.get(&format!("/v1/gateways/{}", name_of(machine)))?;
-    require(has_problem(&view, code), || format!("false ok: the problem {code} is not shown: {view:?}"))
+    require(has_problem(&view, CLOCK_WRONG), || format!("false ok: the wrong clock is not shown: {view:?}"))
 }
 
 pub fn shows_clone(world: &World, original: usize) -> Verdict {
     let list = world.try_command("gateways list")?;
     let is_shown = row_of(&list, original)?.contains("2 machines use this name");
     require(is_shown, || format!("false ok: {} has a clone, but\n{list}", name_of(original)))
+}
+
+/// Returns whether `codes` are exactly the problems of `gateway`, which delivers.
+fn are_problems_of<'a>(gateway: &GatewayState, codes: impl Iterator<Item = &'a str>) -> bool {
+    codes.eq(gateway.has_wrong_clock().then_some(CLOCK_WRONG))
 }
 
 fn has_problem(view: &GatewayView, code: &str) -> bool {

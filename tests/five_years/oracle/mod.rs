@@ -15,7 +15,9 @@ use super::truth::{ServerState, Truth};
 use super::world::World;
 
 pub use self::events::has_stored;
-pub use self::gateways::{shows_clone, shows_problem};
+pub use self::gateways::{check_rollout, shows_clone, shows_wrong_clock};
+
+const CLOCK_WRONG: &str = "clock-wrong";
 
 /// The error describes the first thing that is not right yet.
 pub type Verdict = Result<(), String>;

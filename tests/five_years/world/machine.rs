@@ -9,7 +9,7 @@ use tidegate_edge::upgrade::programs::Programs;
 use tidegate_edge::upgrade::state::Stage;
 
 use super::disk::Disk;
-use super::{PATIENCE, processes};
+use super::{PATIENCE, mqtt_device, processes};
 use crate::five_years::truth::{max_batch_of, name_of};
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, pause_since};
@@ -19,6 +19,7 @@ use crate::support::{binary, web};
 
 /// The script of a release sets this variable to its version.
 pub const RELEASE_VARIABLE: &str = "FIVE_YEARS_RELEASE";
+pub const MODEL: &str = "limits";
 const DISK_BYTES: u64 = 512 << 20;
 
 pub struct Machine {
@@ -28,6 +29,7 @@ pub struct Machine {
     pub disk: Disk,
     pub link: Proxy,
     pub hardware: String,
+    mqtt_port: u16,
 }
 
 impl Machine {
@@ -38,6 +40,7 @@ impl Machine {
         let disk = Disk::create(dir, DISK_BYTES);
         fs::create_dir(disk.data_dir()).unwrap();
         let link = Proxy::start_tunnels(free_port());
+        let mqtt_port = free_port();
         let config = format!(
             r#"max_batch = {max_batch}
 
@@ -45,6 +48,9 @@ impl Machine {
             id = {name:?}
             hardware_id = {hardware:?}
             data_dir = {data_dir:?}
+
+            [mqtt]
+            listen = "127.0.0.1:{mqtt_port}"
 
             [uplink]
             proxy = "http://127.0.0.1:{proxy}"
@@ -69,12 +75,19 @@ impl Machine {
         let mut time = RunningTime::build();
         time.skip(skipped);
         process.env.extend(time.env());
-        Self { process, time, disk, link, hardware }
+        Self { process, time, disk, link, hardware, mqtt_port }
     }
 
     pub fn boot(&mut self) {
         self.time.reboot();
         self.time.synchronize();
+        self.start();
+    }
+
+    /// Boots without a time service.
+    pub fn boot_at(&mut self, unix_ms: i64) {
+        self.time.reboot();
+        self.time.set_clock(unix_ms);
         self.start();
     }
 
@@ -104,24 +117,39 @@ impl Machine {
         processes::environment_variable(gateway, RELEASE_VARIABLE)
     }
 
+    /// Returns the version of the model that programs on this machine find, or 0.
+    pub fn model_version(&self) -> u64 {
+        let file = self.disk.data_dir().join(format!("models/{MODEL}/current/model"));
+        fs::read_to_string(file).map_or(0, |content| content.parse().unwrap())
+    }
+
     pub fn is_trying_release(&self) -> bool {
         let candidate = Programs::of(&self.disk.data_dir()).state().candidate;
         self.process.pid().is_some()
             && candidate.is_some_and(|candidate| matches!(candidate.stage, Stage::Trial { .. }))
     }
 
-    /// Posts `event` as a device would, and returns whether it was acknowledged. Repeats it while an upgrade restarts
-    /// the gateway.
-    pub fn post(&self, event: &Value) -> bool {
+    /// Sends `event` as a device would, and returns whether it was acknowledged. Repeats it while an upgrade restarts
+    /// the gateway. An event without a time goes over MQTT.
+    pub fn send(&self, event: &Value) -> bool {
         let begun = Instant::now();
         loop {
-            let request = web::post(format!("{}/v1/events", self.process.url()));
-            match request.content_type("application/cloudevents+json").send(event.to_string()) {
-                Ok(_) => return true,
-                Err(ureq::Error::StatusCode(503)) => return false,
+            let answer =
+                if event["time"].is_null() { mqtt_device::publish(self.mqtt_port, event) } else { self.post(event) };
+            match answer {
+                Ok(is_acknowledged) => return is_acknowledged,
                 Err(error) => assert!(begun.elapsed() < PATIENCE, "{} takes no events: {error}", self.hardware),
             }
             std::thread::sleep(pause_since(begun));
+        }
+    }
+
+    fn post(&self, event: &Value) -> std::io::Result<bool> {
+        let request = web::post(format!("{}/v1/events", self.process.url()));
+        match request.content_type("application/cloudevents+json").send(event.to_string()) {
+            Ok(_) => Ok(true),
+            Err(ureq::Error::StatusCode(503)) => Ok(false),
+            Err(error) => Err(error.into_io()),
         }
     }
 }

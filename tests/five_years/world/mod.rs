@@ -2,6 +2,7 @@
 
 mod disk;
 mod machine;
+mod mqtt_device;
 mod processes;
 
 use std::fs;
@@ -15,7 +16,7 @@ use tempfile::TempDir;
 use ureq::tls::TlsConfig;
 
 use self::disk::Disk;
-pub use self::machine::{Machine, RELEASE_VARIABLE};
+pub use self::machine::{MODEL, Machine, RELEASE_VARIABLE};
 use crate::support::files::read_lines;
 use crate::support::process::run_with_env;
 use crate::support::receiver::Receiver;

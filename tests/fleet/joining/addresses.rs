@@ -28,7 +28,10 @@ fn keys_bundle_checks_new_addresses_and_asks() {
         (format!("--address 127.0.0.1:{}", server.port), " answers\n  + pulsar+ssl://"),
     ] {
         let (code, said) = sign(&server, &options);
-        assert!(code == 64 && said.contains(finding) && said.contains("nothing was signed"), "{options}: {code} {said}");
+        assert!(
+            code == 64 && said.contains(finding) && said.contains("nothing was signed"),
+            "{options}: {code} {said}"
+        );
         assert_eq!(fs::read(server.path("bundle.json")).unwrap(), before);
     }
 }
