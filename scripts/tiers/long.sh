@@ -22,6 +22,7 @@ readonly TEST_PARTS=(
   'analytics 3 test(/^(alerts|summaries|models)::/)'
   'restores 3 test(/::(backups|disasters)::/)'
   'histories 3 test(/::(random_histories|trust_model)::/)'
+  'workers 1 test(/^cloud::workers::/)'
   'sinks 3 test(/^cloud::(files|failover|bucket|clickhouse|mqtt_sink)::/)'
   'cloud 4 test(/^cloud::/)'
   'inputs 4 test(/^(ingest|mqtt)::/)'

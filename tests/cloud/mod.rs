@@ -18,3 +18,4 @@ mod pooler;
 mod readings_view;
 mod restore;
 mod traces;
+mod workers;

@@ -144,6 +144,11 @@ impl Server {
         Self::start(binary(), Some(options), keys)
     }
 
+    /// Like [`Self::on_pulsar`], with a broker that has neither TLS nor tokens.
+    pub fn on_open_broker(broker: &Broker, keys: &[(&str, &str)]) -> Self {
+        Self::start(binary(), Some(format!("--pulsar {} --admin {}", broker.service_url(), broker.admin_url())), keys)
+    }
+
     fn start(binary: &Path, of_pulsar: Option<String>, keys: &[(&str, &str)]) -> Self {
         let (dir, [port, api_port, local_port]) = (tempfile::tempdir().unwrap(), free_ports());
         let port = if of_pulsar.is_some() { api_port } else { port };
