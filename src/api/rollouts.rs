@@ -46,7 +46,8 @@ pub struct RolloutRequest {
     /// Whether this rollout is a rollback. Rollbacks are exempt from the limit on concurrent rollouts.
     #[serde(default)]
     pub rollback: bool,
-    /// Whether to skip named gateways that are in another rollout, instead of rejecting the request.
+    /// Whether to skip named gateways that are in another rollout, and gateways that are ahead, instead of rejecting
+    /// the request.
     #[serde(default)]
     pub skip_busy: bool,
 }
@@ -108,6 +109,8 @@ pub struct RolloutView {
     pub waiting_for: usize,
     /// Explanations of why gateways cannot accept this rollout or its rollback, each with a suggested fix.
     pub problems: Vec<String>,
+    /// The effects of an abort that an operator should confirm, such as a model that it would turn off.
+    pub abort_warnings: Vec<String>,
 }
 
 /// The groups of gateways that a rollout targets, or all gateways.
@@ -159,7 +162,7 @@ pub struct Progress {
     pub members: usize,
     /// Number of gateways left out of this rollout, for example because they are already in another one.
     ///
-    /// Also counts gateways that were left out because a limit was reached.
+    /// Also counts gateways that were left out because a limit was reached, or because they run a newer release.
     pub held: usize,
     /// Number of gateways to which the rollout has assigned its document or model so far.
     pub exposed: usize,

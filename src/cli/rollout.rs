@@ -8,6 +8,7 @@ use crate::shared::error::CliError;
 use crate::shared::rollout::status::{Phase, describe, target_label};
 use crate::shared::rollout::wait::{WaitArgs, wait};
 use crate::shared::table::table;
+use crate::shared::terminal::{confirm, print_error};
 use crate::shared::text::json_line;
 use tidegate_api::List;
 use tidegate_api::rollouts::{RolloutActionRequest, RolloutActionResult, RolloutView};
@@ -43,7 +44,7 @@ pub enum RolloutCommand {
     /// Resume a paused rollout, accepting the failures so far
     Resume(ActionArgs),
     /// Abort a rollout and revert every gateway that received it
-    Abort(ActionArgs),
+    Abort(AbortArgs),
     /// Approve the next wave of a rollout that requires approval
     Approve(ActionArgs),
     /// Start the next wave without waiting for the rest of the current one
@@ -88,6 +89,15 @@ pub struct ActionArgs {
     at: CloudArgs,
 }
 
+#[derive(Args, Clone, Debug)]
+pub struct AbortArgs {
+    #[command(flatten)]
+    action: ActionArgs,
+    /// Do not ask if the abort turns a model off, or can undo changes that a restore has lost
+    #[arg(long)]
+    yes: bool,
+}
+
 pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
     match command {
         RolloutCommand::List(args) => list(args),
@@ -95,7 +105,7 @@ pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
         RolloutCommand::Start(args) => act(args, "start"),
         RolloutCommand::Pause(args) => act(args, "pause"),
         RolloutCommand::Resume(args) => act(args, "resume"),
-        RolloutCommand::Abort(args) => act(args, "abort"),
+        RolloutCommand::Abort(args) => abort(args),
         RolloutCommand::Approve(args) => act(args, "approve"),
         RolloutCommand::Promote(args) => act(args, "pass"),
         RolloutCommand::Close(args) => act(args, "retire"),
@@ -137,6 +147,17 @@ fn show(args: &ShowArgs) -> Result<String, CliError> {
     }
     let path = format!("/v1/rollouts/{}", encode(&args.id));
     Ok(if args.json { json_line(&cloud.get::<Value>(&path)?) } else { describe(&cloud.get(&path)?) })
+}
+
+fn abort(args: &AbortArgs) -> Result<String, CliError> {
+    let rollout: RolloutView = args.action.at.client()?.get(&format!("/v1/rollouts/{}", encode(&args.action.id)))?;
+    for warning in &rollout.abort_warnings {
+        print_error(&format!("{warning}\n"));
+    }
+    if !rollout.abort_warnings.is_empty() && !args.yes && !confirm("Abort the rollout?")? {
+        return Err(CliError::usage("the rollout was not aborted; confirm it or pass --yes"));
+    }
+    act(&args.action, "abort")
 }
 
 fn act(args: &ActionArgs, action: &str) -> Result<String, CliError> {

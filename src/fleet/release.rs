@@ -21,6 +21,9 @@ pub const FILES: &str = "tidegate-files";
 /// The key in a manifest's metadata with the [`Release::version`], for lists.
 pub const VERSION_KEY: &str = "release";
 
+/// The reason code with which a gateway refuses a release because it runs a newer one.
+pub const OLDER: &str = "older";
+
 /// Maximum size of a release's JSON, in bytes.
 pub const RELEASE_BYTES_MAX: usize = 64 * 1024;
 

@@ -34,6 +34,9 @@ pub const RUNS_MAX: usize = 192;
 /// It is first reported for the assignment, and after a while for each of its models.
 pub const MODELS_NOT_STORED: &str = "models-not-stored";
 
+/// The `seq` of a model's report that states no new step. It never replaces a result that a numbered report has given.
+pub const UNNUMBERED: u64 = 0;
+
 /// A gateway's report to the cloud. Unknown fields from newer releases are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayReport {
@@ -169,14 +172,18 @@ pub enum ReportBody {
         detail: String,
     },
     /// Reports what happened to a model version sent to the gateway, such as activation or rejection.
+    ///
+    /// On every connect, the gateway also restates where each version stands, because the cloud may have been restored.
     Model {
-        /// Increases with each new report of this kind. A resent report keeps its number.
+        /// Increases with each new report of this kind. A resent report keeps its number. See also [`UNNUMBERED`].
         seq: u64,
         #[serde(default, skip_serializing_if = "is_zero")]
         epoch: u64,
         number: u64,
         name: ModelName,
         version: u64,
+        /// The digest of the version's manifest. A restored cloud can give the same number to another file.
+        digest: Sha256Digest,
         outcome: ModelOutcome,
         /// Machine-readable reason code, empty unless the version was rejected or reverted.
         #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -537,13 +544,14 @@ mod tests {
             number: 9,
             name,
             version: 8,
+            digest: Sha256Digest::from_bytes([0xaa; 32]),
             outcome: ModelOutcome::Reverted,
             reason: "unhealthy".into(),
             detail: "the hook ended with 1".into(),
         };
         assert_eq!(
             json(&told),
-            r#"{"model":{"seq":3,"number":9,"name":"press-anomaly","version":8,"outcome":"reverted","reason":"unhealthy","detail":"the hook ended with 1"}}"#
+            r#"{"model":{"seq":3,"number":9,"name":"press-anomaly","version":8,"digest":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa","outcome":"reverted","reason":"unhealthy","detail":"the hook ended with 1"}}"#
         );
         for what in [none, some, told] {
             let report = of(what);

@@ -127,6 +127,7 @@ impl FakeCloud {
         for report in self.reports(gateway) {
             if let ReportBody::Model { seq, number: n, version: v, outcome, reason, .. } = report.what
                 && (n, v) == (number, version)
+                && seq != tidegate_fleet::report::UNNUMBERED
             {
                 told.insert(seq, (outcome, reason));
             }

@@ -7,6 +7,8 @@ use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
 use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs};
 use crate::shared::server_files::RELEASE_KEY;
+use crate::shared::terminal::print_error;
+use tidegate_api::gateways::GatewayView;
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::release::{NAME, Version};
 
@@ -22,6 +24,8 @@ the old program runs again, and the rollout stops and shows the reason. Waves wo
 
 A gateway never takes an older version by itself, and aborting a rollout does not undo a committed upgrade. --rollback
 signs the permission to go back with the release key. The version that is installed on a gateway needs no publishing.
+The permission covers all versions up to the newest published one, or this program's. A gateway that runs a newer
+version than the rollout may replace keeps it, and the others go on.
 
 Exit codes: as for \"tidegate config push\".";
 
@@ -50,14 +54,13 @@ pub fn run(args: &UpgradeArgs) -> Result<String, CliError> {
     let mut catalog = Catalog::fetch(args.at.client()?)?;
     let gateways =
         if to.all { catalog.cloud.all_gateways()? } else { catalog.cloud.gateways(&to.gateway, &to.group)? };
-    let running = gateways.into_iter().filter_map(|view| Some((Version::parse(&view.software?).ok()?, view.gateway)));
-    let newer = running.max().filter(|(running, _)| running > version);
     let number = if *rollback {
-        let from = catalog.versions().last().copied().max(newer.map(|(running, _)| running));
-        catalog.add_release(*version, from, &args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?)?
-    } else if let Some((running, gateway)) = newer {
-        return Err(CliError::usage(format!("{gateway} runs {running}, which is newer; to go back, add --rollback")));
+        // The permission holds for every gateway, so no version that one of them reports may enter it.
+        let from = catalog.versions().into_iter().fold(Version::own().max(*version), Version::max);
+        check_newer(&gateways, from, "to go back from that version, publish it first")?;
+        catalog.add_release(*version, Some(from), &args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?)?
     } else {
+        check_newer(&gateways, *version, "to go back, add --rollback")?;
         catalog.number(*version).ok_or_else(|| {
             CliError::usage(format!(
                 "version {version} is not published; see `tidegate release list` and `tidegate release publish --help`"
@@ -67,4 +70,17 @@ pub fn run(args: &UpgradeArgs) -> Result<String, CliError> {
     let id = how.id(&format!("upgrade-{version}"));
     let rollout = NewRollout { id: &id, to, plan: &plan, how, rollback: *rollback };
     rollout.run(&catalog.cloud, Change::Model { name: NAME, version: Some(number), mode: Mode::Active })
+}
+
+/// Warns of gateways that report a version above `limit`, and fails if there are no others.
+fn check_newer(gateways: &[GatewayView], limit: Version, remedy: &str) -> Result<(), CliError> {
+    let running = gateways.iter().filter_map(|view| Some((view, Version::parse(view.software.as_ref()?).ok()?)));
+    let newer: Vec<_> = running.filter(|(_, running)| *running > limit).collect();
+    let Some((first, running)) = newer.first() else { return Ok(()) };
+    let problem = format!("{} runs {running}, which is newer than {limit}; {remedy}", first.gateway);
+    if newer.len() == gateways.len() {
+        return Err(CliError::usage(problem));
+    }
+    print_error(&format!("warning: the rollout skips {} of {} gateways: {problem}\n", newer.len(), gateways.len()));
+    Ok(())
 }

@@ -185,7 +185,7 @@ function progress(rollout) {
       figure(
         "Gateways",
         number(rollout.members),
-        held ? `${number(held)} skipped: in another rollout` : "in this rollout",
+        held ? `${number(held)} skipped: busy, or on a newer release` : "in this rollout",
       ),
       figure(
         "Assigned",
@@ -248,9 +248,10 @@ function requestAction(path, id, action, rollout) {
   const fields = [field("Reason (saved in the log)", { id: "request-reason", name: "reason", maxlength: 200 })];
   /** @type {Confirmation["send"]} */
   const send = async (values) => void (await ask(`${path}/${action}`, values));
+  const effects = [`This affects ${count(rollout.exposed, "gateway")}.`, ...rollout.abort_warnings];
   confirm({
     title: `${label}: ${id}`,
-    text: action === "abort" ? `${text} This affects ${count(rollout.exposed, "gateway")}.` : text,
+    text: action === "abort" ? [text, ...effects].join(" ") : text,
     label,
     danger,
     fields,

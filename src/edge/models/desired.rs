@@ -19,11 +19,11 @@ use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::text;
 use tidegate_downlink::trial::STARTS_MAX;
 use tidegate_fleet::artifact::model::MODELS_MAX;
-use tidegate_fleet::artifact::{Mode, ModelAssignment};
+use tidegate_fleet::artifact::{Mode, ModelAssignment, Sha256Digest};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
-use tidegate_fleet::report::{ModelOutcome, ReportBody};
+use tidegate_fleet::report::{ModelOutcome, ReportBody, UNNUMBERED};
 
 /// Maximum size in bytes of a serialized [`DesiredModels`]. Fits two lists of [`VERSIONS_MAX`] model versions plus all
 /// pending status reports.
@@ -85,6 +85,13 @@ impl DesiredVersion {
         self.starts > STARTS_MAX
     }
 
+    fn report(&self, seq: u64, outcome: ModelOutcome, reason: &str, detail: &str) -> PendingReport {
+        let ModelAssignment { name, version, digest, .. } = self.assigned.clone();
+        let reason = truncate(reason);
+        let detail = truncate(detail);
+        PendingReport { seq, number: self.number, name, version, digest, outcome, reason, detail }
+    }
+
     fn is_undecided(&self) -> bool {
         matches!(self.step, Step::Trial | Step::Reverting { .. })
     }
@@ -99,6 +106,7 @@ pub struct PendingReport {
     pub number: AssignmentNumber,
     pub name: ModelName,
     pub version: u64,
+    pub digest: Sha256Digest,
     pub outcome: ModelOutcome,
     /// Machine-readable reason code, as in [`ReportBody::Model`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -116,6 +124,7 @@ impl std::convert::From<&PendingReport> for ReportBody {
             number: report.number.n,
             name: report.name.clone(),
             version: report.version,
+            digest: report.digest,
             outcome: report.outcome,
             reason: report.reason.clone(),
             detail: report.detail.clone(),
@@ -316,6 +325,29 @@ impl DesiredModels {
         self.reports.iter()
     }
 
+    /// Returns where the newest versions stand, for a cloud that has lost the reports that it had acknowledged.
+    ///
+    /// `used` is as for [`Self::assign`].
+    pub fn restatements(&self, used: impl Fn(&ModelAssignment) -> bool) -> Vec<PendingReport> {
+        let is_acknowledged = |wanted: &&DesiredVersion| {
+            let ModelAssignment { name, version, .. } = &wanted.assigned;
+            !self.reports.iter().any(|report| report.name == *name && report.version == *version)
+        };
+        let restate = |wanted: &DesiredVersion| match wanted.step {
+            Step::Fetch | Step::Reverting { .. } => None,
+            Step::Trial => Some(wanted.report(UNNUMBERED, ModelOutcome::Fetched, "", "")),
+            // A committed release stays in use when it is turned off.
+            Step::Done if wanted.assigned.mode == Mode::Off || used(&wanted.assigned) => {
+                Some(wanted.report(UNNUMBERED, success_outcome(wanted.assigned.mode), "", ""))
+            }
+            Step::Done | Step::Over => {
+                let detail = "the version was rejected or rolled back earlier; see the gateway's log";
+                Some(wanted.report(UNNUMBERED, ModelOutcome::Reverted, "not-in-use", detail))
+            }
+        };
+        self.wanted.iter().rev().take(MODELS_MAX).filter(is_acknowledged).filter_map(restate).collect()
+    }
+
     /// Removes report `seq` after the cloud has acknowledged it.
     pub fn acknowledged(&mut self, seq: u64) {
         self.reports.retain(|report| report.seq != seq);
@@ -339,12 +371,7 @@ impl DesiredModels {
         if self.reports.len() >= REPORTS_MAX {
             self.reports.pop_front();
         }
-        let (name, version) = desired.version();
-        let number = desired.number;
-        let seq = self.last_report;
-        let reason = truncate(reason);
-        let detail = truncate(detail);
-        self.reports.push_back(PendingReport { seq, number, name, version, outcome, reason, detail });
+        self.reports.push_back(desired.report(self.last_report, outcome, reason, detail));
     }
 }
 
@@ -367,7 +394,6 @@ mod tests {
     use super::*;
     use crate::scheduler::ModelScheduler;
     use tidegate_common::formats::{Sample, Unknown};
-    use tidegate_fleet::artifact::Sha256Digest;
 
     /// Returns the next work item, assuming none is in backoff.
     fn work(desired: &DesiredModels) -> Option<DesiredVersion> {
@@ -538,6 +564,24 @@ mod tests {
         desired.rolled_back_locally(&model(1, 1, 0).name);
         desired.assign(3.into(), &[model(1, 1, 0)], |_| false);
         assert_eq!(work(&desired).unwrap().step, Step::Fetch);
+    }
+
+    #[test]
+    fn only_a_version_that_passed_its_trial_and_runs_is_restated_as_active() {
+        let restated = |desired: &DesiredModels, is_used: bool| {
+            desired.restatements(|_| is_used).pop().map(|report| report.outcome)
+        };
+        let mut desired = DesiredModels::default();
+        desired.assign(1.into(), &[model(1, 1, 0)], |_| false);
+        assert_eq!(restated(&desired, false), None);
+        desired.fetched(&work(&desired).unwrap());
+        desired.acknowledged(1);
+        assert_eq!(restated(&desired, true), Some(ModelOutcome::Fetched));
+        desired.done(&work(&desired).unwrap());
+        assert_eq!(restated(&desired, true), None, "its own report is in flight");
+        desired.acknowledged(2);
+        assert_eq!(restated(&desired, true), Some(ModelOutcome::Active));
+        assert_eq!(restated(&desired, false), Some(ModelOutcome::Reverted));
     }
 
     #[test]

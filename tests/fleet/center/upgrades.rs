@@ -90,6 +90,30 @@ fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
 }
 
 #[test]
+fn gateway_that_reports_a_huge_version_affects_only_itself() {
+    const HUGE: &str = "4000000000.0.0";
+    let mut site = Site::start(2, SHORT_TRIAL);
+    site.gateways[1].stop();
+    site.gateways[1].env.push((tidegate_common::sys::run::RELEASE_VARIABLE, HUGE));
+    site.gateways[1].start_again();
+    site.wait_version("gw-1", HUGE);
+    site.publish("9.0.1", script("9.0.1", ""), "");
+    // With this ID, the first wave has only gw-1.
+    let said =
+        site.fails(&format!("release rollout 9.0.1 --group plant --id up --wait {WAVES}"), 2, "completed: 1 of 1");
+    assert!(said.contains(&format!("gw-1 runs {HUGE}")), "{said}");
+    site.wait_version("gw-0", "9.0.1");
+
+    site.fails(&format!("release rollout {INSTALLED} --group plant --rollback --wait"), 2, "completed: 1 of 1");
+    site.wait_version("gw-0", INSTALLED);
+    // The signed permission does not cover the reported number.
+    site.wait_gateway("gw-1", |gateway| {
+        let result = &gateway["models"]["reported"][0];
+        result["version"] == 2 && result["reason"].as_str().is_some_and(|reason| reason.starts_with("older"))
+    });
+}
+
+#[test]
 fn configuration_key_of_a_later_release_prevents_no_upgrade() {
     let mut site = Site::start(1, SHORT_TRIAL);
     // The release stands for one that knows the key, so it gets the file without it.

@@ -79,7 +79,7 @@ async fn gateway_fetches_and_activates_model_and_reverts_unhealthy_one() {
     assert_eq!((site.model_outcome(number, two.version).await, heard().lines().count()), (active(), 7));
     assert_eq!(site.model_outcome(number, one.version).await, (ModelOutcome::Shadowing, String::new()));
 
-    // Outcomes survive a kill, and acknowledged ones are not reported again.
+    // Outcomes survive a kill, and acknowledged ones get no new number.
     let name = site.gateways[0].name.clone();
     let told = |site: &Site| {
         let seq = |report: &GatewayReport| match report.what {

@@ -42,10 +42,10 @@ impl Site {
         Version::new(&self.fake_cloud().keys.artifact, name, version, file, kept)
     }
 
-    /// Returns the outcome, reason and detail of each report for this assignment and version.
+    /// Returns the outcome, reason and detail of each numbered report for this assignment and version.
     pub fn model_reports(&self, number: u64, version: u64) -> Vec<(ModelOutcome, String, String)> {
         let of = |report: GatewayReport| match report.what {
-            ReportBody::Model { seq, number: n, version: v, outcome, reason, detail, .. }
+            ReportBody::Model { seq: seq @ 1.., number: n, version: v, outcome, reason, detail, .. }
                 if (n, v) == (number, version) =>
             {
                 Some((seq, (outcome, reason, detail)))

@@ -76,7 +76,7 @@ pub struct RolloutArgs {
     /// ID of the rollout; repeating the command with the same ID does not start a second rollout
     #[arg(long)]
     id: Option<String>,
-    /// Skip gateways given with --gateway that are in another rollout
+    /// Skip gateways given with --gateway that are in another rollout, and all that are ahead after a restore
     #[arg(long)]
     skip_busy: bool,
     #[command(flatten)]

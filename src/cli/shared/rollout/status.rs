@@ -70,7 +70,8 @@ fn stage_details(rollout: &RolloutView) -> Vec<String> {
         lines.push(format!("reason: {}", rollout.reason));
     }
     if progress.held > 0 {
-        lines.push(format!("{} gateways were skipped because they were in another rollout", progress.held));
+        let or_newer = if is_upgrade(progress) { ", or run a newer version" } else { "" };
+        lines.push(format!("{} gateways were skipped because they were in another rollout{or_newer}", progress.held));
     }
     if phase == Phase::Completed && incomplete_count(progress) > 0 {
         let Progress { members, succeeded, failed, absent, .. } = progress;
@@ -151,7 +152,7 @@ pub fn describe_pending(rollout: &RolloutView, gateway: &WaitingView) -> String 
                 "online; it restarts, and the new program's trial takes 10 min by default".to_owned()
             }
             (Some(outcome), _) => format!("online, {}", outcome.text()),
-            (None, _) => "online; it has not finished the download".to_owned(),
+            (None, _) => "online; it has not reported a finished download".to_owned(),
         }
     };
     format!("waiting for {}: {state}", gateway.gateway)

@@ -113,7 +113,7 @@ impl ModelAssignments {
         }
         let selected = self.gateways_to_assign(request)?;
         let plan = self.replica.with(|state| AssignPlan::of(state, selected, &model));
-        if let Some(obstacle) = self.replica.with(|state| state.ahead().obstacle(&plan.to_assign, None)) {
+        if let Some(obstacle) = self.replica.with(|state| state.ahead().obstacle(&plan.to_assign, None, Some(&model))) {
             return Err(RequestError::Conflict(obstacle));
         }
         for batch in plan.to_assign.chunks(BATCH_MAX) {
@@ -340,6 +340,7 @@ mod tests {
             number: 5,
             name: name.clone(),
             version: 7,
+            digest: model.digest,
             outcome,
             reason,
             detail,

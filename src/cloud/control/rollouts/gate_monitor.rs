@@ -185,7 +185,7 @@ mod tests {
     fn counted(monitor: &mut GateMonitor, rollouts: &Rollouts, fleet: &Fleet) -> Vec<(Verdict, String)> {
         let gateway = GatewayName::from("press-7");
         let seen = fleet.get(&gateway).unwrap();
-        let said = seen.model_verdicts(&gateway, 0).filter_map(|said| monitor.apply_gates(rollouts, seen, said));
+        let said = seen.model_verdicts(&gateway, 0, None).filter_map(|said| monitor.apply_gates(rollouts, seen, said));
         said.map(|said| (said.verdict, said.reason)).collect()
     }
 
@@ -193,7 +193,17 @@ mod tests {
         let name = ModelName::parse("press").unwrap();
         let reason = String::new();
         let detail = String::new();
-        report::ReportBody::Model { seq: number, epoch: 0, number, name, version: 7, outcome, reason, detail }
+        report::ReportBody::Model {
+            seq: number,
+            epoch: 0,
+            number,
+            name,
+            version: 7,
+            digest: Sha256Digest::of(b"7"),
+            outcome,
+            reason,
+            detail,
+        }
     }
 
     #[test]

@@ -56,16 +56,10 @@ impl RolloutRequests {
         check_rollout(request)?;
         let id = RolloutId::from(request.id.as_str());
         let is_finished = self.progress(&id).is_some_and(|progress| !progress.stage.is_active());
-        let ResolvedGateways { gateways, warnings } =
-            if is_finished { ResolvedGateways::default() } else { self.resolve_gateways(request)? };
+        let selected = if is_finished { ResolvedGateways::default() } else { self.resolve_gateways(request)? };
         let request = &self.with_layer_of_document(request).await?;
-        let layer = request.layer.as_ref().map(|layer| (layer, request.document.map(target)));
-        // A rollout without a layer says that it replaces all of them.
-        if (layer.is_some() || request.model.is_some())
-            && let Some(obstacle) = self.replica.with(|state| state.ahead().obstacle(&gateways, layer))
-        {
-            return Err(RequestError::Conflict(obstacle));
-        }
+        let ResolvedGateways { gateways, warnings } =
+            self.replica.with(|state| spare_ahead(state, request, selected))?;
         if request.model.is_none() {
             self.check_audience(request)?;
             let update = LayerUpdate { layer: request.layer.clone(), document: request.document.map(target) };
@@ -311,6 +305,31 @@ fn select_gateways(state: &ControlState, request: &RolloutRequest) -> Result<Res
         state.rollouts.check_capacity(request.rollback)?;
     }
     Ok(ResolvedGateways { gateways, warnings })
+}
+
+/// Fails if the rollout would undo what a gateway runs and this cloud has forgotten. Only that gateway's word says so,
+/// and `skip_busy` lets the others go on without it.
+fn spare_ahead(
+    state: &ControlState,
+    request: &RolloutRequest,
+    mut selected: ResolvedGateways,
+) -> Result<ResolvedGateways, RequestError> {
+    let layer = request.layer.as_ref().map(|layer| (layer, request.document.map(target)));
+    let model = request.model.as_ref();
+    // A rollout without a layer says that it replaces all of them.
+    if layer.is_none() && model.is_none() {
+        return Ok(selected);
+    }
+    let Some(obstacle) = state.ahead().obstacle(&selected.gateways, layer, model) else { return Ok(selected) };
+    selected.gateways.retain(|gateway| state.ahead().obstacle([gateway], layer, model).is_none());
+    if selected.gateways.is_empty() {
+        return Err(RequestError::Conflict(obstacle));
+    }
+    if !request.skip_busy {
+        return Err(RequestError::Conflict(format!("{obstacle}; or change only the other gateways with --skip-busy")));
+    }
+    selected.warnings.push(format!("skipped gateways that are ahead: {obstacle}"));
+    Ok(selected)
 }
 
 /// Lists the first gateways with the rollouts that they are in.

@@ -6,9 +6,10 @@
 use super::artifact;
 use super::device_lists::DeviceListCheck;
 use super::documents::Documents;
-use super::reports::{Fleet, ReportedState};
-use super::rollout::{GatewayName, Rollouts, Stack, TargetDigest};
+use super::reports::{Fleet, ReportedModel, ReportedState};
+use super::rollout::{GatewayName, Rollouts, TargetDigest};
 use tidegate_config::layers::Layer;
+use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNKNOWN};
 
 /// Time before an unknown assignment counts. Its report can be read before its event, which is in another topic.
@@ -26,52 +27,80 @@ impl AheadCheck<'_> {
     pub fn is_ahead(&self, gateway: &GatewayName, now_ms: u64) -> bool {
         self.has_unknown_assignment(gateway, now_ms)
             || self.has_unassigned_document(gateway)
-            || self.runs_forgotten_document(gateway) && self.is_past_grace(gateway, now_ms)
+            || self.runs_forgotten_change(gateway) && self.is_past_grace(gateway, now_ms)
             || !self.device_lists.unknown(gateway).is_empty()
+    }
+
+    /// Returns whether `gateway` runs documents, a model or a release that a restore has made this cloud forget.
+    pub fn runs_forgotten_change(&self, gateway: &GatewayName) -> bool {
+        self.runs_forgotten_document(gateway) || !self.forgotten_models(gateway).is_empty()
     }
 
     /// Returns whether `gateway` runs documents of this epoch that the log has not assigned to it. The next assignment
     /// would remove them, although nobody knows what they say.
-    pub fn runs_forgotten_document(&self, gateway: &GatewayName) -> bool {
+    fn runs_forgotten_document(&self, gateway: &GatewayName) -> bool {
         let Some(reported) = self.fleet.get(gateway) else { return false };
         let running = reported.committed;
-        if running.sha256.is_none() || running.epoch != self.documents.trust().epoch() {
+        if running.epoch != self.documents.trust().epoch() {
             return false;
         }
-        self.rollouts
-            .assignment(gateway)
-            .is_none_or(|assigned| running.number >= assigned.number && running.sha256 != assigned.target.map(artifact))
+        let Some(assigned) = self.rollouts.assignment(gateway) else { return running.sha256.is_some() };
+        // A later assignment may also have removed all documents, as the abort of the first rollout does.
+        let is_unknown =
+            running.number > assigned.number || (running.number == assigned.number && running.sha256.is_some());
+        is_unknown && running.sha256 != assigned.target.map(artifact)
     }
 
-    /// Returns whether assigning `stack` to `gateway` would remove forgotten documents.
-    fn would_strip(&self, gateway: &GatewayName, stack: &Stack) -> bool {
+    /// Returns the models and releases that `gateway` has put into effect in this epoch, but not by this log.
+    fn forgotten_models(&self, gateway: &GatewayName) -> Vec<&ReportedModel> {
+        let Some(reported) = self.fleet.get(gateway) else { return Vec::new() };
+        let assigned = self.rollouts.assignment(gateway);
+        let is_forgotten = |result: &&ReportedModel| {
+            let AssignmentNumber { epoch, n } = result.number();
+            let is_known = assigned.as_ref().is_some_and(|known| n < known.number || result.is_among(&known.models));
+            epoch == self.documents.trust().epoch() && result.mode().is_some() && !is_known
+        };
+        reported.model_results.iter().filter(is_forgotten).collect()
+    }
+
+    /// Returns whether the next assignment, with this change of a `layer`, would replace forgotten documents.
+    fn would_replace_documents(&self, gateway: &GatewayName, layer: Option<(&Layer, Option<TargetDigest>)>) -> bool {
         let running = self.fleet.get(gateway).and_then(|reported| reported.committed.sha256);
-        self.runs_forgotten_document(gateway) && running != stack.digest().map(artifact)
+        self.runs_forgotten_document(gateway)
+            && layer.is_none_or(|(layer, document)| {
+                running != self.rollouts.next_stack(gateway, Some(layer), document).digest().map(artifact)
+            })
     }
 
-    /// Returns the reason and the remedy if a change of one layer, or of a model, would remove forgotten documents from
-    /// any of `gateways`. `layer` is `None` for a model.
+    /// Returns whether the next assignment, with this `model`, would replace a forgotten one. A gateway keeps the models
+    /// that an assignment does not name.
+    fn would_replace_model(&self, gateway: &GatewayName, model: Option<&ModelAssignment>) -> bool {
+        let mut next = self.rollouts.assignment(gateway).map(|assigned| assigned.models).unwrap_or_default();
+        next.extend(model.cloned());
+        let mut forgotten = self.forgotten_models(gateway).into_iter();
+        forgotten.any(|running| next.iter().any(|model| model.name == running.name) && !running.is_among(&next))
+    }
+
+    /// Returns the reason and the remedy if a change of a `layer` or a `model` would undo a forgotten change on any of
+    /// `gateways`.
     pub fn obstacle<'n>(
         &self,
         gateways: impl IntoIterator<Item = &'n GatewayName>,
         layer: Option<(&Layer, Option<TargetDigest>)>,
+        model: Option<&ModelAssignment>,
     ) -> Option<String> {
-        let loses_documents = |gateway: &&GatewayName| match layer {
-            Some((layer, document)) => {
-                self.runs_forgotten_document(gateway)
-                    && self.would_strip(gateway, &self.rollouts.next_stack(gateway, Some(layer), document))
-            }
-            None => self.runs_forgotten_document(gateway),
-        };
-        let mut found = gateways.into_iter().filter(loses_documents);
+        let mut found = gateways
+            .into_iter()
+            .filter(|gateway| self.would_replace_documents(gateway, layer) || self.would_replace_model(gateway, model));
         let first = found.next()?;
         let subject = match found.count() {
             0 => format!("{first} runs"),
             others => format!("{first} and {others} more gateways run"),
         };
         Some(format!(
-            "{subject} documents that this cloud does not know, as after a restore, and this change would remove \
-             them; save what \"tidegate config show --gateway {first}\" says, {NEW_EPOCH}, and push all layers again"
+            "{subject} documents, models or releases that this cloud does not know, as after a restore, and this \
+             change would remove them; save what \"tidegate config show --gateway {first}\" says, {NEW_EPOCH}, and \
+             repeat the pushes and rollouts that were lost"
         ))
     }
 
@@ -82,7 +111,7 @@ impl AheadCheck<'_> {
         let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
         // A list of an earlier epoch does not block this cloud's lists, because any number of a later epoch is higher.
         self.has_unknown_assignment(gateway, now_ms)
-            || self.runs_forgotten_document(gateway) && self.is_past_grace(gateway, now_ms)
+            || self.runs_forgotten_change(gateway) && self.is_past_grace(gateway, now_ms)
             || versions.any(|list| list.epoch >= self.documents.trust().epoch())
     }
 
@@ -134,11 +163,9 @@ impl AheadCheck<'_> {
             return accepted_by_gateway > end_of_log;
         };
         let issued_by_cloud = AssignmentNumber::new(epoch, assignment.number);
-        // A rollout that a restore has set back gives the same documents again. The next assignment has a higher number.
-        let running = reported.committed;
-        let runs_assigned = running.sha256.is_some() && running.sha256 == assignment.target.map(artifact);
-        if runs_assigned
-            && running.assignment_number() == accepted_by_gateway
+        // A rollout that a restore has set back gives the same content again. The next assignment has a higher number.
+        if reported.has_content_of(&assignment)
+            && reported.committed.assignment_number() == accepted_by_gateway
             && accepted_by_gateway <= AssignmentNumber::new(epoch, self.rollouts.index())
         {
             return false;

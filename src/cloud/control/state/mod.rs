@@ -262,14 +262,14 @@ impl ControlState {
             .filter(|gateway| audience.includes(self.members.groups(gateway)))
     }
 
-    /// Returns why `rollout` must not reach `gateways`, if it would remove forgotten documents from any of them.
+    /// Returns why `rollout` must not reach `gateways`, if it would undo a forgotten change on any of them.
     pub fn rollout_obstacle<'n>(
         &self,
         rollout: &rollout::RolloutId,
         gateways: impl IntoIterator<Item = &'n GatewayName>,
     ) -> Option<String> {
         let spec = self.rollouts.created(rollout).filter(|spec| spec.layer.is_some() || spec.model.is_some())?;
-        self.ahead().obstacle(gateways, spec.layer.map(|layer| (layer, spec.target)))
+        self.ahead().obstacle(gateways, spec.layer.map(|layer| (layer, spec.target)), spec.model)
     }
 
     /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.

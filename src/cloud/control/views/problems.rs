@@ -73,9 +73,16 @@ impl GatewayCondition {
 /// configuration since then.
 pub(super) fn current_rejection<'s>(state: &'s ControlState, gateway: &GatewayName) -> Option<&'s RejectedMessage> {
     let reported = state.fleet.get(gateway)?;
-    let assigned_ms = state.rollouts.assignment(gateway).map_or(0, |assigned| assigned.at_ms);
+    let rejected = reported.rejected.as_ref()?;
+    let assigned = state.rollouts.assignment(gateway);
+    // A rollout that a restore has set back sends what the gateway has already. Rejecting that is no fault.
+    let is_for_number = ["older:", "number-reused:"].iter().any(|code| rejected.reason.starts_with(code));
+    if is_for_number && assigned.as_ref().is_some_and(|assigned| reported.has_content_of(assigned)) {
+        return None;
+    }
+    let assigned_ms = assigned.map_or(0, |assigned| assigned.at_ms);
     let accepted_ms = reported.accepted.map_or(0, |(_, since_ms)| since_ms);
-    reported.rejected.as_ref().filter(|refused| refused.received_ms >= assigned_ms.max(accepted_ms))
+    (rejected.received_ms >= assigned_ms.max(accepted_ms)).then_some(rejected)
 }
 
 /// Returns the problems that `gateway` reports while it is online, and those that only the cloud can see.

@@ -14,7 +14,7 @@ const WAITING_SHOWN: usize = 50;
 
 /// Returns a rollout with at most `shown` of the gateways that it waits for.
 ///
-/// If `shown` is 0, as in the list of all rollouts, the view also leaves out the problems.
+/// If `shown` is 0, as in the list of all rollouts, the view also leaves out the problems and warnings.
 pub fn rollout_view(
     state: &ControlState,
     id: &RolloutId,
@@ -45,6 +45,36 @@ pub fn rollout_view(
             .collect(),
         waiting_for: state.rollouts.pending_gateways(id).count(),
         problems,
+        abort_warnings: if shown > 0 { abort_warnings(state, id, created.model) } else { Vec::new() },
+    })
+}
+
+/// Returns what an abort would do beyond going back to an earlier version.
+fn abort_warnings(state: &ControlState, id: &RolloutId, model: Option<&ModelAssignment>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(ModelAssignment { name, .. }) = model {
+        let may_run_it = |gateway: &&GatewayName| {
+            let heard = state.fleet.get(gateway).filter(|reported| reported.health.is_some());
+            heard.is_none_or(|reported| reported.models.iter().any(|it| it.name == *name && it.version.is_some()))
+        };
+        let turned_off =
+            state.rollouts.exposed_gateways(id).filter(|gateway| state.rollouts.reverts_to_off(gateway, name));
+        if let Some(gateways) = first_and_count(turned_off.filter(may_run_it)) {
+            warnings.push(format!("An abort turns the model {name} off on {gateways}: no earlier version is known."));
+        }
+    }
+    let ahead = state.rollouts.exposed_gateways(id).filter(|gateway| state.ahead().runs_forgotten_change(gateway));
+    if let Some(gateways) = first_and_count(ahead) {
+        warnings.push(format!("An abort can also undo later changes on {gateways}, which this cloud does not know."));
+    }
+    warnings
+}
+
+fn first_and_count<'n>(mut gateways: impl Iterator<Item = &'n GatewayName>) -> Option<String> {
+    let first = gateways.next()?;
+    Some(match gateways.count() {
+        0 => first.to_string(),
+        others => format!("{first} and {others} more gateways"),
     })
 }
 
@@ -65,8 +95,7 @@ fn waiting_view(
     let Some(reported) = state.fleet.get(gateway) else { return view };
     view.present = reported.is_online(now_ms, present_ms);
     if let Some(model) = model {
-        let result =
-            reported.model_results.iter().find(|result| result.name == model.name && result.version == model.version);
+        let result = reported.model_results.iter().find(|result| result.concerns(model));
         view.model = result.map(|result| result.outcome);
     }
     if let Some((model, _)) = state.rollouts.gates_of(gateway) {

@@ -4,6 +4,7 @@ mod backups;
 mod campaign;
 mod regions;
 mod restores;
+mod rollouts;
 
 use std::collections::BTreeSet;
 use std::fs;

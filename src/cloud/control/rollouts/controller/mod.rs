@@ -175,7 +175,10 @@ impl Controller {
             let was_current_at_last_pass = memory.last_caught_up_at.is_some();
             due = memory.reports.process(state, timeout, was_current_at_last_pass);
         }
-        let decisions = state.decide(leader_ms, reports.is_current);
+        let mut decisions = state.decide(leader_ms, reports.is_current);
+        if memory.last_caught_up_at.is_none_or(|at| at.elapsed() < self.absent_after) {
+            decisions.retain(|decision| !rests_on_backup(state, decision));
+        }
         due.extend(decisions.into_iter().map(|decision| pause_before_stripping(state, decision)));
         if reports.is_current {
             due.extend(self.absences(state, &reports, memory, now_ms));
@@ -220,7 +223,15 @@ impl Controller {
     }
 }
 
-/// Returns `decision`, or a pause instead of a wave that may remove documents which a restore has made this cloud forget.
+/// Returns whether `decision` starts a wave after a success that only a backup knows. It may have been reverted since.
+fn rests_on_backup(state: &ControlState, decision: &EventKind) -> bool {
+    let EventKind::Advanced { rollout, .. } = decision else { return false };
+    let lacks_heartbeat = |gateway| state.fleet.get(gateway).is_none_or(|reported| reported.health.is_none());
+    let mut succeeded = state.rollouts.succeeded_gateways(rollout);
+    succeeded.any(|gateway| state.members.unheard().contains_key(gateway) && lacks_heartbeat(gateway))
+}
+
+/// Returns `decision`, or a pause instead of a wave that may undo what a restore has made this cloud forget.
 fn pause_before_stripping(state: &ControlState, decision: EventKind) -> EventKind {
     let EventKind::Advanced { rollout, .. } = &decision else { return decision };
     match state.rollout_obstacle(rollout, &state.rollouts.members(rollout)) {

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::rollouts::gate_monitor::GateMonitor;
+use crate::state::ControlState;
 use crate::state::layers::{self, LayerChange};
 use crate::state::reports::{ReportedState, sanitize};
 use crate::state::rollout::{
     Assignment, BATCH_MAX, EventKind, GatewayName, GatewayVerdict, RolloutId, Stack, Verdict, VerdictModel,
 };
-use crate::state::{ControlState, artifact};
 use tidegate_config::layers::Labels;
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::report::MODELS_NOT_STORED;
@@ -92,6 +92,7 @@ impl ReportProcessor {
         rejection_timeout: Duration,
         is_current: bool,
     ) -> Vec<EventKind> {
+        let epoch = state.documents.trust().epoch();
         let mut verdicts = Vec::new();
         let mut missing = MissingAssignments::default();
         for gateway in state.fleet.take_fresh() {
@@ -99,8 +100,13 @@ impl ReportProcessor {
             state.lists_to_check.insert(gateway.clone());
             state.rules_to_check.insert(gateway.clone());
             state.configs_to_check.insert(gateway.clone());
-            verdicts.extend(document_verdicts(state, &gateway, reported));
-            verdicts.extend(self.model_verdicts(state, &gateway, reported));
+            let assignment = state.rollouts.assignment(&gateway);
+            verdicts.extend(reported.verdicts(&gateway, epoch, assignment.as_ref()));
+            for verdict in reported.model_verdicts(&gateway, epoch, assignment.as_ref()) {
+                if is_counted(state, &verdict) {
+                    verdicts.extend(self.gates.apply_gates(&state.rollouts, reported, verdict));
+                }
+            }
             let has_right_layers = self.follow_layers(state, &gateway, reported, &mut missing);
             if has_right_layers
                 && is_current
@@ -108,7 +114,7 @@ impl ReportProcessor {
             {
                 missing.stacks.entry(stack).or_default().push(gateway.clone());
             }
-            let Some(assignment) = state.rollouts.assignment(&gateway) else { continue };
+            let Some(assignment) = assignment else { continue };
             verdicts.extend(self.rejection_verdicts(state, &gateway, reported, &assignment, rejection_timeout));
             if self.needs_resend(state, &gateway, reported, &assignment, is_current) {
                 state.to_send.insert(gateway);
@@ -117,19 +123,6 @@ impl ReportProcessor {
         verdicts.retain(|verdict| state.rollouts.is_changed_by(verdict));
         let reported = verdicts.chunks(BATCH_MAX).map(|reports| EventKind::Reported { reports: reports.to_vec() });
         reported.chain(missing.into_events()).collect()
-    }
-
-    fn model_verdicts(
-        &mut self,
-        state: &ControlState,
-        gateway: &GatewayName,
-        reported: &ReportedState,
-    ) -> Vec<GatewayVerdict> {
-        reported
-            .model_verdicts(gateway, state.documents.trust().epoch())
-            .filter(|verdict| is_counted(state, verdict))
-            .filter_map(|verdict| self.gates.apply_gates(&state.rollouts, reported, verdict))
-            .collect()
     }
 
     /// Adds to `missing` what the gateway's groups and labels call for. Returns `true` if they call for nothing.
@@ -141,9 +134,9 @@ impl ReportProcessor {
         missing: &mut MissingAssignments,
     ) -> bool {
         match state.layers().next_change(gateway) {
-            // Only an operator may remove documents that a restore has made this cloud forget.
+            // Only an operator may undo what a restore has made this cloud forget.
             Ok(Some(LayerChange::Join(rollout, _))) if state.rollout_obstacle(&rollout, [gateway]).is_some() => false,
-            Ok(Some(LayerChange::Assign(_))) if state.ahead().runs_forgotten_document(gateway) => false,
+            Ok(Some(LayerChange::Assign(_))) if state.ahead().obstacle([gateway], None, None).is_some() => false,
             Ok(Some(LayerChange::Join(rollout, labels))) => {
                 if self.tried.insert((gateway.clone(), rollout.clone(), reported.first_seen_ms)) {
                     missing.labels.extend(labels.map(|labels| (gateway.clone(), labels)));
@@ -288,37 +281,6 @@ impl ResendState {
         }
         true
     }
-}
-
-fn document_verdicts(state: &ControlState, gateway: &GatewayName, reported: &ReportedState) -> Vec<GatewayVerdict> {
-    let epoch = state.documents.trust().epoch();
-    // The same number from another log, with a different document, is not a success of this assignment.
-    let has_other_document = state.rollouts.assignment(gateway).is_some_and(|assigned| {
-        reported.has_other_document(AssignmentNumber::new(epoch, assigned.number), assigned.target.map(artifact))
-    });
-    let verdicts = reported.verdicts(gateway, epoch);
-    let mut verdicts: Vec<_> =
-        verdicts.filter(|report| !has_other_document || report.verdict != Verdict::Success).collect();
-    // A server that was lost has given it the same documents under a higher number, so it rejects this assignment.
-    let running = reported.committed;
-    if state.rollouts.is_outstanding(gateway)
-        && let Some(assigned) = state.rollouts.assignment(gateway)
-        && running.epoch == epoch
-        && running.number > assigned.number
-        && running.sha256.is_some()
-        && running.sha256 == assigned.target.map(artifact)
-    {
-        let success = Verdict::Success;
-        let gateway = gateway.clone();
-        verdicts.push(GatewayVerdict {
-            gateway,
-            number: assigned.number,
-            model: None,
-            verdict: success,
-            reason: String::new(),
-        });
-    }
-    verdicts
 }
 
 /// Returns whether a verdict on a model counts. A gateway that cannot store models reports all of them as failed, and

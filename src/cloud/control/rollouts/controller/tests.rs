@@ -278,8 +278,17 @@ fn model_storage_failure_fails_only_the_affected_model() {
         let number = leader.state.rollouts.assignment(&GatewayName::from("press-7")).unwrap().number;
         let reason = reason.to_owned();
         let detail = String::new();
-        let told =
-            report::ReportBody::Model { seq: 0, epoch: 0, number, name: name(of), version: 1, outcome, reason, detail };
+        let told = report::ReportBody::Model {
+            seq: 0,
+            epoch: 0,
+            number,
+            name: name(of),
+            version: 1,
+            digest: model(of).digest,
+            outcome,
+            reason,
+            detail,
+        };
         leader.hear("press-7", 1, OWN, told);
         number
     };
@@ -297,4 +306,56 @@ fn model_storage_failure_fails_only_the_affected_model() {
     let model = Some(VerdictModel { name: name("new"), version: 1, mode: None });
     let failed = GatewayVerdict { gateway: press, number, model, verdict, reason };
     assert_eq!(leader.due(), [EventKind::Reported { reports: vec![failed] }]);
+}
+
+fn active(name: &str, file: u8) -> ModelAssignment {
+    let digest = artifact(TargetDigest([file; 32]));
+    ModelAssignment { name: ModelName::parse(name).unwrap(), version: 1, digest, mode: Mode::Active }
+}
+
+impl TestLeader {
+    /// Lets `gateway` report on `model` under the assignment `number`, and appends what follows from that.
+    fn hear_model(&mut self, gateway: &str, number: u64, model: ModelAssignment, outcome: ModelOutcome, reason: &str) {
+        let ModelAssignment { name, version, digest, .. } = model;
+        let reason = reason.to_owned();
+        let detail = String::new();
+        let what =
+            report::ReportBody::Model { seq: 0, epoch: 0, number, name, version, digest, outcome, reason, detail };
+        self.hear(gateway, 1, RunningConfig { number, ..OWN }, what);
+        self.due().into_iter().for_each(|event| self.decide(event));
+    }
+}
+
+#[test]
+fn report_counts_by_its_content_whatever_number_a_lost_server_gave() {
+    let press = GatewayName::from("press-7");
+    for lead in [0, 5] {
+        for (file, outcome, succeeded, failed) in [
+            (1, ModelOutcome::Active, 1, 0),
+            (1, ModelOutcome::Reverted, 0, 1),
+            (1, ModelOutcome::Fetched, 0, 0),
+            (1, ModelOutcome::Off, 0, 0),
+            (2, ModelOutcome::Active, 0, 0),
+        ] {
+            let mut leader = TestLeader::new();
+            leader.bring(1, &["press-7"], None, Some(active("wear", 1)));
+            leader.hear_model("press-7", leader.state.rollouts.index() + lead, active("wear", file), outcome, "");
+            let progress = leader.state.rollouts.progress(&"r".into()).unwrap();
+            assert_eq!((progress.succeeded, progress.failed), (succeeded, failed), "{lead} {file} {outcome:?}");
+            let is_forgotten = file == 2 || outcome == ModelOutcome::Off;
+            assert_eq!(leader.state.rollout_obstacle(&"r".into(), [&press]).is_some(), is_forgotten);
+        }
+    }
+}
+
+#[test]
+fn gateway_with_a_newer_release_is_skipped_unless_it_is_the_last() {
+    let mut leader = TestLeader::new();
+    leader.bring(1, &["a", "b"], None, Some(active("tidegate", 1)));
+    let number = leader.state.rollouts.index();
+    for (gateway, failed) in [("a", 0), ("a", 0), ("b", 1)] {
+        leader.hear_model(gateway, number, active("tidegate", 1), ModelOutcome::Refused, "older");
+        let progress = leader.state.rollouts.progress(&"r".into()).unwrap();
+        assert_eq!((progress.members, progress.held, progress.failed), (1, 1, failed));
+    }
 }

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::rollout::GatewayName;
 use tidegate_fleet::alerts::AlertStatus;
-use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::request::AnswerPart;
+use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::report::{LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, RunningConfig};
@@ -101,6 +101,7 @@ pub struct AssignmentResult {
 pub struct ReportedModel {
     pub name: ModelName,
     pub version: u64,
+    pub digest: Sha256Digest,
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
     pub reason: String,

@@ -8,23 +8,24 @@ pub mod keys;
 pub mod processes;
 pub mod rejection;
 mod snapshot;
+mod verdicts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use crate::state::reports::processes::Processes;
 use crate::state::reports::rejection::ReportRejection;
-use crate::state::rollout::{self, GatewayName, Verdict, VerdictModel};
+use crate::state::rollout::{self, GatewayName, Verdict};
 use tidegate_common::sys::clock::{DRIFT_MS_MAX, SKEW_MS_MAX};
 use tidegate_common::sys::text::shorten;
 use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
-use tidegate_fleet::artifact::{Mode, Sha256Digest, TrustStore};
+use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::reason::ConfigFailureReason;
 use tidegate_fleet::report::{
-    GatewayReport, LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
+    GatewayReport, LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig, UNNUMBERED,
 };
 
 /// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical gateways
@@ -140,6 +141,7 @@ pub struct AssignmentResult {
 pub struct ReportedModel {
     pub name: ModelName,
     pub version: u64,
+    pub digest: Sha256Digest,
     /// The assignment that the report is about, and the report's sequence number.
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
@@ -392,10 +394,10 @@ impl ReportedState {
                 self.lanes = lanes.into_iter().take(LANES_MAX).map(sanitized).collect();
             }
             ReportBody::Leaving | ReportBody::DuplicateIdentity | ReportBody::Answer { .. } => {}
-            ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
+            ReportBody::Model { seq, epoch, number, name, version, digest, outcome, reason, detail } => {
                 let at = (AssignmentNumber::new(epoch, number), seq);
                 let reason = format_reason(reason, detail);
-                self.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
+                self.record_model_result(ReportedModel { name, version, digest, at, outcome, reason, received_ms });
             }
             ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
                 self.detect_lost_record(seq, outcome);
@@ -482,7 +484,8 @@ impl ReportedState {
         self.model_results.retain(|known| known.name != result.name || known.number() == result.number());
         let is_same_version = |known: &&mut ReportedModel| known.name == result.name && known.version == result.version;
         if let Some(known) = self.model_results.iter_mut().find(is_same_version) {
-            if known.at <= result.at {
+            let (_, seq) = result.at;
+            if known.at <= result.at || (seq == UNNUMBERED && known.outcome == ModelOutcome::Fetched) {
                 *known = result;
             }
             return;
@@ -538,59 +541,6 @@ impl ReportedState {
     /// Returns whether the last report was received by a clock that was ahead. Its age is then unknown.
     pub fn is_from_future(&self, now_ms: u64) -> bool {
         self.last_seen_ms.saturating_sub(now_ms) > SKEW_MS_MAX.unsigned_abs()
-    }
-
-    /// Returns the success or failure of each configuration update that the gateway has reported on.
-    ///
-    /// A gateway that runs the new configuration counts as successful, even if its result report was missed.
-    ///
-    /// Only the trust bundle's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
-    pub fn verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> + use<> {
-        let report = |number, verdict, reason| rollout::GatewayVerdict {
-            gateway: gateway.clone(),
-            number,
-            model: None,
-            verdict,
-            reason,
-        };
-        let decided = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
-        let mut verdicts = Vec::new();
-        let mut failed_number = None;
-        if let Some(decided) = decided {
-            match verdict(decided.outcome) {
-                Some(Verdict::Success) => verdicts.push(report(decided.number, Verdict::Success, String::new())),
-                Some(Verdict::Failure) => {
-                    failed_number = Some(decided.number);
-                    verdicts.push(report(decided.number, Verdict::Failure, decided.reason.clone()));
-                }
-                None => {}
-            }
-        }
-        let running = self.committed.number;
-        if running > 0 && self.committed.epoch == epoch && failed_number != Some(running) {
-            verdicts.push(report(running, Verdict::Success, String::new()));
-        }
-        verdicts.into_iter()
-    }
-
-    /// Returns the success or failure of each model version deployed to the gateway.
-    ///
-    /// Updates that were signed under a different `epoch` are ignored.
-    pub fn model_verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> {
-        let of_epoch = self.model_results.iter().filter(move |result| result.number().epoch == epoch);
-        of_epoch.filter_map(move |result| {
-            let (verdict, mode) = match result.outcome {
-                ModelOutcome::Fetched => return None,
-                ModelOutcome::Active => (Verdict::Success, Some(Mode::Active)),
-                ModelOutcome::Shadowing => (Verdict::Success, Some(Mode::Shadow)),
-                ModelOutcome::Off => (Verdict::Success, Some(Mode::Off)),
-                ModelOutcome::Reverted | ModelOutcome::Refused => (Verdict::Failure, None),
-            };
-            let model = Some(VerdictModel { name: result.name.clone(), version: result.version, mode });
-            let number = result.number().n;
-            let reason = result.reason.clone();
-            Some(rollout::GatewayVerdict { gateway: gateway.clone(), number, model, verdict, reason })
-        })
     }
 
     /// Returns whether the gateway and the cloud associate different configurations with update `number`.

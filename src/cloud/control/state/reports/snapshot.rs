@@ -123,6 +123,7 @@ impl From<ReportedModel> for format::ReportedModel {
         Self {
             name: model.name,
             version: model.version,
+            digest: model.digest,
             at: model.at,
             outcome: model.outcome,
             reason: model.reason,
@@ -136,6 +137,7 @@ impl From<format::ReportedModel> for ReportedModel {
         Self {
             name: saved.name,
             version: saved.version,
+            digest: saved.digest,
             at: saved.at,
             outcome: saved.outcome,
             reason: saved.reason,

@@ -1,6 +1,7 @@
 //! Tests how reports change the state of a gateway.
 
 use super::*;
+use tidegate_fleet::artifact::Mode;
 
 fn report(number: u64, what: ReportBody) -> GatewayReport {
     GatewayReport {
@@ -29,7 +30,7 @@ fn decided(number: u64, outcome: Outcome) -> ReportBody {
 fn verdicts(fleet: &Fleet) -> Vec<(u64, Verdict, String)> {
     let gateway = GatewayName::from("press-7");
     let seen = fleet.get(&gateway).unwrap();
-    seen.verdicts(&gateway, 0).map(|r| (r.number, r.verdict, r.reason)).collect()
+    seen.verdicts(&gateway, 0, None).map(|r| (r.number, r.verdict, r.reason)).collect()
 }
 
 #[test]
@@ -167,7 +168,17 @@ fn full_fleet_table_still_accepts_reports_from_assigned_gateways() {
 
 fn model(seq: u64, number: u64, version: u64, outcome: ModelOutcome) -> ReportBody {
     let name = ModelName::parse("press").unwrap();
-    ReportBody::Model { seq, epoch: 0, number, name, version, outcome, reason: String::new(), detail: String::new() }
+    ReportBody::Model {
+        seq,
+        epoch: 0,
+        number,
+        name,
+        version,
+        digest: Sha256Digest::of(b""),
+        outcome,
+        reason: String::new(),
+        detail: String::new(),
+    }
 }
 
 #[test]
@@ -181,7 +192,7 @@ fn fleet_tracks_success_or_failure_per_model_of_gateways_newest_assignment() {
     tell(model(3, 5, 2, ModelOutcome::Fetched));
     tell(model(2, 5, 1, ModelOutcome::Active));
     let said = |fleet: &Fleet| -> Vec<_> {
-        let all = fleet.get(&gateway).unwrap().model_verdicts(&gateway, 0);
+        let all = fleet.get(&gateway).unwrap().model_verdicts(&gateway, 0, None);
         all.map(|r| (r.number, r.model.as_ref().unwrap().version, r.model.unwrap().mode, r.verdict)).collect()
     };
     assert_eq!(said(&fleet), [(5, 1, Some(Mode::Active), Verdict::Success)]);
@@ -194,7 +205,7 @@ fn fleet_tracks_success_or_failure_per_model_of_gateways_newest_assignment() {
     assert_eq!(said(&fleet), [shadow, (5, 1, Some(Mode::Active), Verdict::Success)]);
     fleet.apply(report(5, model(5, 5, 1, ModelOutcome::Reverted)), 1, at(5)).unwrap();
     assert_eq!(said(&fleet), [shadow, (5, 1, None, Verdict::Failure)]);
-    assert_eq!(fleet.get(&gateway).unwrap().model_verdicts(&gateway, 1).count(), 0, "another epoch");
+    assert_eq!(fleet.get(&gateway).unwrap().model_verdicts(&gateway, 1, None).count(), 0, "another epoch");
 }
 
 #[test]

@@ -419,9 +419,11 @@ impl Rollouts {
         }
     }
 
-    /// Records verdicts. Returns the gateways that have reported on an outdated assignment.
+    /// Records verdicts. Returns the gateways that have reported on an outdated assignment, and those that take the
+    /// place of a skipped member.
     fn report(&mut self, reports: &[GatewayVerdict]) -> Vec<GatewayName> {
-        let mut outdated = Vec::new();
+        let mut to_send = Vec::new();
+        let mut vacant = BTreeSet::new();
         let mut affected = BTreeSet::new();
         for report in reports {
             let Some(gateway) = self.gateways.get_mut(&report.gateway) else { continue };
@@ -432,15 +434,22 @@ impl Rollouts {
             } else if report.number == gateway.number {
                 self.outstanding.remove(&report.gateway);
             } else if report.number < gateway.number {
-                outdated.push(report.gateway.clone());
+                to_send.push(report.gateway.clone());
             }
             if let Some(rollout) = gateway.rollout.as_ref().and_then(|id| self.rollouts.get_mut(id)) {
-                rollout.report(report);
-                affected.extend(gateway.rollout.clone());
+                if rollout.skip_if_newer(report) {
+                    vacant.extend(gateway.rollout.take());
+                } else {
+                    rollout.report(report);
+                    affected.extend(gateway.rollout.clone());
+                }
             }
         }
+        for id in &vacant {
+            to_send.extend(self.expose(id));
+        }
         self.update_soaks(&affected);
-        outdated
+        to_send
     }
 
     fn update_soaks(&mut self, ids: &BTreeSet<RolloutId>) {

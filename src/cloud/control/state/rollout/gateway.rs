@@ -294,6 +294,13 @@ impl Gateway {
         Some(GatewayTarget::Model(name.clone(), fallback(name, state).in_place_of(&state.target).within(capacity)))
     }
 
+    /// Returns whether [`Self::revert_model`] would turn the model off. A committed release always stays.
+    pub fn reverts_to_off(&self, name: &ModelName) -> bool {
+        let Some(Model { state, .. }) = self.models.get(name) else { return false };
+        let primary = fallback(name, state).in_place_of(&state.target).primary;
+        name.as_str() != release::NAME && primary.is_some_and(|primary| primary.mode == Mode::Off)
+    }
+
     /// Returns the sequence number of the last update to the layer or model of `target`, or 0 if there was none.
     ///
     /// Shadow and primary versions are tracked separately.

@@ -290,6 +290,22 @@ impl Rollouts {
         self.rollouts.get(id).into_iter().flat_map(Rollout::pending_gateways)
     }
 
+    /// Returns the members of an active rollout to which it has assigned its target.
+    pub fn exposed_gateways(&self, id: &RolloutId) -> impl Iterator<Item = &GatewayName> {
+        let members = self.rollouts.get(id).into_iter().flat_map(|rollout| &rollout.members);
+        members.filter(|(_, member)| member.is_exposed()).map(|((_, gateway), _)| gateway)
+    }
+
+    pub fn succeeded_gateways(&self, id: &RolloutId) -> impl Iterator<Item = &GatewayName> {
+        let members = self.rollouts.get(id).into_iter().flat_map(|rollout| &rollout.members);
+        members.filter(|(_, member)| member.verdict == Some(Verdict::Success)).map(|((_, gateway), _)| gateway)
+    }
+
+    /// Returns whether an abort would turn `model` off on `gateway`, because the log has no version to go back to.
+    pub fn reverts_to_off(&self, gateway: &GatewayName, model: &ModelName) -> bool {
+        self.gateways.get(gateway).is_some_and(|gateway| gateway.reverts_to_off(model))
+    }
+
     pub(super) fn active(&self) -> impl Iterator<Item = (&RolloutId, &Rollout)> {
         self.rollouts.iter().filter(|(_, rollout)| rollout.stage.is_active())
     }

@@ -16,6 +16,7 @@ use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::plan::share_of;
+use tidegate_fleet::release;
 
 /// The end time of a soak that needs no more waiting. It is in the past on every clock.
 const ALREADY_SOAKED_MS: UnixMs = 0;
@@ -83,7 +84,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    fn is_exposed(&self) -> bool {
+    pub fn is_exposed(&self) -> bool {
         self.number != 0
     }
 
@@ -140,6 +141,7 @@ pub(super) struct Rollout {
     pub waiting: BTreeSet<QueuePosition>,
     pub member_count: usize,
     /// Number of gateways that could not become members, because they were in another rollout or a limit was reached.
+    /// It includes those of [`Self::skip_if_newer`].
     pub skipped: usize,
     /// Number of gateways exposed in all waves so far. `succeeded`, `failed` and `absent` are separate parts of it.
     pub exposed: usize,
@@ -273,6 +275,20 @@ impl Rollout {
                 }
             }
         }
+    }
+
+    /// Removes a member that refuses a release because it runs a newer one, and returns whether it did.
+    ///
+    /// That says nothing about the release, so it must not stop the others. The last member fails, and ends the rollout.
+    pub fn skip_if_newer(&mut self, report: &GatewayVerdict) -> bool {
+        let is_release = self.target.model().is_some_and(|model| model.name.as_str() == release::NAME);
+        let runs_newer = is_release && report.verdict == Verdict::Failure && report.reason.starts_with(release::OLDER);
+        if !runs_newer || self.member_count == 1 || !self.would_count(report) {
+            return false;
+        }
+        self.remove_gateway(&report.gateway);
+        self.skipped += 1;
+        true
     }
 
     /// Marks a gateway as unreachable, so that the rollout stops waiting for its result.

@@ -28,6 +28,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 self.control.note_connected();
                 self.local.membership().control_link_connected();
                 self.reporter.link_up();
+                // These precede the heartbeat, from which a restored cloud concludes that it has heard the gateway.
+                self.models.resend_all();
+                self.report_models();
                 self.confirm_connection().await;
             }
             LinkEvent::Disconnected { generation, why: detail } if generation == self.control.generation() => {

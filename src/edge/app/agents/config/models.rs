@@ -14,7 +14,7 @@ use tidegate_downlink::link::Settings;
 use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::artifact::model::ModelName;
-use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelStatus, ReportBody};
+use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelStatus, ReportBody, UNNUMBERED};
 use tidegate_pulsar::wire::Address;
 
 /// Time limit for retrying a failed write of the list of assigned models.
@@ -44,6 +44,8 @@ pub(super) struct ModelReports {
     starting: Option<oneshot::Receiver<Option<Models>>>,
     /// Sequence number of the last model report that was queued for sending.
     queued_seq: u64,
+    /// Whether [`ModelSnapshot::restatements`] were queued since the last connect.
+    has_restated: bool,
     /// The status that was last reported, without the progress of downloads.
     reported: Vec<ModelStatus>,
     /// When the status of a model last changed, for example by activating another version.
@@ -123,11 +125,12 @@ impl ModelReports {
             return Err(Vec::new());
         }
         let rejection = |model: &ModelAssignment| ReportBody::Model {
-            seq: 0, // lower than any sequence number that the model agent assigns
+            seq: UNNUMBERED,
             epoch: number.epoch,
             number: number.n,
             name: model.name.clone(),
             version: model.version,
+            digest: model.digest,
             outcome: ModelOutcome::Refused,
             reason: MODELS_NOT_STORED.to_owned(),
             detail: error.to_string(),
@@ -162,7 +165,7 @@ impl ModelReports {
     /// Sends the new model reports, and requests a heartbeat if the status of a model has changed.
     pub fn report(&mut self, header: &ReportHeader, reporter: &mut Reporter) {
         let Some(agent) = &mut self.agent else { return };
-        let ModelSnapshot { reports, mut present, .. } = agent.snapshot.borrow_and_update().clone();
+        let ModelSnapshot { reports, restatements, mut present, .. } = agent.snapshot.borrow_and_update().clone();
         let queued_before = self.queued_seq;
         for report in reports.iter().filter(|report| report.seq > queued_before) {
             if !reporter.send(header.with(ReportBody::from(report)), ReportKind::Model(report.seq)) {
@@ -170,6 +173,12 @@ impl ModelReports {
                 break;
             }
             self.queued_seq = report.seq;
+        }
+        if !self.has_restated
+            && let Some(restatements) = restatements
+        {
+            let mut reports = restatements.iter().map(|report| header.with(ReportBody::from(report)));
+            self.has_restated = reports.all(|report| reporter.send(report, ReportKind::Model(UNNUMBERED)));
         }
         // The progress of a download waits for the next regular heartbeat.
         for model in &mut present {
@@ -185,14 +194,17 @@ impl ModelReports {
 
     /// Marks model report `seq` as acknowledged by the cloud.
     pub fn acknowledged(&self, seq: u64) {
-        if let Some(agent) = &self.agent {
+        if let Some(agent) = &self.agent
+            && seq != UNNUMBERED
+        {
             agent.models.acknowledged(seq);
         }
     }
 
-    /// Makes the next [`Self::report`] send all unacknowledged reports again.
+    /// Makes the next [`Self::report`] send all unacknowledged reports again, and restate the others.
     pub fn resend_all(&mut self) {
         self.queued_seq = 0;
+        self.has_restated = false;
     }
 
     /// Returns the status of all models, with their scores.

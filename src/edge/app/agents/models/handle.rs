@@ -42,6 +42,8 @@ pub(super) const NO_LIMIT: u64 = 1 << 40;
 pub struct ModelSnapshot {
     /// Reports that the cloud has not acknowledged yet.
     pub reports: Vec<PendingReport>,
+    /// Where the other versions stand. `None` until the agent has looked at the disk.
+    pub restatements: Option<Vec<PendingReport>>,
     /// Status of each model that is on disk or being fetched.
     pub present: Vec<ModelStatus>,
     /// The reason why fetching an assigned model is delayed, if any.

@@ -393,7 +393,9 @@ impl ModelAgent {
         self.metrics.export(&present);
         let reports = self.desired.reports().cloned().collect();
         let waits_for = self.scheduler.delay_reason(&self.desired, self.now_ms()).map(str::to_owned);
-        self.snapshot.send_replace(ModelSnapshot { reports, present, waits_for: progress.stall_reason.or(waits_for) });
+        let waits_for = progress.stall_reason.or(waits_for);
+        let restatements = Some(self.desired.restatements(|model| is_used(&self.present, model)));
+        self.snapshot.send_replace(ModelSnapshot { reports, restatements, present, waits_for });
     }
 
     fn needs_fetch(&self, version: &Version) -> bool {

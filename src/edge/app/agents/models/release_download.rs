@@ -196,7 +196,7 @@ impl From<ReleaseError> for FetchError {
     fn from(error: ReleaseError) -> Self {
         let reason = match error {
             ReleaseError::NotAllowed(_) => "not-allowed",
-            ReleaseError::Older(_) => "older",
+            ReleaseError::Older(_) => release::OLDER,
             _ => "bad-program",
         };
         Self::Rejected { reason, detail: error.to_string() }
