@@ -72,8 +72,8 @@ impl AheadCheck<'_> {
             })
     }
 
-    /// Returns whether the next assignment, with this `model`, would replace a forgotten one. A gateway keeps the models
-    /// that an assignment does not name.
+    /// Returns whether the next assignment, with this `model`, would replace a forgotten one. A gateway keeps the
+    /// models that an assignment does not name.
     fn would_replace_model(&self, gateway: &GatewayName, model: Option<&ModelAssignment>) -> bool {
         let mut next = self.rollouts.assignment(gateway).map(|assigned| assigned.models).unwrap_or_default();
         next.extend(model.cloned());

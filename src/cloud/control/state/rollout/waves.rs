@@ -279,7 +279,7 @@ impl Rollout {
 
     /// Removes a member that refuses a release because it runs a newer one, and returns whether it did.
     ///
-    /// That says nothing about the release, so it must not stop the others. The last member fails, and ends the rollout.
+    /// That says nothing about the release, so it must not stop the others. Only the last member fails.
     pub fn skip_if_newer(&mut self, report: &GatewayVerdict) -> bool {
         let is_release = self.target.model().is_some_and(|model| model.name.as_str() == release::NAME);
         let runs_newer = is_release && report.verdict == Verdict::Failure && report.reason.starts_with(release::OLDER);
