@@ -1,8 +1,8 @@
-"""Measures how the cloud's costs grow with the fleet: a start, a commit, a second process, and memory.
+"""Measures how the cloud's costs grow with the fleet: a start, a commit, a second worker, and memory.
 
-    sudo TIDEGATE=PROGRAM python3 -B scale.py start [BEFORE] | commit BEFORE | share | memory
+    sudo TIDEGATE=PROGRAM python3 -B scale.py start [BEFORE] | commit BEFORE | workers | memory
 
-BEFORE is a program to compare with. `share` needs PostgreSQL and the control group `cpu`, and the others need the
+BEFORE is a program to compare with. `workers` needs PostgreSQL and the control group `cpu`, and the others need the
 packages pulsar-client and cryptography.
 """
 
@@ -20,6 +20,8 @@ from rig import TIDEGATE, Cloud, Gateway, Host, at_exit, consumer, ports, read, 
 from rig import start, table, usage, wait, wait_stored, write
 
 NO_HISTORY = {"enabled": False}
+# With these files of the control process, a worker checks the tag of each batch.
+JOIN = {"bundle_file": "bundle.json", "secret_file": "join.secret"}
 # One gateway for each of four partitions.
 NAMES = ("gw-0", "gw-15", "gw-4", "gw-1")
 REPORT_TYPE = b"application/vnd.tidegate.report.v1+json"
@@ -177,7 +179,8 @@ def quarter_core(process):
         os.rmdir(group)
 
 
-def share(cloud):
+def workers(cloud):
+    """Drains the same backlog with one worker and with two. The control process lacks their sink, so it takes no share."""
     programs, port, as_postgres = max(glob.glob("/usr/lib/postgresql/*/bin")), next(ports), {"user": "postgres"}
     os.mkdir("database")
     run("chown", "postgres", "database")
@@ -191,17 +194,19 @@ def share(cloud):
             event = lambda n: f'{{{head},"id":"{n}","subject":"dev-{n % 20}","data":{reading(n % 20).decode()}}}'
             request(gateway.http, "/v1/events", f"[{','.join(map(event, range(first, first + 500)))}]")
     wait_stored(cloud.http, events)
+    stored_ms = time.time() * 1000
+    wait(cloud.http, "/v1/devices?name=none", lambda page: (page["complete_ms"] or 0) > stored_ms)  # history is idle
 
     def measure(processes):
         name = f"run{next(ports)}"
         sink = [{"kind": "postgres", "url": f"postgres://postgres@127.0.0.1:{port}/postgres", "table": name}]
-        sections = {"pulsar": {"service": cloud.url, "subscription": name}, "sink": sink, "history": NO_HISTORY}
+        sections = {"pulsar": {"service": cloud.url, "subscription": name}, "sink": sink, "join": JOIN}
         with contextlib.ExitStack() as limits:
-            started = [consumer(TIDEGATE, cloud, **sections) for _ in range(processes)]
+            started = [consumer(TIDEGATE, cloud, role="worker", **sections) for _ in range(processes)]
             for http, process in started:
                 limits.enter_context(quarter_core(process))
             for http, _ in started:
-                wait(http, "/v1/status", bool)
+                wait(http, "/readyz", bool)
 
             def reach(share):
                 stored = lambda http: re.findall(rb"(?m)^tidegate_cloud_stored_total.* (\d+)$", request(http, "/metrics"))
@@ -210,16 +215,17 @@ def share(cloud):
                 return count, time.monotonic()
 
             (first, begun), (last, ended) = reach(0.15), reach(0.85)
-            wait_stored(started[0][0], events)
+            reach(1)
         sql = lambda query: run(f"{programs}/psql", "-h", "127.0.0.1", "-p", port, "-U", "postgres", "-Atc", query)
         assert int(sql(f"select count(*) from {name}")) == events
         sql(f"drop table {name}")
         return (last - first) / (ended - begun)
 
     rounds = [(measure(1), measure(2)) for _ in range(3)]
-    table(["Events/s of one process", "of two", "ratio"], [[f"{a:.0f}", f"{b:.0f}", f"{b / a:.2f}"] for a, b in rounds])
+    table(["Events/s of one worker", "of two", "ratio"], [[f"{a:.0f}", f"{b:.0f}", f"{b / a:.2f}"] for a, b in rounds])
+    print(f"The median ratio is {statistics.median(b / a for a, b in rounds):.2f}, and the target is at least 1.8.")
 
 
 others = list(map(os.path.abspath, sys.argv[2:]))
 with sandbox():
-    {"start": start_cost, "commit": commit_cost, "share": share, "memory": memory}[sys.argv[1]](Cloud(), *others)
+    {"start": start_cost, "commit": commit_cost, "workers": workers, "memory": memory}[sys.argv[1]](Cloud(), *others)

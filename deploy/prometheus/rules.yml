@@ -81,14 +81,15 @@ groups:
           description: Replace the certificate. No restart is needed.
       # With service discovery, as on Kubernetes, a pod that cannot start has no target, so `up` is absent instead of 0.
       # Groups by labels that survive an upgrade, because other labels may contain the version.
+      # The service tells the control process from the workers.
       - alert: TidegateCloudGone
         expr: >-
-          count by (job, namespace, cluster) (last_over_time(up{job="tidegate-cloud"}[1d]))
-          unless count by (job, namespace, cluster) (up{job="tidegate-cloud"})
+          count by (job, namespace, cluster, service) (last_over_time(up{job="tidegate-cloud"}[1d]))
+          unless count by (job, namespace, cluster, service) (up{job="tidegate-cloud"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: No cloud process is running
+          summary: "No cloud process is running{{ with $labels.service }} behind {{ . }}{{ end }}"
           description: Events wait in the broker until its retention period ends. On Kubernetes, run kubectl get pods and kubectl describe to see why no pod starts.
       # A process that cannot reach Pulsar receives no events, so it reports no sink failures. The sum is needed because only one of
       # several processes stores a lane. This rule and those below drop the labels that change when Kubernetes replaces or upgrades

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # Renders the Helm chart, and checks that its manifests are valid for Kubernetes 1.25 and 1.37, contain valid Tidegate
-# configurations, and satisfy the policies in scripts/checks/policies. Needs Helm, or micromamba to install it.
+# configurations, and satisfy the policies in scripts/checks/policies. Then runs its pods as processes.
+# Needs Helm, or micromamba to install it.
 # usage: scripts/checks/kubernetes.sh [TIDEGATE]    (target/debug/tidegate)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
 need_rust
 need python3=python3
+need_postgres
 tidegate=$(realpath "${1:-target/debug/tidegate}")
 chart=deploy/helm/tidegate
 work=$(mktemp -d)
@@ -35,7 +37,10 @@ render() { # FILE ARGUMENT…
 }
 monitors=(--set edge.metrics.serviceMonitor=true --set cloud.metrics.serviceMonitor=true)
 render edge-daemonset.yaml -s templates/edge-daemonset.yaml
-render cloud-deployment.yaml -s templates/cloud-deployment.yaml
+render cloud.yaml --set edge.enabled=false
+sed -n '/^cloud:/,/^  httpListen:/s/^    //p' $chart/values.yaml | sed 's|"embedded"|"pulsar://pulsar.example:6650"|' >"$work/files"
+printf '[[sink]]\nkind = "postgres"\nurl = "postgres://tidegate@db.example/tidegate"\n' | cat "$work/files" - >"$work/database"
+render workers.yaml -s templates/workers.yaml --set cloud.workers=3 --set-file "cloud.config=$work/database"
 render servicemonitor.yaml -s templates/servicemonitor.yaml "${monitors[@]}"
 render kubeedge.yaml -f $chart/values-kubeedge.yaml
 helm lint --quiet --strict --kube-version 1.32.0 $chart
@@ -44,26 +49,29 @@ ok "the chart renders, and passes helm lint"
 helm template tidegate $chart "${monitors[@]}" -f - >"$work/secret" <<'YAML'
 cloud:
   metrics: {labels: {release: prometheus}}
-  secret: mine
+  keysSecret: mine
   config: |
     [tls]
-    certificate_file = "/etc/tidegate/secret/tls.crt"
+    certificate_file = "$CONFIG_DIR/cloud/tls.crt"
 YAML
-grep -q 'secret: {secretName: mine, defaultMode: 0440}' "$work/secret"
+grep -q 'secret: {secretName: mine, defaultMode: 0640}' "$work/secret"
 [ "$(grep -c 'port: http, scheme: HTTPS}' "$work/secret") $(grep -c 'port: http, scheme: HTTP}' "$work/secret")" = "3 3" ]
 [ "$(grep -c '^    release: prometheus$' "$work/secret")" = 1 ]
 ok "the cloud mounts its secret and is probed over HTTPS when it has a certificate; its ServiceMonitor has the requested labels"
-helm template tidegate $chart --set cloud.replicas=3 >"$work/refused" 2>&1 && exit 1
-grep -q 'needs sinks that processes can share' "$work/refused"
-printf '[[sink]]\nkind = "postgres"\n[[sink]]\nkind = "files"\nshared = true\n' >"$work/sinks"
-helm template tidegate $chart -s templates/cloud-deployment.yaml --set cloud.replicas=3 --set-file "cloud.config=$work/sinks" >"$work/replicas.yml"
-[ "$(grep -c '^kind: StatefulSet\|^  replicas: 3\|ersistentVolumeClaim' "$work/replicas.yml")" = 2 ]
-validate -k 1.25.0 "$work/replicas.yml"
-ok "several replicas need shared sinks, and each gets a volume"
+refuses() { # TEXT ARGUMENT…
+  helm template tidegate $chart "${@:2}" >"$work/refused" 2>&1 && exit 1
+  grep -q "$1" "$work/refused"
+}
+refuses 'needs a Pulsar cluster' --set cloud.workers=3
+refuses 'needs a database' --set cloud.workers=3 --set-file "cloud.config=$work/files"
+refuses 'use cloud.workers' --set cloud.replicas=3
+refuses 'has no certificate' --set 'cloud.config=[log]'
+ok "workers need Pulsar and a database, and only an API with TLS is exposed"
 # wins ROLE LINE: prints the address that overrides a configuration with LINE in [http]
 wins() {
   printf '[http]\n%s\n' "$2" >"$work/http"
-  helm template tidegate $chart --set-file "$1.config=$work/http" | sed -n 's/.*TIDEGATE_HTTP_LISTEN, value: "\(.*\)"}/\1/p'
+  helm template tidegate $chart --set cloud.service.type=ClusterIP --set-file "$1.config=$work/http" |
+    sed -n 's/.*TIDEGATE_HTTP_LISTEN, value: "\(.*\)"}/\1/p'
 }
 for side in edge:8800 cloud:8900; do
   role=${side%:*} port=${side#*:}
@@ -75,7 +83,7 @@ ok "the configured address is used if the probes can reach it, including on IPv6
 
 # ServiceMonitor belongs to the Prometheus operator and is not in the Kubernetes schemas.
 for version in 1.25.0 1.37.0; do
-  validate -k $version "$work"/{edge-daemonset,cloud-deployment,kubeedge}.yaml
+  validate -k $version "$work"/{edge-daemonset,cloud,workers,kubeedge}.yaml
   ok "the schemas of Kubernetes $version"
 done
 
@@ -96,7 +104,7 @@ for path in sorted(glob.glob(f"{work}/*.yaml")):
         if document["kind"] == "PersistentVolumeClaim":
             kept = document["metadata"].get("annotations", {}).get("helm.sh/resource-policy") == "keep"
             assert kept, f"{path}: helm uninstall would delete the stored events"
-        template = document.get("spec", {}).get("template", {}) if document["kind"] in ("DaemonSet", "Deployment") else {}
+        template = document.get("spec", {}).get("template", {}) if document["kind"] in ("DaemonSet", "Deployment", "StatefulSet") else {}
         for container in template.get("spec", {}).get("containers", ()):
             assert container["image"] == f"tidegate:{version}", f"{path}: {container['image']}"
             port = next(port["containerPort"] for port in container["ports"] if port["name"] == "http")
@@ -117,7 +125,9 @@ cp "$work/keys/server.key" "$work/tls/tls.key"
 sed -n '/^edge:/,/^  tlsSecret:/s/^    //p' $chart/values.yaml | sed "s|/etc/tidegate/|$work/|" >"$work/values-edge.toml"
 grep -q '^\[log\]' "$work/values-edge.toml"
 for file in "$work"/*-edge.toml; do "$tidegate" doctor config --edge "$file" >/dev/null; done
-for file in "$work"/*-cloud.toml; do "$tidegate" doctor config --cloud "$file" >/dev/null; done
+"$tidegate" init --name cloud.example --dir "$work/server" >/dev/null
+mv "$work"/*-cloud.toml "$work/server"
+for file in "$work"/server/*-cloud.toml; do "$tidegate" doctor config --cloud "$file" >/dev/null; done
 ok "the configurations in the manifests"
 
 # In CI, it is already built next to the tidegate binary.
@@ -128,4 +138,7 @@ else
   cargo run --quiet --locked --package tidegate-policies -- scripts/checks/policies "$work"/*.json
 fi
 ok "the policies"
+
+python3 -B scripts/checks/kubernetes_pods.py "$tidegate"
+ok "as processes, with and without workers: a gateway joins and delivers, and the backup has the keys"
 echo "$checks passed, 0 failed"

@@ -62,21 +62,28 @@ edge:
 
 cloud:
   enabled: true
-  # The processes divide each lane's partitions, so more than there are partitions add no throughput. Above 1, every
-  # sink must be PostgreSQL, ClickHouse, or files with a bucket and `shared = true`. See docs/how-to/large-fleets.md.
-  replicas: 1
+  # Pods that help the one control pod to store. They need a Pulsar cluster, and a sink for PostgreSQL or ClickHouse. All
+  # processes divide each lane's partitions, so more than there are partitions add no throughput.
+  workers: 0
+  # The cloud.toml from "tidegate init"; see docs/how-to/kubernetes.md. The chart takes its ports from there, puts
+  # cloud.data_dir on the volume, and gives the workers the tables that they need. This default lacks only the backup's key.
   config: |
-    [cloud]
-    data_dir = "/var/lib/tidegate-cloud"
-
     [pulsar]
-    service = "pulsar://pulsar.example:6650"
-    admin = "http://pulsar.example:8080"
-    tenant = "tidegate"
+    service = "embedded"
+
+    [broker]
+    tls_listen = "0.0.0.0:6651"
+    certificate_file = "$CONFIG_DIR/cloud/server.pem"
+    key_file = "$CONFIG_DIR/cloud/server.key"
+    secret_file = "$CONFIG_DIR/cloud/broker.secret"
 
     [http]
     listen = "0.0.0.0:8900"
     anonymous_view = false
+
+    [tls]
+    certificate_file = "$CONFIG_DIR/cloud/server.pem"
+    key_file = "$CONFIG_DIR/cloud/server.key"
 
     [[lane]]
     name = "telemetry"
@@ -84,24 +91,37 @@ cloud:
     [[sink]]
     kind = "files"
 
-    [log]
-    format = "json"
-  httpListen: "" # as above, with port 8900
-  # A Secret in this namespace, mounted at /etc/tidegate/secret. Use it for files that the configuration references, such as
-  # token_file, controller_key, password_file and certificate_file.
-  secret: ""
+    [control]
+    operators_file = "$CONFIG_DIR/operators.toml"
+    controller_key = "$CONFIG_DIR/cloud/controller.key"
+
+    [join]
+    bundle_file = "$CONFIG_DIR/bundle.json"
+    secret_file = "$CONFIG_DIR/cloud/join.secret"
+    required = true
+  httpListen: "" # as above, with the port of http.listen
+  keysSecret: tidegate-cloud-keys # the files in $CONFIG_DIR/cloud, where a database's password belongs too
+  trustSecret: tidegate-cloud-trust # bundle.json, operators.toml
+  # A PersistentVolumeClaim of your own for backup.dir = "/mnt/backup/tidegate". A backup to a bucket needs none.
+  backupClaim: ""
+  # Gateways and operators reach the control pod here. Whatever is in front of it must pass TLS through.
+  service:
+    type: LoadBalancer
+    annotations: {}
   storage:
-    size: 50Gi # per replica; with several, it holds only snapshots and model uploads
+    size: 50Gi # of the control pod
+    workerSize: 2Gi
     className: "" # the cluster's default
   resources:
     requests: {cpu: 200m, memory: 256Mi, ephemeral-storage: 16Mi}
     limits: {memory: 2Gi, ephemeral-storage: 64Mi}
   nodeSelector: {}
   tolerations: []
-  # Restricts port 8900 to pods in this namespace and in namespaces with these labels.
+  # Admits pods in this namespace and in namespaces with these labels. With TLS, the control pod also admits the clients.
   networkPolicy:
     enabled: true
     namespaceLabels: {kubernetes.io/metadata.name: monitoring}
+    clients: [] # everybody; or peers such as {ipBlock: {cidr: 192.0.2.0/24}}
   metrics:
     serviceMonitor: false
     labels: {}

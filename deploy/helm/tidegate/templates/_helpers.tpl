@@ -15,7 +15,7 @@ app.kubernetes.io/component: {{ .role }}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{- /* Both roles use the same pod and container security settings. */ -}}
+{{- /* All roles use the same pod and container security settings. */ -}}
 {{- define "tidegate.podSecurity" -}}
 automountServiceAccountToken: false
 # Service links would set variables such as TIDEGATE_…_PORT, which Tidegate would read as configuration.
@@ -38,14 +38,15 @@ securityContext:
 
 {{- /* With a certificate, the cloud's port serves only HTTPS. The edge has a separate HTTPS port. */ -}}
 {{- define "tidegate.scheme" -}}
-{{- $certified := regexMatch "(?m)^[^#\n]*certificate_file *=" .root.Values.cloud.config }}
-{{- ternary "HTTPS" "HTTP" (and (eq .role "cloud") $certified) }}
+{{- $tls := include "tidegate.tables" (dict "root" .root "keep" `^\[tls\]`) }}
+{{- $certified := regexMatch `(?m)^\s*certificate_file *=` $tls }}
+{{- ternary "HTTPS" "HTTP" (and (ne .role "edge") $certified) }}
 {{- end }}
 
 {{- /* Overrides http.listen only if the probes cannot reach it: an IPv6-only cluster may need [::]. */ -}}
 {{- define "tidegate.httpListen" -}}
 {{- $side := index .root.Values .role }}
-{{- $port := ternary "8800" "8900" (eq .role "edge") }}
+{{- $port := ternary "8800" (include "tidegate.apiPort" .root) (eq .role "edge") }}
 {{- $listen := regexFind (printf `(?m)^[^#\n]*\blisten *= *["'][^"'\n]+:%s["']` $port) $side.config }}
 {{- $unreached := or (not $listen) (regexMatch `["'](127\.|\[::1\])` $listen) }}
 {{- $side.httpListen | default (ternary (printf "0.0.0.0:%s" $port) "" $unreached) }}

@@ -13,7 +13,11 @@ metadata:
     {{- end }}
 spec:
   selector:
-    matchLabels: {{- include "tidegate.selector" $who | nindent 6 }}
+    matchLabels:
+      app.kubernetes.io/name: tidegate
+      app.kubernetes.io/instance: {{ $.Release.Name }}
+    matchExpressions:
+      - {key: app.kubernetes.io/component, operator: In, values: {{ ternary "[cloud, worker]" "[edge]" (eq $role "cloud") }}}
   endpoints:
     - port: http
       path: /metrics
@@ -29,5 +33,6 @@ spec:
       {{- end }}
       relabelings:
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: node}
+        - {replacement: tidegate-{{ $role }}, targetLabel: job} # the alert rules select workers by this name too
 {{- end }}
 {{- end }}
