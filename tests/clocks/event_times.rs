@@ -212,3 +212,21 @@ fn device_whose_clock_is_an_hour_slow_is_reported() {
     let (_, right) = stored_in(&server.events("telemetry")).remove(1);
     assert_eq!(right["extensions"], json!({"usertgclock": "corrected", "usertgreceived": "2001-01-01T00:00:00Z"}));
 }
+
+#[test]
+fn episode_that_began_under_a_wrong_clock_ends_with_true_times() {
+    let mut fleet = Fleet::join("[[alert]]\nname = 'low'\nseries = 'n'\nbelow = 1");
+    fleet.boot_gateway_at(fleet.gateway_time.true_ms() + 400 * DAY_MS);
+    fleet.post(1);
+    fleet.gateway.wait_status("to raise the alert", |status| status["alerts"]["firing"] == 1);
+    fleet.skip_hour();
+    fleet.gateway_time.synchronize();
+    fleet.post(1);
+    fleet.gateway.wait_status("to end the alert", |status| status["alerts"]["ended"][0].is_object());
+
+    let episode = fleet.gateway.status()["alerts"]["ended"][0].take();
+    for (field, posted_ms) in ["since", "until"].into_iter().zip(&fleet.posted_ms) {
+        let allowed_ms = posted_ms.start() - ERROR_MS_MAX..=posted_ms.end() + ERROR_MS_MAX;
+        assert!(allowed_ms.contains(&unix_ms(&episode[field])), "{field} is not in {posted_ms:?}: {episode}");
+    }
+}

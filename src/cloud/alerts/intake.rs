@@ -150,10 +150,11 @@ fn parse(line: &[u8]) -> Option<Transition> {
     if ty != EVENT_TYPE || properties.contains_key(UNTAGGED) {
         return None;
     }
+    let has_wrong_clock = extensions.tgoriginaltime.is_some();
     if let Some(original) = extensions.tgoriginaltime.and_then(|text| Timestamp::parse(&text).ok()) {
         episode.correct_times(original, time);
     }
-    Some(Transition { gateway, seq, at_ms: time.unix_ms(), episode })
+    Some(Transition { gateway, seq, at_ms: time.unix_ms(), has_wrong_clock, episode })
 }
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ fn to_marks<'e>(
         rule: episode.rule.clone(),
         severity: episode.severity,
         since_ms: episode.since.unix_ms(),
-        until_ms: episode.until.map(Timestamp::unix_ms),
+        until_ms: episode.until.map(|until| until.max(episode.since)).map(Timestamp::unix_ms),
         is_firing: false,
     };
     let mut marks: Vec<EpisodeMark> = episodes.map(to_mark).collect();

@@ -1,5 +1,7 @@
 //! An episode as events, reports, local MQTT messages and the gateway's status show it. `[pure]`
 
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
@@ -50,6 +52,26 @@ pub enum EpisodeState {
     Resolved,
     /// The rule was changed, or it or the device was removed. Nobody knows whether the condition has ended.
     Unwatched,
+}
+
+/// The error of the gateway's clock, once the gateway has learned the true time.
+#[derive(Clone, Debug)]
+pub struct ClockCorrection {
+    /// The times that the wrong clock has shown since the boot, in Unix milliseconds.
+    pub shown_ms: RangeInclusive<i64>,
+    pub shift_ms: i64,
+}
+
+impl ClockCorrection {
+    pub fn apply_to(&self, episode: &mut Episode) {
+        for time in [Some(&mut episode.since), episode.until.as_mut()].into_iter().flatten() {
+            *time = Timestamp::from_unix_ms(self.corrected_ms(time.unix_ms()));
+        }
+    }
+
+    pub(super) fn corrected_ms(&self, time_ms: i64) -> i64 {
+        if self.shown_ms.contains(&time_ms) { time_ms.saturating_add(self.shift_ms) } else { time_ms }
+    }
 }
 
 impl Episode {

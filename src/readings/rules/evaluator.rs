@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::episode::Episode;
+use super::episode::{ClockCorrection, Episode};
 use super::life::is_sign_of_life;
 use super::limits::{DEVICES_MAX, Limit, NAME_BYTES_MAX, SERIES, UNWATCHED_SERIES};
 use super::rule_set::RuleSet;
@@ -161,6 +161,11 @@ impl Evaluator {
         let downtime_ms = (elapsed_ms - self.now_ms).max(0);
         self.for_each_series(|series, _| series.heard.elapsed_ms += downtime_ms);
         self.advance(elapsed_ms);
+    }
+
+    /// Corrects the remembered times that the gateway's clock gave.
+    pub fn correct_times(&mut self, correction: &ClockCorrection) {
+        self.for_each_series(|series, _| series.correct_times(correction));
     }
 
     /// Returns the elapsed time at which to call [`Self::advance`], if time alone can change anything.

@@ -63,6 +63,11 @@ impl Moment {
         Self { index, stated_ms, is_own_time, shown_ms, ..Self::of_arrival(arrival) }
     }
 
+    /// Returns whether people see the device's time. Otherwise they see the gateway's.
+    pub fn shows_own_time(&self) -> bool {
+        self.is_own_time && self.shown_ms == self.stated_ms
+    }
+
     /// Returns the time since `earlier`: by the device's own times if they rise, and otherwise by the arrivals.
     pub fn since_ms(&self, earlier: &Self) -> i64 {
         let has_same_clock = self.event == earlier.event || (self.is_own_time && earlier.is_own_time);

@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 
 use serde_json::Number;
 
-use super::episode::{Episode, EpisodeState};
+use super::episode::{ClockCorrection, Episode, EpisodeState};
 use super::limits::{CONDITIONS, EndAllowance, Limit};
 use super::rule::{Rule, When};
 use super::rule_set::RuleSet;
@@ -204,6 +204,21 @@ impl WatchedSeries {
         }
     }
 
+    pub fn correct_times(&mut self, correction: &ClockCorrection) {
+        if self.heard.shows_own_time() {
+            return;
+        }
+        for moment in self.last.iter_mut().map(|last| &mut last.at).chain([&mut self.heard]) {
+            moment.shown_ms = correction.corrected_ms(moment.shown_ms);
+        }
+        for condition in self.conditions.values_mut() {
+            correction.apply_to(&mut condition.episode);
+            if let Stage::Ending { until_ms, .. } = &mut condition.stage {
+                *until_ms = correction.corrected_ms(*until_ms);
+            }
+        }
+    }
+
     pub fn close_all(self, unix_ms: i64, reason: &str, scope: &mut Scope<'_>) {
         for condition in self.conditions.into_values() {
             condition.close(unix_ms, reason, scope);
@@ -223,7 +238,10 @@ impl WatchedSeries {
         if !self.conditions.values().any(|condition| condition.when == When::Value) {
             return false;
         }
-        let is_older = |last: &Sample| (SET_CLOCK_MS_MIN..last.at.stated_ms).contains(&at.stated_ms);
+        let is_older = |last: &Sample| {
+            let last_ms = if last.at.is_own_time { last.at.stated_ms } else { last.at.shown_ms };
+            (SET_CLOCK_MS_MIN..last_ms).contains(&at.stated_ms)
+        };
         let keeps_pace = |earlier: Moment| {
             let taken_ms = at.stated_ms - earlier.stated_ms;
             at.event != earlier.event && (0..=2 * (at.elapsed_ms - earlier.elapsed_ms)).contains(&taken_ms)
@@ -298,8 +316,7 @@ impl Scope<'_> {
     }
 
     fn finish(&mut self, episode: Episode, state: EpisodeState, until_ms: i64, summary: String) {
-        // A clock may have been set back in between.
-        let until = Some(Timestamp::from_unix_ms(until_ms).max(episode.since));
+        let until = Some(Timestamp::from_unix_ms(until_ms));
         self.totals.transitions.push(Episode { state, until, summary, ..episode });
         self.release();
     }
@@ -343,7 +360,7 @@ impl Step<'_, '_> {
                     condition.witness = Some(sample.clone());
                 }
             }
-            (Verdict::Normal, Some(true)) => self.end(sample.at.shown_ms, self.describe(sample)),
+            (Verdict::Normal, Some(true)) => self.end(&sample.at, self.describe(sample)),
         }
     }
 
@@ -377,7 +394,7 @@ impl Step<'_, '_> {
         if self.conditions.contains_key(&self.rule.name) {
             let summary =
                 if self.scope.series.is_empty() { "the device sends again".to_owned() } else { self.describe(sample) };
-            self.end(sample.at.shown_ms, summary);
+            self.end(&sample.at, summary);
         }
     }
 
@@ -386,7 +403,7 @@ impl Step<'_, '_> {
         let duration = self.rule.describe_duration();
         match self.conditions.get(&self.rule.name).map(|condition| condition.stage.clone()) {
             Some(Stage::Pending { .. }) => self.fire(),
-            Some(Stage::Firing) => self.end(heard.shown_ms, format!("the model has raised no alarm for {duration}")),
+            Some(Stage::Firing) => self.end(heard, format!("the model has raised no alarm for {duration}")),
             Some(Stage::Ending { until_ms, summary }) => self.finish_if_allowed(until_ms, summary),
             None => {
                 if !self.begin(heard) {
@@ -439,13 +456,15 @@ impl Step<'_, '_> {
     }
 
     /// Records that the condition was seen to end. One that is ending already keeps its earlier time.
-    fn end(&mut self, until_ms: i64, mut summary: String) {
+    fn end(&mut self, at: &Moment, mut summary: String) {
         let Some(Condition { stage: Stage::Firing, episode, .. }) = self.conditions.get(&self.rule.name) else {
             return;
         };
         if let Some(worst) = episode.worst.as_ref().and_then(Number::as_f64) {
             summary += &format!("; the worst value was {}", quantity(worst, episode.unit.as_deref()));
         }
+        // A clock may have been set back in between. A time of the gateway's stays, because it can still be corrected.
+        let until_ms = if at.shows_own_time() { at.shown_ms.max(episode.since.unix_ms()) } else { at.shown_ms };
         self.finish_if_allowed(until_ms, summary);
     }
 

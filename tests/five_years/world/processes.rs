@@ -13,12 +13,12 @@ const LOOK_MAX: Duration = Duration::from_secs(2);
 
 /// Returns `parents` and their children. A release on trial is a child of the installed program.
 pub fn with_children(parents: &[u32]) -> Vec<u32> {
-    let pids = fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let is_child = |pid: &u32| {
-        let parent = stat_field(&proc_dir(*pid), 1).and_then(|parent| parent.parse().ok());
-        parent.is_some_and(|parent| parents.contains(&parent))
-    };
-    parents.iter().copied().chain(pids.filter(is_child)).collect()
+    let mut pids = parents.to_vec();
+    for thread in parents.iter().copied().flat_map(threads) {
+        let children = fs::read_to_string(thread.join("children")).unwrap_or_default();
+        pids.extend(children.split_whitespace().map(|pid| pid.parse::<u32>().unwrap()));
+    }
+    pids
 }
 
 /// Returns whether the process has closed its files. Its first thread can be a zombie before that.

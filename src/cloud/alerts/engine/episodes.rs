@@ -6,9 +6,11 @@ use super::record::{Cause, EpisodeSource, Record};
 use super::table::GatewayTable;
 use super::{Engine, Gateways, Now};
 use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::text::{escape, shorten, truncate};
 use tidegate_control::views::problems::GatewayCondition;
 use tidegate_readings::rules::{Episode, EpisodeState, Rule};
+use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 /// Time for which a new alert waits for others to be sent with, and for its own end.
 pub const GROUP_WAIT_MS: i64 = 500;
@@ -31,6 +33,8 @@ pub struct Transition {
     pub seq: u64,
     /// The time of the event, in Unix milliseconds.
     pub at_ms: i64,
+    /// Whether the gateway's clock was wrong. A time from long before the event may then be corrected wrongly.
+    pub has_wrong_clock: bool,
     pub episode: Episode,
 }
 
@@ -82,6 +86,7 @@ impl Engine {
             let wait_ms = if now.unix_ms - transition.at_ms > LATE_MS { LATE_WAIT_MS } else { GROUP_WAIT_MS };
             self.open_episode(&checked, transition.seq, gateway, wait_ms, now);
         }
+        self.revise_start(&checked, transition);
         if !checked.episode.is_open() {
             self.end_episode(&checked, transition.at_ms, now);
         }
@@ -112,6 +117,18 @@ impl Engine {
         self.fire(Alert { summary: episode.summary.clone(), ..alert }, Cause::Episode(source), wait_ms, now);
     }
 
+    /// Improves a start that came from a status, or from a clock that was corrected only later.
+    fn revise_start(&mut self, checked: &CheckedEpisode, transition: &Transition) {
+        let Some(table) = self.saved.tables.get_mut(&checked.key.gateway) else { return };
+        let Some(record) = firing_record(table, checked).filter(|record| record.alert.episodes == 1) else { return };
+        let since_ms = checked.episode.since.unix_ms();
+        let plausible_ms = SET_CLOCK_MS_MIN..=transition.at_ms.saturating_add(SKEW_MS_MAX);
+        let is_reliable = checked.episode.is_open() || !transition.has_wrong_clock;
+        if (is_reliable && plausible_ms.contains(&since_ms)) || !plausible_ms.contains(&record.alert.since_ms) {
+            record.alert.since_ms = since_ms;
+        }
+    }
+
     fn end_episode(&mut self, checked: &CheckedEpisode, at_ms: i64, now: Now) {
         let CheckedEpisode { id, key, episode } = checked;
         let Some(table) = self.saved.tables.get_mut(&key.gateway) else { return };
@@ -119,12 +136,9 @@ impl Engine {
         table.firing = table.firing.saturating_sub(1);
         let Some(record) = firing_record(table, checked) else { return };
         let state = if episode.state == EpisodeState::Resolved { State::Resolved } else { State::Unwatched };
-        record.end(state, episode.until.map_or(at_ms, |until| until.unix_ms()), now);
+        let until_ms = episode.until.map_or(at_ms, |until| until.unix_ms()).max(record.alert.since_ms);
+        record.end(state, until_ms, now);
         record.alert.summary.clone_from(&episode.summary);
-        if record.alert.episodes == 1 {
-            // The start may have come from a status, or from a clock that was corrected only later.
-            record.alert.since_ms = episode.since.unix_ms();
-        }
         add_worst(record, episode);
         let ended = record.alert.clone();
         self.note_change(ended);

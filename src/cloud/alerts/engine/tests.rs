@@ -98,7 +98,13 @@ impl Rig {
 
     fn apply(&mut self, gateway: &str, episode: Episode) {
         self.last_seq += 1;
-        let transition = Transition { gateway: gateway.into(), seq: self.last_seq, at_ms: self.now.unix_ms, episode };
+        let transition = Transition {
+            gateway: gateway.into(),
+            seq: self.last_seq,
+            at_ms: self.now.unix_ms,
+            has_wrong_clock: false,
+            episode,
+        };
         self.engine.apply(&transition, &self.gateways[gateway], self.now);
     }
 

@@ -214,7 +214,7 @@ impl Alerts {
         for watcher in self.watchers() {
             let shared = lock(&watcher.shared);
             view.rules += shared.state.evaluator.rules().rules.len();
-            view.open.extend(shared.state.open_episodes());
+            view.open.extend(self.open_episodes(&shared.state));
             view.ended.extend(shared.state.ended.iter().rev().cloned());
         }
         view.firing = view.open.len();
@@ -232,7 +232,7 @@ impl Alerts {
         let mut status = AlertStatus { last_seq: lane().map_or(0, |lane| lane.last), ..AlertStatus::default() };
         for watcher in self.watchers() {
             let shared = lock(&watcher.shared);
-            status.open.extend(shared.state.open_episodes());
+            status.open.extend(self.open_episodes(&shared.state));
             status.undelivered += shared.state.unsent.len() as u64;
         }
         status.undelivered += lane().map_or(0, |lane| lane.backlog_events);
@@ -257,6 +257,18 @@ impl Alerts {
             problems.push(Problem::error("alerts-limited", "Alert rules do not see rejected events", detail));
         }
         problems
+    }
+
+    /// Corrects the times too, because a watcher notices the true time only when it next has work.
+    fn open_episodes(&self, state: &State) -> Vec<Episode> {
+        let clock = &self.context.parts.clock;
+        let mut episodes: Vec<Episode> = state.open_episodes().collect();
+        if let Some(boot_ms) = clock.trusted_boot_ms()
+            && let Some(correction) = state.timeline.correction(boot_ms, clock.running_ms())
+        {
+            episodes.iter_mut().for_each(|episode| correction.apply_to(episode));
+        }
+        episodes
     }
 
     fn watchers(&self) -> [&WatcherHandle; 2] {

@@ -6,9 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::site::Switch;
 use tidegate_fleet::alerts::RulesVersion;
-use tidegate_readings::rules::{Episode, Evaluator};
+use tidegate_readings::rules::{ClockCorrection, Episode, Evaluator};
 use tidegate_readings::series::SeriesTables;
 use tidegate_storage::outbox::Positions;
+
+/// A smaller error of the clock is not corrected, as in the outbox.
+const ERROR_MS_MAX: i64 = 1500;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -43,9 +46,23 @@ pub struct Timeline {
     /// The elapsed time at this boot. It is fixed once the events of the previous boot have been read.
     boot_ms: Option<i64>,
     former_boot_ms: i64,
+    /// The Unix time of this boot by the clock that has dated the readings, until the true time is known.
+    unconfirmed_boot_ms: Option<i64>,
 }
 
 impl State {
+    /// Corrects the times that a wrong clock has given in this boot, once. Returns whether the clock was wrong.
+    pub fn correct_times(&mut self, true_boot_ms: i64, running_ms: i64) -> bool {
+        let correction = self.timeline.correction(true_boot_ms, running_ms);
+        self.timeline.unconfirmed_boot_ms = None;
+        let Some(correction) = correction else { return false };
+        self.evaluator.correct_times(&correction);
+        for episode in self.unsent.iter_mut().chain(&mut self.ended) {
+            correction.apply_to(episode);
+        }
+        true
+    }
+
     pub fn open_episodes(&self) -> impl Iterator<Item = Episode> {
         self.evaluator.open_episodes().map(|episode| Episode { is_local: self.is_local, ..episode.clone() })
     }
@@ -57,12 +74,28 @@ impl Timeline {
         if boot_id.is_empty() || boot_id != self.boot_id {
             self.former_boot_ms = self.boot_ms.take().unwrap_or(self.former_boot_ms);
             self.boot_id = boot_id;
+            self.unconfirmed_boot_ms = None;
         }
     }
 
     /// Returns the elapsed time at `running_ms` after this boot. `latest_ms` is the latest elapsed time so far.
     pub fn in_this_boot(&mut self, running_ms: i64, latest_ms: i64) -> i64 {
         *self.boot_ms.get_or_insert(latest_ms) + running_ms
+    }
+
+    /// Returns the correction that the remembered times still lack.
+    pub fn correction(&self, true_boot_ms: i64, running_ms: i64) -> Option<ClockCorrection> {
+        let boot_ms = self.unconfirmed_boot_ms.filter(|boot_ms| (true_boot_ms - boot_ms).abs() > ERROR_MS_MAX)?;
+        Some(ClockCorrection { shown_ms: boot_ms..=boot_ms + running_ms, shift_ms: true_boot_ms - boot_ms })
+    }
+
+    /// Returns the Unix time to show for an event of this boot, which the outbox has dated `unix_ms`.
+    pub fn date(&mut self, unix_ms: i64, running_ms: i64, true_boot_ms: Option<i64>) -> i64 {
+        let Some(true_ms) = true_boot_ms.map(|boot_ms| boot_ms + running_ms) else {
+            self.unconfirmed_boot_ms = Some(unix_ms - running_ms);
+            return unix_ms;
+        };
+        if (true_ms - unix_ms).abs() > ERROR_MS_MAX { true_ms } else { unix_ms }
     }
 
     /// Returns the elapsed time at `running_ms` after the previous boot.

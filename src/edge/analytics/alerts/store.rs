@@ -52,14 +52,16 @@ impl Store {
     }
 
     /// Writes `state`, which is JSON. Then appends `transitions` even if that has failed, because they matter more.
-    pub async fn store(self, state: Option<Vec<u8>>, transitions: Vec<Episode>) -> StoreOutcome {
+    ///
+    /// `true_ms` is the present if their times are known to be true. Otherwise outbox and cloud may correct them.
+    pub async fn store(self, state: Option<Vec<u8>>, transitions: Vec<Episode>, true_ms: Option<i64>) -> StoreOutcome {
         let mut outcome = StoreOutcome { file: None, appended: 0, lane_error: None };
         if let Some(json) = state {
             let file = self.file.clone();
             outcome.file = Some(run_blocking(move || file.write(&json)).await);
         }
         for chunk in transitions.chunks(APPEND_EVENTS_MAX) {
-            if let Err(error) = self.append(chunk).await {
+            if let Err(error) = self.append(chunk, true_ms).await {
                 outcome.lane_error = Some(error);
                 break;
             }
@@ -68,9 +70,9 @@ impl Store {
         outcome
     }
 
-    async fn append(&self, transitions: &[Episode]) -> Result<(), LaneError> {
+    async fn append(&self, transitions: &[Episode], true_ms: Option<i64>) -> Result<(), LaneError> {
         let writer = self.writer().await?;
-        let stored = writer.submit(transitions.iter().map(|episode| self.event(episode)).collect())?;
+        let stored = writer.submit(transitions.iter().map(|episode| self.event(episode, true_ms)).collect())?;
         writer.flush();
         stored.await?;
         Ok(())
@@ -87,7 +89,7 @@ impl Store {
         Ok(outbox.writer(EPISODES_LANE).ok_or(AppendError::Closed)?)
     }
 
-    fn event(&self, episode: &Episode) -> Event {
+    fn event(&self, episode: &Episode, true_ms: Option<i64>) -> Event {
         let transition = if episode.is_open() { "start" } else { "end" };
         Event {
             id: format!("{}-{transition}", episode.id),
@@ -96,8 +98,8 @@ impl Store {
             source: format!("/gateways/{}/alerts", self.context.gateway),
             ty: EVENT_TYPE.to_owned(),
             subject: Some(episode.device.clone()),
-            time: Timestamp::from_unix_ms(self.context.parts.clock.unix_ms()),
-            time_is_ours: true,
+            time: Timestamp::from_unix_ms(true_ms.unwrap_or_else(|| self.context.parts.clock.unix_ms())),
+            time_is_ours: true_ms.is_none(),
             datacontenttype: Some("application/json".to_owned()),
             dataschema: None,
             extensions: Vec::new(),

@@ -76,6 +76,8 @@ pub struct Watcher {
     schedule: Schedule,
     /// The number of transitions that have left `State::unsent` since the start.
     retired_transitions: usize,
+    /// When the machine has booted, if a trusted clock has told it. The times in the state are then corrected.
+    true_boot_ms: Option<i64>,
 }
 
 /// When the state is saved, and the transitions are appended.
@@ -139,6 +141,7 @@ impl Watcher {
             are_switches_stale: true,
             schedule,
             retired_transitions: 0,
+            true_boot_ms: None,
         }
     }
 
@@ -233,6 +236,7 @@ impl Watcher {
         if follower.take_has_missed_events() {
             self.report_limit("some events left the outbox before the rules had read them; check the disk".to_owned());
         }
+        self.follow_clock();
         let mut slice_start = Instant::now();
         for event in &events {
             self.judge(event);
@@ -251,8 +255,24 @@ impl Watcher {
         if is_caught_up { Progress::CaughtUp } else { Progress::Behind }
     }
 
+    fn follow_clock(&mut self) {
+        let clock = &self.context.parts.clock;
+        self.true_boot_ms = clock.trusted_boot_ms();
+        if let Some(boot_ms) = self.true_boot_ms
+            && lock(&self.shared).state.correct_times(boot_ms, clock.running_ms())
+        {
+            self.schedule.save_by(Instant::now());
+        }
+    }
+
+    /// Returns the true time if it is known, and otherwise that of the wall clock.
+    fn unix_ms(&self) -> i64 {
+        let clock = &self.context.parts.clock;
+        self.true_boot_ms.and_then(|_| clock.trusted_ms()).unwrap_or_else(|| clock.unix_ms())
+    }
+
     fn judge(&mut self, event: &FollowedEvent) {
-        let Acceptance { running_ms, is_this_boot, .. } = event.acceptance;
+        let Acceptance { running_ms, is_this_boot, unix_ms } = event.acceptance;
         let now_ms = self.context.parts.clock.running_ms();
         let running_ms = running_ms.map(|ms| if is_this_boot { ms.min(now_ms) } else { ms });
         if let Some(running_ms) = running_ms.filter(|_| is_this_boot) {
@@ -270,7 +290,11 @@ impl Watcher {
             Some(running_ms) => timeline.in_former_boot(running_ms),
             None => evaluator.now_ms(),
         };
-        observe(evaluator, event, elapsed_ms);
+        let unix_ms = match event.acceptance.running_ms {
+            Some(running_ms) if is_this_boot => timeline.date(unix_ms, running_ms, self.true_boot_ms),
+            _ => unix_ms,
+        };
+        observe(evaluator, event, elapsed_ms, unix_ms);
         drop(shared);
         self.pass_on_transitions();
     }
@@ -320,7 +344,7 @@ impl Watcher {
         }
         if *state.evaluator.rules() != rules {
             tracing::info!(rules = rules.rules.len(), is_local = state.is_local, "applying changed alert rules");
-            state.evaluator.set_rules(rules, random::bits(), self.context.parts.clock.unix_ms());
+            state.evaluator.set_rules(rules, random::bits(), self.unix_ms());
         }
         self.site.release_switches(&state.switches, &switches);
         state.switches = switches;
@@ -350,7 +374,7 @@ impl Watcher {
         evaluator.advance(now_ms);
         while let Ok(events) = follower.read().await {
             for event in &events {
-                observe(&mut evaluator, event, now_ms);
+                observe(&mut evaluator, event, now_ms, event.acceptance.unix_ms);
             }
             // Under load, the follower might never catch up.
             let is_new = |event: &FollowedEvent| {
@@ -385,7 +409,7 @@ impl Watcher {
     }
 
     fn forget_devices<'d>(&mut self, devices: impl IntoIterator<Item = &'d String>) {
-        let unix_ms = self.context.parts.clock.unix_ms();
+        let unix_ms = self.unix_ms();
         for device in devices {
             let state = &mut lock(&self.shared).state;
             state.evaluator.forget_device(device, unix_ms);
@@ -463,8 +487,9 @@ impl Watcher {
             // Serializing strings and numbers cannot fail.
             json = Some(serde_json::to_vec(state).unwrap_or_default());
         }
+        let true_ms = self.true_boot_ms.map(|_| self.unix_ms());
         StoreJob {
-            outcome: self.store.clone().store(json, state.unsent.iter().cloned().collect()).boxed(),
+            outcome: self.store.clone().store(json, state.unsent.iter().cloned().collect(), true_ms).boxed(),
             positions: state.positions.clone(),
             first_transition: self.retired_transitions,
         }
@@ -531,7 +556,7 @@ impl Schedule {
 }
 
 /// Gives `evaluator` the event as the cloud will read it. An import or a former dead letter is old, and is left out.
-fn observe(evaluator: &mut Evaluator, followed: &FollowedEvent, elapsed_ms: i64) {
+fn observe(evaluator: &mut Evaluator, followed: &FollowedEvent, elapsed_ms: i64, unix_ms: i64) {
     let Ok((event, _)) = record::decode(&followed.record) else { return };
     let has_sender_time = match record::peek_time(&followed.record) {
         Some((_, TimeOrigin::Sender)) => true,
@@ -540,6 +565,5 @@ fn observe(evaluator: &mut Evaluator, followed: &FollowedEvent, elapsed_ms: i64)
     };
     // The upper half tells the lanes apart. The sum keeps the numbers of one lane similar, so that they compress well.
     let number = (u64::from(crc32fast::hash(followed.lane.as_bytes())) << 32).wrapping_add(followed.seq);
-    let unix_ms = followed.acceptance.unix_ms;
     with_view(&event, |view| evaluator.observe(view, Arrival { event: number, elapsed_ms, unix_ms, has_sender_time }));
 }
