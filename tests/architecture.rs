@@ -37,7 +37,7 @@ struct House {
 
 const CLOUD: House = House {
     folder: "src/cloud/app",
-    rooms: &["keeper", "stream", "export", "replay", "migrate", "api", "run"],
+    rooms: &["monitoring", "stream", "export", "replay", "migrate", "api", "run"],
     single_files: &["run"],
     has_top_code: false,
 };
@@ -254,15 +254,15 @@ fn module_layering_check_rejects_upward_imports_and_files_outside_any_layer() {
     for (file, text, violations) in [
         ("stream/lane.rs", "use crate::api::Problem;", 1),
         ("stream/lane.rs", "let problem = crate::api::Problem::new();", 1),
-        ("stream/lane.rs", "use crate::{\n    keeper::{run, api},\n    replay::Control,\n    migrate,\n};", 2),
+        ("stream/lane.rs", "use crate::{\n    monitoring::{run, api},\n    replay::Control,\n    migrate,\n};", 2),
         ("stream/lane.rs", "use super::super::api;", 1),
-        ("stream/lane.rs", "use super::{metrics, super::{keeper, api}};", 1),
+        ("stream/lane.rs", "use super::{metrics, super::{monitoring, api}};", 1),
         ("stream/lane.rs", "use crate::*;", 1),
         ("stream/mod.rs", "use super::api;", 1),
         ("stream/mod.rs", "mod tests {\n    use super::super::api;\n}\nuse super::replay;", 2),
         ("stream/mod.rs", "mod tests {\n    use super::*;\n}", 0),
         ("stream/sinks/files.rs", "use super::super::lane;", 0),
-        ("stream/lane.rs", "pub(crate) use crate::{keeper, stream}; // not crate::api", 0),
+        ("stream/lane.rs", "pub(crate) use crate::{monitoring, stream}; // not crate::api", 0),
         ("stream.rs", "", 1),
         ("loose.rs", "", 1),
         ("unknown/mod.rs", "", 1),

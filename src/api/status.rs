@@ -13,8 +13,6 @@ pub struct Status {
     /// Whether every lane is being stored. The lane `episodes` counts only once it has a topic.
     pub ready: bool,
     pub version: String,
-    /// Whether this process keeps the history and sends the alerts.
-    pub is_keeper: bool,
     /// Number of subscribers of the live stream.
     pub listeners: usize,
     pub lanes: Vec<LaneStatus>,
@@ -58,8 +56,7 @@ pub struct LaneStatus {
     pub sink: String,
     /// Whether the lane has no blocking problem, and is either fully connected or on standby.
     pub ready: bool,
-    /// Whether another cloud process is writing the lane's events to the sink. This process takes over when the other
-    /// one exits.
+    /// Whether the processes of another Pulsar cluster have the lane's lease in PostgreSQL.
     pub standby: bool,
     /// Number of partitions of the lane's topic, or `None` until it is known.
     pub partitions: Option<u32>,
@@ -99,9 +96,8 @@ impl Problem {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct ControlStatus {
     pub has_controller_key: bool,
+    /// Whether this process holds the fence and drives the rollouts. A worker never does.
     pub is_leader: bool,
-    /// Name of the cloud process that most recently became the leader.
-    pub leader: Option<String>,
     /// The leader's term.
     pub leader_term: u64,
     /// Number of gateways that have reported.

@@ -23,9 +23,6 @@ pub const ROLLOUTS: &str = "rollouts";
 /// forever, because it holds the only copy of each model version.
 pub const MODELS: &str = "models";
 
-/// The namespace in which cloud processes talk to each other. Only they may access it, and it retains almost nothing.
-pub const CLOUD: &str = "cloud";
-
 /// Name of the message property that identifies an event's origin: the gateway, its run and the lane.
 ///
 /// The value has the form `gateway.run.lane`.
@@ -92,8 +89,7 @@ pub fn descriptions_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/descriptions")
 }
 
-/// Returns the topic used for leader election. It has no messages: the process with the only producer is the
-/// leader.
+/// Returns the topic of the fence. It has no messages: the control process has its only producer.
 pub fn leader_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/lead")
 }
@@ -129,11 +125,6 @@ pub fn probe_topic(tenant: &str, namespace: &str) -> String {
 /// Returns the topic with the audit log of operator actions, which records who requested each change and its result.
 pub fn operator_log_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/operator-log")
-}
-
-/// Returns the topic through which cloud processes ask the one that keeps the history.
-pub fn history_topic(tenant: &str) -> String {
-    format!("persistent://{tenant}/{CLOUD}/history")
 }
 
 /// Returns the topic with the model catalog, which lists all completely published versions.

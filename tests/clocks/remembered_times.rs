@@ -53,6 +53,6 @@ fn leader_starts_a_new_term_when_its_clock_is_corrected() {
     time.synchronize();
     site.wait(0, "/v1/status", |status| {
         let control = &status["control"];
-        control["is_leader"] == true && control["leader"] != before["control"]["leader"]
+        control["is_leader"] == true && control["leader_term"] != before["control"]["leader_term"]
     });
 }

@@ -43,7 +43,7 @@ fn running_with(change: impl FnOnce(&mut CloudConfig)) -> RunningCloud {
     change(&mut config);
     let listener = cloud::api::bind(&config.http).unwrap();
     let (tasks, address) = (Tasks::new(), listener.local_addr());
-    cloud::run::start(&tasks, &config, listener, Clock::system(), &Metrics::default()).unwrap();
+    cloud::run::start(&tasks, &config, listener, Default::default(), Clock::system(), &Metrics::default()).unwrap();
     RunningCloud { tasks, address, config, _dir: dir }
 }
 
@@ -409,26 +409,6 @@ async fn live_stream_disables_proxy_buffering() {
     let stream = TcpStream::connect(running.address).unwrap();
     let heard = said(stream, "GET /v1/stream HTTP/1.1\r\nhost: x\r\n\r\n", "listening");
     assert!(heard.contains("\r\nx-accel-buffering: no\r\n"), "{heard}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn second_cloud_process_waits_for_directory_lock_and_takes_over() {
-    let first = running();
-    let listener = cloud::api::bind(&first.config.http).unwrap();
-    let (tasks, address) = (Tasks::new(), listener.local_addr());
-    cloud::run::start(&tasks, &first.config, listener, Clock::system(), &Metrics::default()).unwrap();
-    let standby = |address| {
-        let status: Value = serde_json::from_str(&ask(address, "GET", "/v1/status").2).unwrap();
-        status["lanes"][0]["standby"].as_bool().unwrap()
-    };
-    // Disk timing decides which process gets the lane.
-    let both = || (standby(first.address), standby(address));
-    let (waits, _) = eventually("one waits", Duration::from_secs(60), both, |(a, b)| a != b).await;
-    let ((one, other), left) =
-        if waits { ((&tasks, &first.tasks), first.address) } else { ((&first.tasks, &tasks), address) };
-    assert!(one.stop(Duration::from_secs(10)).await);
-    eventually("it takes over", Duration::from_secs(60), || standby(left), |standby| !standby).await;
-    assert!(other.stop(Duration::from_secs(10)).await);
 }
 
 #[test]

@@ -33,22 +33,17 @@ async fn cloud_processes_share_and_take_over_a_clickhouse_sink_without_missing_e
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let sink = database.sink() + "commit_after = \"100ms\"\n" + NO_HISTORY;
     // One after the other: creating the view takes seconds, and this server runs one query at a time.
-    let mut clouds = dirs.each_ref().map(|dir| {
-        let mut cloud = Cloud::start_second(&broker, "clickhouse-pair", &["telemetry"], dir.path(), &sink);
-        cloud.wait_for("/v1/status", |status| status["ready"] == true);
-        cloud
-    });
+    let mut control = Cloud::start_second(&broker, "clickhouse-pair", &["telemetry"], dirs[0].path(), &sink);
+    control.wait_for("/v1/status", |status| status["ready"] == true);
+    let mut worker = Cloud::start_worker(&broker, "clickhouse-pair", &["telemetry"], dirs[1].path(), &sink);
+    worker.wait_for("/v1/status", |status| status["ready"] == true);
     let mut gateway = LaneProducer::connect(&broker, "clickhouse-pair", "telemetry").await;
     send(&mut gateway, 1..501).await;
-    for cloud in &mut clouds {
-        assert_eq!(cloud.wait_delivered(1500)["totals"]["missing"], 0);
-    }
-    let [a, b] = &mut clouds;
-    let (storing, waiting) = if counted(a, "tidegate_cloud_stored_total") > 0.0 { (a, b) } else { (b, a) };
-    storing.kill9();
+    assert_eq!(control.wait_delivered(1500)["totals"]["missing"], 0);
+    worker.kill9();
     send(&mut gateway, 501..1001).await;
-    assert_eq!(waiting.wait_delivered(3000)["totals"]["missing"], 0);
-    assert_eq!(counted(waiting, "tidegate_cloud_sink_failures_total"), 0.0);
+    assert_eq!(control.wait_delivered(3000)["totals"]["missing"], 0);
+    assert_eq!(counted(&control, "tidegate_cloud_sink_failures_total"), 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

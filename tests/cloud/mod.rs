@@ -17,5 +17,6 @@ mod partitioned_tables;
 mod pooler;
 mod readings_view;
 mod restore;
+mod roles;
 mod traces;
 mod workers;

@@ -21,6 +21,9 @@ const PATIENCE: Duration = Duration::from_secs(90);
 /// The section for tests that store many events and ask for no chart.
 pub const NO_HISTORY: &str = "\n[history]\nenabled = false\n";
 
+/// A sink for a worker that need not store anything.
+pub const ABSENT_DATABASE: &str = "[[sink]]\nkind = \"postgres\"\nurl = \"postgres://tidegate@127.0.0.1:1/absent\"\n";
+
 /// A running cloud process. Its configuration and log are in the given directory, its output in `events`.
 pub struct Cloud {
     process: Tidegate,
@@ -47,6 +50,12 @@ impl Cloud {
     pub fn start_second(broker: &Broker, tenant: &str, lanes: &[&str], dir: &Path, sink: &str) -> Self {
         let pulsar = format!("service = \"{}\"\nsubscription = \"second\"", broker.service_url());
         Self::start_at(&pulsar, tenant, lanes, dir, sink)
+    }
+
+    /// Starts a worker beside the control process of [`Self::start_second`].
+    pub fn start_worker(broker: &Broker, tenant: &str, lanes: &[&str], dir: &Path, sink: &str) -> Self {
+        let sections = format!("{sink}\n[cloud]\nrole = \"worker\"\ndata_dir = {:?}\n", dir.join("cloud-data"));
+        Self::start_second(broker, tenant, lanes, dir, &sections)
     }
 
     /// Starts a cloud that connects over TLS and trusts `ca`.

@@ -80,7 +80,7 @@ impl Site {
         site
     }
 
-    /// Starts another cloud process with a file sink and the control plane, without waiting for it.
+    /// Starts a control process with a file sink and a directory of its own, without waiting for it.
     pub fn add_cloud(&mut self, CloudOptions { sink, control, models, revoked }: CloudOptions<'_>) {
         let dir = self.path(&format!("cloud-{}", self.clouds.len()));
         let revoked: Vec<_> = revoked.into_iter().map(|seed| key(seed).public().clone()).collect();
@@ -97,6 +97,18 @@ impl Site {
             dir.join("cloud-data"),
         );
         self.clouds.push(start_cloud_revoking(&dir, &toml, &revoked));
+    }
+
+    /// Starts a worker that stores into `sink`, without waiting for it.
+    pub fn add_worker(&mut self, sink: &str) {
+        let dir = self.path(&format!("cloud-{}", self.clouds.len()));
+        let toml = format!(
+            "[pulsar]\nservice = {:?}\ntenant = {:?}\n\n{sink}\n[cloud]\nrole = \"worker\"\ndata_dir = {:?}\n",
+            self.broker.service_url(),
+            self.tenant,
+            dir.join("cloud-data"),
+        );
+        self.clouds.push(start_cloud_revoking(&dir, &toml, &[]));
     }
 
     /// Prepares a gateway in the directory `name`. Its configuration ends within the `[uplink]` to this site.

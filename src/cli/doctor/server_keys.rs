@@ -22,7 +22,7 @@ pub fn check(config: &CloudConfig, config_file: Option<&Path>) -> Vec<Finding> {
         certificates::certificate(key, &server.files.certificate, &Clock::system())
     };
     let mut findings: Vec<Finding> = ServerCertificate::all_of(config).iter().flat_map(of_certificate).collect();
-    if config.join.bundle_file.is_none() {
+    if config.join.bundle_file.is_none() || config.cloud.is_worker() {
         return findings;
     }
     let problems = bundle::problems(config);

@@ -1,5 +1,8 @@
 //! Runs the cloud side. With `pulsar.service = "embedded"`, it first starts and provisions the embedded broker.
 
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use super::args::ConfigArgs;
@@ -16,17 +19,26 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_common::sys::{files, sd_notify};
 use tidegate_provision::desired::ClusterEndpoint;
 use tidegate_provision::{Progress, ProvisionPlan, Step};
 use tidegate_pulsar::admin_error::AdminError;
 
+/// A gateway or the broker may have the same directory, and their file is named `lock`.
+const LOCK_FILE: &str = "control.lock";
+
 /// Runs `tidegate cloud` until shutdown is requested. It restarts itself to change to another cluster.
 pub fn run(config: &CloudConfig) -> Result<(), CliError> {
+    lock_data_dir(config);
     let listener = api::bind(&config.http).map_err(unavailable)?;
     Ok(run::run(async {
-        let stop = StopSignals::listen()?;
+        let mut stop = StopSignals::listen()?;
         let stop_during_restart = StopSignals::listen()?;
-        let server = Server::start(config, listener).await?;
+        let server = tokio::select! {
+            server = Server::start(config, listener) => server?,
+            // The start may wait at the fence. An embedded broker must start whole, so that it can stop in order.
+            () = stop.next(), if !config.is_embedded => return exit_result(&[], true),
+        };
         let tasks = server.tasks();
         let is_restart = tokio::select! {
             () = stop.requested(&tasks, Service::ready(&server.cloud.tasks, server.cloud.status_line())) => false,
@@ -35,6 +47,38 @@ pub fn run(config: &CloudConfig) -> Result<(), CliError> {
         exit_result(&tasks, server.stop().await)?;
         if is_restart && !stop_during_restart.has_arrived() { Err(run::restart()) } else { Ok(()) }
     })?)
+}
+
+/// Blocks while another control process has the data directory, and then keeps it until this process ends.
+///
+/// Call it before binding a port, because that process may have the same ones.
+pub fn lock_data_dir(config: &CloudConfig) {
+    if config.cloud.is_worker() {
+        return;
+    }
+    let dir = &config.cloud.data_dir;
+    match wait_for_lock(dir) {
+        // The threads of history and backup may write until the very end.
+        Ok(file) => std::mem::forget(file),
+        // A full or read-only disk must not keep events from a database, or its own alert from being sent.
+        Err(error) => tracing::warn!(dir = %dir.display(), %error, "cannot lock cloud.data_dir; starting anyway"),
+    }
+}
+
+fn wait_for_lock(dir: &Path) -> io::Result<File> {
+    const WAITING: &str = "another control process has locked cloud.data_dir; waiting until it ends";
+    files::create_data_dir(dir)?;
+    let file = File::options().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))?;
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => {
+            tracing::warn!(dir = %dir.display(), "{WAITING}");
+            sd_notify::status(WAITING);
+            file.lock()?;
+        }
+        Err(TryLockError::Error(error)) => return Err(error),
+    }
+    Ok(file)
 }
 
 /// The cloud side and its embedded broker, if it has one.
@@ -52,7 +96,7 @@ impl Server {
         let clock = Clock::system();
         let broker =
             if config.is_embedded { Some(start_broker(config, &clock, listener.share()).await?) } else { None };
-        let cloud = RunningCloud::start(config, listener, clock)?;
+        let cloud = RunningCloud::start(config, listener, clock).await?;
         if let Some(broker) = &broker {
             broker.register_metrics(&cloud.metrics);
             cloud.watch_broker(broker.refusal());

@@ -14,7 +14,7 @@ use clap::Args;
 use crate::diagnostics;
 use crate::shared::config_file::process_env;
 use crate::shared::error::{CliError, config_error};
-use crate::shared::server::Server;
+use crate::shared::server::{Server, lock_data_dir};
 use crate::shared::terminal::{print, print_warnings};
 use crate::shared::{embedded, endpoint, standalone_files};
 use tidegate_cloud_config::{CloudConfig, Sink};
@@ -67,6 +67,7 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
     let edge = gateway.local.config().clone();
     let log = if edge.log == Log::default() { &cloud.log } else { &edge.log };
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
+    lock_data_dir(&cloud);
     let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
     let mut gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
     Ok(run::run(async {
@@ -123,6 +124,10 @@ impl Setup {
         let env = process_env().for_standalone_cloud();
         let load_cloud = || CloudConfig::load(Some(&cloud_file), &env).map_err(config_error);
         let (mut cloud, mut warnings) = load_cloud()?;
+        if cloud.cloud.is_worker() {
+            let file = cloud_file.display();
+            return Err(CliError::usage(format!("{file} is that of a worker; run it with \"tidegate cloud\"")));
+        }
         match signing_keys::add_if_missing(&edge, &edge_file, &cloud, &cloud_file) {
             Ok(true) => (cloud, warnings) = load_cloud()?,
             Ok(false) => {}

@@ -46,11 +46,12 @@ pub struct Conditions {
     clusters: ClusterMonitor,
 }
 
-/// The state of the fleet and of the keeper at one check.
+/// The state of the fleet and of this process at one check.
 pub struct Situation<'s> {
     /// `None` while this process does not receive all reports.
     pub gateways: Option<&'s Gateways>,
-    pub history: &'s History,
+    /// `None` if history is off.
+    pub history: Option<&'s History>,
     pub intake: &'s IntakeState,
     pub now_ms: i64,
 }
@@ -118,7 +119,7 @@ impl Conditions {
 
     /// Finds the sinks whose disk will soon be full, and those that cannot delete or compact their files.
     fn full_disks(&mut self, rule: &Rule, situation: &Situation<'_>) -> Findings {
-        let mut findings = self.disks.check(rule, Some(situation.history), situation.now_ms);
+        let mut findings = self.disks.check(rule, situation.history, situation.now_ms);
         for monitor in self.monitors.iter() {
             let status = monitor.status();
             if let Some(problem) = status.problems.get(retention::PART) {
@@ -147,12 +148,12 @@ impl Conditions {
                 add_for_sink(&mut findings, rule, &status.sink, &summary);
             }
         }
-        let history = situation.history.progress();
+        if let Some(history) = situation.history.map(History::progress) {
         if let Some(problem) = &history.problem {
             add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
         } else if history.complete_ms.is_none() {
             findings.unknown.insert(HISTORY_AS_SINK.to_owned());
-        }
+        }}
         if let Some(problem) = self.backup.status().and_then(|status| status.problem) {
             add_for_sink(&mut findings, rule, BACKUP_AS_SINK, &format!("the backup has stopped: {problem}"));
         } else if self.backup.is_starting() {

@@ -131,12 +131,12 @@ impl Alerts {
     }
 
     /// Reads episodes, checks the conditions, sends notifications and saves. Completes only if one of these panics.
-    pub async fn run(self: Arc<Self>, mut conditions: Conditions, history: Arc<History>) {
+    pub async fn run(self: Arc<Self>, mut conditions: Conditions, history: Option<Arc<History>>) {
         let control = conditions.control.clone();
         let paced = |interval| move |took: Duration| (took * PAUSE_PER_WORK).clamp(interval, PAUSE_MAX);
         tokio::select! {
             () = self.repeat(|_| POLL_INTERVAL, move |alerts| alerts.read_episodes(&control)) => {}
-            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.check(&mut conditions, &history)) => {}
+            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.check(&mut conditions, history.as_deref())) => {}
             () = self.repeat(paced(POLL_INTERVAL), Self::save_if_due) => {}
             () = self.run_senders() => {}
         }
@@ -311,7 +311,7 @@ impl Alerts {
     }
 
     /// Blocks on disk I/O.
-    fn check(&self, conditions: &mut Conditions, history: &History) {
+    fn check(&self, conditions: &mut Conditions, history: Option<&History>) {
         let now = self.now();
         let gateways = conditions.control.views.conditions();
         let has_rules = self.configure(&conditions.control.descriptions);

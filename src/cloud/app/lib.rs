@@ -4,15 +4,15 @@
 //! run                                  starts and stops the process
 //! api                                  all HTTP handlers
 //! stream  export  replay  migrate      live events, exports, replays, the move to another cluster
-//! keeper                               runs history and alerts in one process
+//! monitoring                           runs history and alerts
 //! ```
 //! A module imports only modules in the rows below it, or to its left. `tests/architecture.rs` checks
 //! this.
 
 pub mod api;
 mod export;
-mod keeper;
 pub mod migrate;
+mod monitoring;
 mod replay;
 pub mod run;
 mod stream;

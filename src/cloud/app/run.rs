@@ -10,7 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api;
 use crate::export::Exports;
-use crate::keeper::Keeper;
+use crate::monitoring::Monitoring;
+use tidegate_alerts::Conditions;
 use crate::replay::Replays;
 use crate::stream::LiveStream;
 use tidegate_backup::BackupMonitor;
@@ -25,7 +26,7 @@ use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, random};
-use tidegate_control::Control;
+use tidegate_control::{Control, Fence};
 use tidegate_pulsar::names;
 use tidegate_store::dead_letters::DeadLetters;
 use tidegate_store::erasure::{Erasures, eraser};
@@ -34,7 +35,7 @@ use tidegate_store::metrics::{CloudMetrics, StoringCollector};
 use tidegate_store::observer::Observers;
 use tidegate_store::partition_consumer::{LaneContext, Purpose};
 use tidegate_store::senders::Senders;
-use tidegate_store::sinks::LaneLock;
+use tidegate_store::sinks::{self, LaneLock};
 use tidegate_store::sinks::bucket::Uploader;
 use tidegate_store::{compaction, lane, retention, standby};
 use tidegate_topics::{Cluster, TopicError, lock_watch};
@@ -81,12 +82,14 @@ pub struct RunningCloud {
 
 impl RunningCloud {
     /// Starts the cloud side, which is ready once the API listens. It does not wait for Pulsar: an outage shows in the
-    /// status line and is no reason for a restart.
-    pub fn start(config: &CloudConfig, listener: api::Listener, clock: Clock) -> Result<Self, AppError> {
+    /// status line and is no reason for a restart. It does wait while another control process holds the fence.
+    pub async fn start(config: &CloudConfig, listener: api::Listener, clock: Clock) -> Result<Self, AppError> {
         let tasks = Tasks::new();
+        let fence = Fence::start(&tasks, config, &clock).map_err(StartError::from)?;
+        fence.wait_for_turn().await.map_err(setup)?;
         let http = listener.local_addr();
         let metrics = Metrics::of_process(&clock);
-        let CloudParts { monitors, control, clusters } = start(&tasks, config, listener, clock, &metrics)?;
+        let CloudParts { monitors, control, clusters } = start(&tasks, config, listener, fence, clock, &metrics)?;
         refusals::start(&tasks, Side::Cloud, &config.cloud.data_dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
         Ok(Self { http, tasks, metrics, control, clusters, monitors })
@@ -137,6 +140,7 @@ pub fn start(
     tasks: &Tasks,
     config: &CloudConfig,
     listener: api::Listener,
+    fence: Fence,
     clock: Clock,
     metrics: &Metrics,
 ) -> Result<CloudParts, StartError> {
@@ -146,7 +150,7 @@ pub fn start(
     let _ = files::create_data_dir(&config.cloud.data_dir);
     let retention_clock = Arc::new(RetentionClock::open(&config.cloud.data_dir, clock.clone()));
     retention::watch_clock(tasks, retention_clock.clone(), monitors.first().cloned());
-    let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
+    let control = Control::start(tasks, config, fence, monitors.clone(), &clock, metrics)?;
     let erasures = &control.erasures.erasures;
     let replays = Replays::new(tasks, config, control.senders.clone(), erasures.clone(), &clock)?;
     let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
@@ -161,15 +165,8 @@ pub fn start(
     );
     let backup = BackupMonitor::start(tasks, config, &clock);
     let clusters = ClusterMonitor::start(tasks, config, &control, &monitors, &clock)?;
-    let keeper = Keeper::start(
-        tasks,
-        config,
-        control.clone(),
-        monitors.clone(),
-        backup.clone(),
-        clusters.clone(),
-        clock.clone(),
-    )?;
+    let conditions = Conditions::new(config, control.clone(), monitors.clone(), backup.clone(), clusters.clone());
+let monitoring = Monitoring::start(tasks, config, &control, &monitors, conditions, &clock);
     let sinks = SinkStarter {
         tasks,
         config,
@@ -184,13 +181,14 @@ pub fn start(
     for sink in &config.sinks {
         sinks.start(sink)?;
     }
+    let shared_config = Arc::new(config.clone());
     api::serve(
         listener,
         api::ApiContext {
             monitors: monitors.clone(),
             live,
-            exports: Exports::new(keeper.clone(), tasks.stopping().clone()),
-            keeper,
+            exports: Exports::new(shared_config.clone(), erasures.clone(), monitoring.history(), tasks.stopping().clone()),
+config: shared_config, clock: clock.clone(), monitoring,
             backup,
             clusters: clusters.clone(),
             metrics: metrics.clone(),
@@ -211,7 +209,7 @@ pub fn start(
 fn new_monitors(config: &CloudConfig, clock: &Clock) -> Arc<[LaneMonitor]> {
     let mut monitors = Vec::new();
     for sink in &config.sinks {
-        for lane in config.all_lanes() {
+        for lane in config.lanes_of(sink) {
             monitors.push(LaneMonitor::new(&lane.name, sink.name(), clock.clone()));
         }
     }
@@ -251,7 +249,7 @@ impl SinkStarter<'_> {
     fn start(&self, sink: &Sink) -> Result<(), TopicError> {
         let monitors = self.monitors.iter().filter(|monitor| monitor.sink() == sink.name());
         let mut uploaded_lanes = Vec::new();
-        for (lane, monitor) in self.config.all_lanes().iter().zip(monitors) {
+        for (lane, monitor) in self.config.lanes_of(sink).iter().zip(monitors) {
             let lock = LaneLock::default();
             let consume = self.lane_context(sink, lane, monitor);
             uploaded_lanes.push((monitor.clone(), consume.metrics.clone(), lock.clone()));
@@ -277,12 +275,16 @@ impl SinkStarter<'_> {
         lock: LaneLock,
     ) -> Result<(), TopicError> {
         let mut observers = Observers::default();
-        // Only the first sink feeds the live stream and the dead letters, so that these get each event once.
-        let is_first_sink = self.config.sinks.first().is_some_and(|first| first.name() == sink.name());
-        if is_first_sink {
+        // One sink feeds the dead letters, and one the live stream, so that these get each event once. Workers have only
+        // the databases, so all processes agree on the first of those.
+        let first_sink = self.config.sinks.first();
+        let first_database = self.config.sinks.iter().find(|sink| sinks::is_shared(sink));
+        if first_database.or(first_sink).is_some_and(|first| first.name() == sink.name()) {
             let cluster = Cluster::of(&self.config.pulsar)?;
             let dead_topic = names::dead_topic(&self.config.pulsar.tenant, &lane.name);
             consume.dead_letters = Some(DeadLetters::start(self.tasks, cluster, dead_topic, self.clock.clone()));
+        }
+        if first_sink.is_some_and(|first| first.name() == sink.name()) {
             observers = Observers::new([Box::new(self.live.clone())]);
             self.tasks.spawn_contained("standby live stream", standby::run(consume.clone(), observers.clone()));
         }

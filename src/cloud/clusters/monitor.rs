@@ -150,7 +150,8 @@ impl ClusterMonitor {
 
         let subscriptions = config.sinks.iter().map(|sink| (sink.name().to_owned(), config.subscription(sink)));
         let sinks = SinkLanes { lanes: lanes.clone(), subscriptions: subscriptions.collect() };
-        let work = monitored.clone().run(control.clone(), sinks, tasks.stopping().clone());
+        let control = (!config.cloud.is_worker()).then(|| control.clone());
+        let work = monitored.clone().run(control, sinks, tasks.stopping().clone());
         let stop = tasks.stopping().clone();
         tasks.spawn_contained("clusters", async move {
             stop.run_until_cancelled(Box::pin(work)).await;
@@ -217,7 +218,13 @@ struct SinkLanes {
 }
 
 impl Monitored {
-    async fn run(self: Arc<Self>, control: Control, sinks: SinkLanes, stop: CancellationToken) {
+    /// A worker has no `control`, and only follows the terms.
+    async fn run(self: Arc<Self>, control: Option<Control>, sinks: SinkLanes, stop: CancellationToken) {
+        let follow = async {
+            let readers = join_all((0..self.sites.all.len()).map(|index| self.read_terms(index, stop.clone())));
+            tokio::join!(readers, self.follow_terms());
+        };
+        let Some(control) = control else { return follow.await };
         let standbys: Vec<&Site> = self.sites.others(&self.current.name).collect();
         let copy = async {
             if self.placement.is_writable {
@@ -228,8 +235,7 @@ impl Monitored {
             }
         };
         tokio::join!(
-            join_all((0..self.sites.all.len()).map(|index| self.read_terms(index, stop.clone()))),
-            self.follow_terms(),
+            follow,
             join_all(standbys.iter().map(|standby| self.watch_replication(standby, &sinks))),
             copy,
         );

@@ -1,12 +1,13 @@
 //! Defines the keys of `cloud.toml` for history.
 //!
 //! History is derived from the event files of a sink. If no configured sink keeps all events in local files, a files
-//! sink is added for that purpose. It is called the *copy*.
+//! sink is added for that purpose. It is called the *copy*. With history off, it has only the episodes, for the alerts.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{CloudConfig, FilesSink, Sink};
+use super::{CloudConfig, FilesSink, Lane, Sink};
+use tidegate_config::shared::EPISODES_LANE;
 use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
 use tidegate_config::syntax::table::{key, section};
 use tidegate_config::syntax::units::{DAY, GIB, MIB, TIB};
@@ -23,9 +24,9 @@ section! {
     /// `[history]`: the last values and the charts of devices, derived from the stored events. See
     /// docs/reference/history.md.
     "history" => History {
-        /// Whether this process keeps history and sends alerts.
+        /// Whether the control process keeps history, for which it reads every event. Alerts also work without it.
         enabled: bool = true, key(Flag);
-        /// Directory for the history and the state of alerts. Several cloud processes need one that they share.
+        /// Directory for the history and the state of alerts.
         dir: Option<PathBuf> = None, key(Optional(FilePath))
             .default_note("`history` in `cloud.data_dir`")
             .example("\"/srv/history\"");
@@ -48,12 +49,18 @@ impl CloudConfig {
         })
     }
 
-    /// Returns the directory of history and alerts, if they are on.
+    /// Returns the directory of history and alerts. A worker has none.
     pub fn history_dir(&self) -> Option<PathBuf> {
-        if !self.history.enabled || self.local_files().is_none() {
-            return None;
-        }
-        Some(self.configured_history_dir())
+        self.local_files().map(|_| self.configured_history_dir())
+    }
+
+    pub fn stores(&self, sink: &Sink, lane: &Lane) -> bool {
+        self.history.enabled || sink.name() != COPY || lane.name == EPISODES_LANE
+    }
+
+    /// Returns those of [`Self::all_lanes`] that `sink` stores.
+    pub fn lanes_of(&self, sink: &Sink) -> Vec<Lane> {
+        self.all_lanes().into_iter().filter(|lane| self.stores(sink, lane)).collect()
     }
 
     fn configured_history_dir(&self) -> PathBuf {
@@ -61,16 +68,16 @@ impl CloudConfig {
     }
 }
 
-/// Adds the sink [`COPY`] if history needs it.
+/// Adds the sink [`COPY`] if history or alerts need it.
 pub(crate) fn add_copy(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) {
-    if config.cloud.is_worker() || !config.history.enabled || config.local_files().is_some() {
-        return;
-    }
     if let Some(index) = config.sinks.iter().position(|sink| sink.name() == COPY) {
         let text = "is the name of the copy that history keeps; choose another";
         reader.error(KeyPath::in_table::<FilesSink>(index, "name"), text);
         return;
     }
+    if config.cloud.is_worker() || config.local_files().is_some() {
+return;
+}
     config.sinks.push(Sink::Files(FilesSink {
         name: COPY.into(),
         dir: config.configured_history_dir().join("events"),

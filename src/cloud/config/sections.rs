@@ -42,8 +42,8 @@ section! {
 }
 
 section! {
-    /// `[control]`: settings for pushing configuration to gateways. Only a process that has `controller_key` sends
-    /// configuration. The others still show the state of the fleet and accept operator requests.
+    /// `[control]`: settings for pushing configuration to gateways. Without `controller_key`, nothing is sent. A
+    /// worker needs only `operators_file`.
     "control" => Control {
         /// File with the private key used to sign configuration and model updates for gateways. Create it with
         /// `tidegate keys signing FILE`. The trust bundle lists its public key, and all other signing keys.
@@ -85,7 +85,7 @@ section! {
         /// File with the trust bundle, which tells gateways the fleet's addresses, CAs and signing keys. It is signed
         /// by a root key, and reread when it changes. If not set, no gateway can join.
         bundle_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/bundle.json\"");
-        /// File with at least 32 random bytes, the same for all cloud processes. With it, a cloud that was restored
+        /// File with at least 32 random bytes, the same for all workers. With it, a cloud that was restored
         /// from a backup recognizes the gateways that joined after that backup. Changing the bytes replaces the secrets
         /// with which gateways tag their batches. Required with `bundle_file`.
         secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/join.secret\"");

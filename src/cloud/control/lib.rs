@@ -1,13 +1,12 @@
-//! The cloud side of the control plane. Tracks fleet state, accepts operator requests, and runs rollouts in one leader
-//! process.
+//! The cloud side of the control plane. Tracks fleet state, accepts operator requests, and runs rollouts.
 //!
 //! ```text
 //!  operators ─ api ──► rollouts ─► writer ─► rollouts/config ────► reader ─► state (Rollouts)
-//!                          └─────► writer ─► rollouts/documents ─► reader ─► state (Documents)  ▲ every process
-//!  gateways ─ api ──► joining ───► writer ─► rollouts/keys ──────► reader ─► state (Members)    │ has all state
-//!                                            reports/gateways-… ─► reader ─► state (Fleet)      ▼
+//!                          └─────► writer ─► rollouts/documents ─► reader ─► state (Documents)
+//!  gateways ─ api ──► joining ───► writer ─► rollouts/keys ──────► reader ─► state (Members)
+//!                                            reports/gateways-… ─► reader ─► state (Fleet)
 //!                                                                              │
-//!  rollouts/lead ─► leader ─► controller: decides, appends, reads back ◄───────┤
+//!  rollouts/lead ─► fence ──► controller: decides, appends, reads back ◄───────┤
 //!                             └► sender: signs assignments ─► control/inbox-… ◄┘
 //! ```
 //! The rooms, from the bottom up. Each imports only those before it, and this file only starts and holds their parts.
@@ -17,7 +16,7 @@
 //! | `state` | Folds the messages of the topics into members, reports, documents, descriptions and rollouts. Pure. |
 //! | `topics` | Reads and writes the topics, saves snapshots, and follows the trust bundle. |
 //! | `joining` | Gives gateways and operators their names, credentials and permissions, and takes them away. |
-//! | `rollouts` | Accepts documents and rollouts, and runs the rollouts in the leader. |
+//! | `rollouts` | Accepts documents and rollouts, and runs the rollouts. |
 //! | `requests` | Sends gateways commands, requests, alert rules, trust bundles, and what concerns their devices. |
 //! | `models` | Publishes models, and assigns them. |
 //! | `views` | Builds the API's responses and the gauges. |
@@ -25,6 +24,8 @@
 //! The rollout log is the only state, and its order is authoritative (`state::rollout`). A process acts on an event
 //! only after reading it back. A process may crash at any point, and the next one resumes from the log. The control
 //! plane is not on the data path: without its topics, the cloud still stores and streams events.
+//!
+//! A worker only follows the topics, because it needs the keys, the erasures and the reports to store events.
 //!
 //! With several Pulsar clusters, these topics are written in only one. The module `clusters` chooses it.
 //!
@@ -61,7 +62,7 @@ use self::requests::device_lists::DeviceLists;
 use self::requests::missing_events::MissingEvents;
 use self::rollouts::controller::Controller;
 use self::rollouts::document_checks::{self, DocumentChecks};
-use self::rollouts::election::Election;
+pub use self::rollouts::fence::{Fence, FencedError};
 use self::rollouts::operator_requests::RolloutRequests;
 use self::rollouts::sender::Sender;
 use self::rollouts::uploads::DocumentUploads;
@@ -104,15 +105,18 @@ pub struct Control {
 }
 
 impl Control {
-    /// Starts reading the control topics and competing for leadership, until `tasks` stops.
+    /// Starts reading the control topics and, except in a worker, managing the fleet, until `tasks` stops.
     pub fn start(
         tasks: &Tasks,
         config: &CloudConfig,
+        fence: Fence,
         lanes: Arc<[LaneMonitor]>,
         clock: &Clock,
         metrics: &Metrics,
     ) -> Result<Self, SetupError> {
-        let controller_key = config.control.controller_key.as_deref().map(topics::read_controller_key).transpose()?;
+        let is_control = !config.cloud.is_worker();
+let key_file = config.control.controller_key.as_deref().filter(|_| is_control);
+let controller_key = key_file.map(topics::read_controller_key).transpose()?;
         check_policy(config)?;
         let secrets = JoinSecrets::read(config)?.map(Arc::new);
         let inputs = TopicInputs {
@@ -129,37 +133,32 @@ impl Control {
         let checks = Arc::new(DocumentChecks::new(&topics, config, is_granting));
         let requests = Arc::new(GatewayRequests::new(&topics, inboxes.clone()));
         let device_lists = Arc::new(DeviceLists::new(&topics, requests.clone()));
-        let election = Arc::new(Election::default());
         let sender = Sender::new(&topics, inboxes, metrics);
 
         let stop = tasks.stopping();
-        tasks.spawn_contained("control readers", topics::read(topics.clone(), stop.clone()));
+        follow_topics(tasks, &topics);
         if topics.trust.controller_key().is_some() {
-            let leases = election.clone().start(tasks, &topics.replica);
-            tasks.spawn_contained("controller", Controller::new(&topics, config).run(leases, stop.clone()));
+            tasks.spawn_contained("controller", Controller::new(&topics, config).run(fence.leases(), stop.clone()));
             tasks.spawn_contained("control device lists", device_lists.clone().run(stop.clone()));
             start_senders(tasks, &topics, &requests, secrets.clone(), &lanes);
             let snapshots = topics::save_log_snapshots(topics.replica.clone(), config.pulsar.clone(), tasks.clone());
             tasks.spawn_contained("control log snapshots", snapshots);
             tasks.spawn_contained("control sender", sender.run(stop.clone()));
-        } else {
-            tracing::info!(
-                "control.controller_key is not set; this process shows rollouts but cannot send configurations or \
-                 models to gateways"
-            );
+        } else if is_control {
+            tracing::info!("control.controller_key is not set, so nothing is sent to gateways");
         }
-        tasks.spawn_contained("control trust bundle", BundleSender::new(&topics, requests.clone()).run(stop.clone()));
-        tasks.spawn_contained("control erasures", topics.erasures.clone().maintain(stop.clone()));
-        tasks.spawn_contained("control operators", topics.operators.clone().maintain(stop.clone()));
-        let gauges = FleetGauges::register(topics.replica.clone(), metrics);
-        tasks.spawn_contained("control permissions", permissions.clone().run(stop.clone()));
-        tasks.spawn_contained("control tag secrets", tag_secrets::run(topics.keys.clone(), stop.clone()));
-        tasks.spawn_contained("control snapshots", topics.reports.clone().save_snapshots(stop.clone()));
-        tasks.spawn_contained("control metrics", gauges.run(stop.clone()));
-        let views = Arc::new(Views::new(&topics, election, permissions.clone()));
-        tasks.spawn_contained("control problems", views.clone().watch_problems(stop.clone()));
+        let views = Arc::new(Views::new(&topics, fence, permissions.clone()));
         let unheard = Arc::new(UnheardGateways::new(&topics));
-        tasks.spawn_contained("control restores", unheard.clone().run(stop.clone()));
+        if is_control {
+            let bundles = BundleSender::new(&topics, requests.clone());
+            tasks.spawn_contained("control trust bundle", bundles.run(stop.clone()));
+            tasks.spawn_contained("control permissions", permissions.clone().run(stop.clone()));
+            tasks.spawn_contained("control tag secrets", tag_secrets::run(topics.keys.clone(), stop.clone()));
+            let gauges = FleetGauges::register(topics.replica.clone(), metrics);
+            tasks.spawn_contained("control metrics", gauges.run(stop.clone()));
+            tasks.spawn_contained("control problems", views.clone().watch_problems(stop.clone()));
+            tasks.spawn_contained("control restores", unheard.clone().run(stop.clone()));
+        }
         let models = Models::start(tasks, config, &topics, metrics);
 
         Ok(Self {
@@ -216,6 +215,15 @@ fn start_senders(
         let missing = MissingEvents::new(topics, requests.clone(), monitor.clone());
         tasks.spawn_contained("control missing events", missing.run(stop.clone()));
     }
+}
+
+/// Starts the tasks that read the topics, and keep this process's copies of them.
+fn follow_topics(tasks: &Tasks, topics: &ControlTopics) {
+    let stop = tasks.stopping();
+    tasks.spawn_contained("control readers", topics::read(topics.clone(), stop.clone()));
+    tasks.spawn_contained("control erasures", topics.erasures.clone().maintain(stop.clone()));
+    tasks.spawn_contained("control operators", topics.operators.clone().maintain(stop.clone()));
+    tasks.spawn_contained("control snapshots", topics.reports.clone().save_snapshots(stop.clone()));
 }
 
 /// Fails at the start if the policy is invalid. Each check of a document reads the file again.

@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tidegate_api::history::Progress;
 use tidegate_cloud_config::history::History as Settings;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
 use tidegate_common::sys::quarantine::QuarantineError;
 use tidegate_readings::series::SeriesTables;
 use tidegate_store::erasure::Erasures;
@@ -50,6 +51,8 @@ mod windows;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
+    #[error("cannot use {} for history and alerts: {source}; correct it, or set history.dir", dir.display())]
+    Directory { dir: PathBuf, source: std::io::Error },
     #[error("cannot use the history's database: {0}")]
     Database(#[from] rusqlite::Error),
     #[error("cannot read the stored events: {0}")]
@@ -125,7 +128,14 @@ impl History {
         &self.stored
     }
 
+    /// Returns whether the follower has neither opened the database yet, nor failed. Does not block.
+    pub fn is_opening(&self) -> bool {
+        let is_closed = self.database.try_lock().is_some_and(|database| database.is_none());
+        is_closed && self.lock_progress().problem.is_none()
+    }
+
     fn open_database(&self) -> Result<(), HistoryError> {
+        files::create_dir_durable(&self.dir).map_err(|source| HistoryError::Directory { dir: self.dir.clone(), source })?;
         let database = Database::open(&self.dir, &self.settings, &self.clock)?;
         *self.lock_database() = Some(database);
         Ok(())

@@ -6,7 +6,6 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 
 use super::axis::Axis;
 use super::context::FleetContext;
@@ -29,8 +28,7 @@ const SUGGESTIONS_MAX: usize = 200;
 const SURPLUS_MAX: usize = 10_000;
 
 /// The parameters of `GET /v1/devices`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default)]
 pub struct DeviceQuery {
     pub gateway: Option<String>,
     /// Text that the device's name, its gateway's name or one of its labels must contain.
@@ -45,7 +43,7 @@ pub struct DeviceQuery {
     pub offset: u32,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Order {
     #[default]
     Device,

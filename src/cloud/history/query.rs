@@ -3,7 +3,6 @@
 use std::io;
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
 
 use super::chart::READ_BYTES_MAX;
 use super::context::FleetContext;
@@ -21,7 +20,7 @@ const FIRST_WINDOW_MS: i64 = 60 * MINUTE_MS;
 const WINDOW_GROWTH: i64 = 8;
 
 /// The parameters of a query. Each query uses only some of them.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub struct Selection {
     pub gateway: Option<String>,
     pub device: String,

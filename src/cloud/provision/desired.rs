@@ -142,7 +142,6 @@ impl DesiredSetup {
                 namespace(names::ROLLOUTS, Retention { minutes: -1, megabytes: -1 }, true),
                 // A partly trimmed pack is useless. The cloud deletes a pack whole once no version needs it.
                 namespace(names::MODELS, Retention { minutes: -1, megabytes: -1 }, true),
-                namespace(names::CLOUD, Retention { minutes: 1, megabytes: 64 }, true),
             ],
             topics: topics(config)?,
             last_shard: Shard::FIRST,
@@ -221,13 +220,14 @@ fn topics(config: &CloudConfig) -> Result<Vec<Topic>, DesiredError> {
         return Err(DesiredError::NoLane);
     }
     let mut topics: Vec<Topic> = Vec::new();
-    let of_sinks: Vec<String> = config.sinks.iter().map(|sink| config.subscription(sink)).collect();
     for lane in config.all_lanes() {
+let sinks = config.sinks.iter().filter(|sink| config.stores(sink, &lane));
+let of_sinks: Vec<String> = sinks.map(|sink| config.subscription(sink)).collect();
         if lane.partitions == 0 {
             return Err(DesiredError::Partitions { lane: lane.name.clone() });
         }
         for (topic, partitions, subscriptions) in [
-            (names::lane_topic(&config.pulsar.tenant, &lane.name), Some(lane.partitions), of_sinks.clone()),
+            (names::lane_topic(&config.pulsar.tenant, &lane.name), Some(lane.partitions), of_sinks),
             (names::dead_topic(&config.pulsar.tenant, &lane.name), None, vec![config.pulsar.subscription.clone()]),
         ] {
             let name = topic.rsplit('/').next().unwrap_or_default().to_owned();

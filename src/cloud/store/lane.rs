@@ -1,7 +1,7 @@
 //! Runs one lane in one sink: the lane writer and the consumers that feed it.
 //!
-//! If the writer fails, both restart from the last commit, without affecting other lanes or sinks. While another
-//! process has locked the lane, this one stays on standby.
+//! If the writer fails, both restart from the last commit, without affecting other lanes or sinks. While the
+//! processes of another cluster have the lane's lease in PostgreSQL, this one stays on standby.
 //!
 //! After a conflict in a shared sink, only the writer restarts. Consumers that left would make Pulsar move the
 //! partitions of all processes, which causes the next conflict.
@@ -45,7 +45,7 @@ const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a Pulsar connection after which this process releases a lane to a standby process.
 const DISCONNECTED_MAX: Duration = Duration::from_secs(30);
 
-/// Time to wait after releasing a lane's lock, so that a standby process can acquire it. Must be longer than
+/// Time to wait after releasing a lane's lease, so that a standby process can acquire it. Must be longer than
 /// [`TAKEOVER_POLL_INTERVAL`].
 const RELEASE_PAUSE: Duration = Duration::from_secs(3);
 
@@ -85,7 +85,7 @@ enum LaneError {
 enum LaneExit {
     /// The process is shutting down, or another process is already writing this lane's events to the sink.
     Finished,
-    /// This process cannot reach Pulsar, so it released its lock to let a standby process take over.
+    /// This process cannot reach Pulsar, so it released its lease to let a standby process take over.
     Released,
     /// This process has had [`CONFLICTS_MAX`] conflicts.
     Outrun,
@@ -172,11 +172,10 @@ async fn run_session(setup: &LaneSetup) -> Result<LaneExit, LaneError> {
                 consumers.await;
                 return finished(has_ended.await).map(|_| LaneExit::Returning);
             }
-            () = wait_until_disconnected(&setup.consume.monitor) => {
+            () = wait_until_disconnected(&setup.consume.monitor), if sinks::is_shared(&setup.sink) => {
                 store_failed.cancel();
                 consumers.await;
                 finished(has_ended.await)?;
-                setup.lock.release();
                 return Ok(LaneExit::Released);
             }
         }
@@ -235,7 +234,7 @@ fn store(
     Ok(LaneExit::Finished)
 }
 
-/// Opens the sink and creates the lane's writer. Returns `None` if another process has locked the lane.
+/// Opens the sink and creates the lane's writer. Returns `None` if another cluster has the lease.
 fn open_writer(setup: &LaneSetup, runtime: &Handle) -> Result<Option<LaneWriter>, SinkError> {
     let LaneSetup { consume, sink, lock, clock, observers } = setup;
     let monitor = consume.monitor.clone();

@@ -55,8 +55,6 @@ struct Inner {
     is_read: bool,
     /// Whether this process is on standby because another process is writing the lane's events to the sink.
     is_standby: bool,
-    /// Whether the broker has last served the first partition to this process, once that is known.
-    is_served: Option<bool>,
     /// The partitions of a shared sink that the broker serves to other processes.
     elsewhere: BTreeSet<u32>,
     /// The partitions of a shared sink that this process stores, each until its token is canceled.
@@ -180,15 +178,15 @@ impl LaneMonitor {
         self.lock().stored.insert(partition, entry);
     }
 
-    /// Returns whether the sink has handled all entries of `partition` up to `entry`.
-    pub fn has_stored(&self, partition: u32, entry: EntryId) -> bool {
-        self.lock().stored.get(&partition).is_some_and(|stored| *stored >= entry)
+    /// Returns the entry up to which the sink has handled all of `partition`.
+    pub fn stored(&self, partition: u32) -> Option<EntryId> {
+        self.lock().stored.get(&partition).copied()
     }
 
-    /// Returns the partitions that this process stores.
-    pub fn own_partitions(&self) -> Vec<u32> {
-        let inner = self.lock();
-        inner.connected.difference(&inner.elsewhere).copied().collect()
+    /// Takes over from the checkpoint how far other processes have stored their partitions.
+    pub fn set_stored_elsewhere(&self, through: &BTreeMap<u32, Position>) {
+        let Inner { stored, elsewhere, .. } = &mut *self.lock();
+        stored.extend(elsewhere.iter().filter_map(|partition| Some((*partition, through.get(partition)?.entry))));
     }
 
     /// Records whether the broker serves a partition of a shared sink to another process.
@@ -418,16 +416,6 @@ impl LaneMonitor {
         } else if was_elsewhere && !is_elsewhere {
             tracing::info!(lane, sink, "this process is no longer on standby and now writes events to the sink");
         }
-    }
-
-    pub fn set_served(&self, is_served: bool) {
-        self.lock().is_served = Some(is_served);
-    }
-
-    /// Returns whether this process stores the lane, or would if it could.
-    pub fn is_owner(&self) -> bool {
-        let inner = self.lock();
-        !inner.is_standby && inner.is_served.unwrap_or(inner.problems.keys().any(|part| is_blocking(part)))
     }
 
     /// Returns each gateway that has missing events, with the summary of its stream.

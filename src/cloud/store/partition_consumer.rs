@@ -70,11 +70,11 @@ const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Consumes events for storage, starting at the sink's checkpoint.
-    ///
-    /// The value is the Pulsar priority level. The consumer with the lowest level becomes active.
-    Store(i32),
+    Store,
     /// Like `Store`, but other processes write to the same sink. A consumer that becomes active therefore *claims* its
     /// partition, and learns the stored position from the lane writer.
+    ///
+    /// The value is the Pulsar priority level. The consumers with the lowest level become active.
     Share(i32),
     /// Feeds the live stream with new events, using a non-durable subscription.
     LiveStream,
@@ -82,7 +82,7 @@ pub enum Purpose {
 
 impl Purpose {
     pub fn of(sink: &tidegate_cloud_config::Sink) -> Self {
-        if sinks::is_shared(sink) { Self::Share(0) } else { Self::Store((random::bits() >> 33) as i32) }
+        if sinks::is_shared(sink) { Self::Share(0) } else { Self::Store }
     }
 }
 
@@ -261,7 +261,8 @@ impl PartitionConsumer {
 
     async fn subscribe(&self) -> Result<(Consumer, ConsumerDriver), ConsumeError> {
         let subscribe = match self.lane.purpose {
-            Purpose::Store(priority) | Purpose::Share(priority) => CommandSubscribe {
+            Purpose::Store => failover(&self.lane.pulsar.subscription, &self.lane.consumer_name),
+Purpose::Share(priority) => CommandSubscribe {
                 priority_level: Some(priority),
                 consumer_name: Some(self.lane.consumer_name.clone()),
                 ..failover(&self.lane.pulsar.subscription, "tidegate")
@@ -346,9 +347,6 @@ impl PartitionConsumer {
     /// Tells the monitor whether the broker serves this consumer, and returns that.
     fn note_served(&self, is_served: bool) -> bool {
         self.lane.monitor.set_elsewhere(self.index, self.is_sharing() && !is_served);
-        if self.index == 0 {
-            self.lane.monitor.set_served(is_served);
-        }
         is_served
     }
 

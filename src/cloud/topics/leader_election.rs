@@ -4,8 +4,8 @@
 //! connection ends. That is immediate after `kill -9`. If the machine disappears, the broker's keep-alive detects it
 //! within a minute.
 //!
-//! The election only avoids duplicate work. Correctness comes from the rollout log, where a claim with a higher term
-//! fences the previous leader.
+//! The election is the fence against a second control process. A paused leader may not know yet that it has lost, so
+//! the rollout log also rejects its events once another has claimed a higher term.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ impl LeaderElection {
     }
 
     /// Runs the election until `stop` is canceled. Calls `on_elected` on each win, and `on_retry` after each failed
-    /// attempt or lost lease, with the error if there was one.
+    /// attempt or lost lease, with the error unless another process is the leader.
     pub async fn run(
         self,
         stop: CancellationToken,

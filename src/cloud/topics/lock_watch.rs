@@ -26,7 +26,7 @@ pub fn start(tasks: &Tasks, config: &CloudConfig, clock: Clock, metrics: &Metric
     let count = Gauge::default();
     let help = "Topics and partitions that a client has locked with an exclusive producer";
     metrics.register(|r| r.register("cloud_locked_topics", help, count.clone()));
-    if !config.is_embedded && config.pulsar.has_admin() {
+    if !config.cloud.is_worker() && !config.is_embedded && config.pulsar.has_admin() {
         let stopping = tasks.stopping().clone();
         let work = run(Arc::new(config.clone()), problems, count, clock);
         tasks.spawn_contained("locked topics", async move {

@@ -35,7 +35,7 @@ fn post_all(site: &Site) -> Readings {
 
 /// Erases the middle while the database is down.
 fn order_erasure(site: &Site, readings: &Readings) {
-    let (code, error) = readings.erase_middle(site, 0, &["--yes", "--timeout", "0s"]);
+    let (code, error) = readings.erase_middle(site, &["--yes", "--timeout", "0s"]);
     assert!(code == 2 && error.contains("is not finished"), "{error}");
     site.wait(0, "/v1/erasures", |list| {
         let database = &list["items"][0]["progress"][1];

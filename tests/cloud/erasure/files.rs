@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{METER, Readings, wait_until_done};
 use crate::cloud::history::{HOUR_MS, eventually, now_ms, start_site, time_range};
 use crate::support::broker::Broker;
-use crate::support::cloud::stored_in;
+use crate::support::cloud::{ABSENT_DATABASE, stored_in};
 use crate::support::site::{CloudOptions, PATIENCE, Site};
 
 const METER_IN_QUERY: &str = "anna%27s%20%5C%20%22meter%22";
@@ -47,14 +47,6 @@ fn replace_dir(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
 }
 
-/// Starts a second cloud process, which finds the directory of the events locked.
-fn add_standby(site: &mut Site) {
-    site.wait(0, "/v1/status", |status| status["ready"] == true);
-    fs::create_dir(site.path("cloud-1")).unwrap();
-    std::os::unix::fs::symlink(site.path("cloud-0/events"), site.path("cloud-1/events")).unwrap();
-    site.add_cloud(CloudOptions::default());
-}
-
 fn assert_audit_is_exact(site: &Site, events: usize) {
     let audit = site.wait(0, "/v1/audit", |audit| audit["totals"]["delivered"] == events);
     assert_eq!(audit["totals"]["missing"], 0);
@@ -62,21 +54,18 @@ fn assert_audit_is_exact(site: &Site, events: usize) {
 
 #[test]
 fn erasure_removes_a_range_from_files_history_exports_and_replays() {
-    let mut site = start_site("erase-range", "");
+    let site = start_site("erase-range", "");
     let readings = Readings::post(&site);
     site.wait_history(Readings::EVENTS);
-    let (code, plan) = readings.erase_middle(&site, 0, &[]);
+    let (code, plan) = readings.erase_middle(&site, &[]);
     assert!(code == 64 && plan.contains("nothing was erased"), "{plan}");
     for part in [&format!("press-7/{METER}"), "sink files, history", "the broker", "backups"] {
         assert!(plan.contains(part), "{plan}");
     }
     assert_eq!(site.get(0, "/v1/erasures")["items"], json!([]));
 
-    add_standby(&mut site);
-    site.wait_ready(1);
-    let (code, progress) = readings.erase_middle(&site, 1, &["--yes"]);
+    let (code, progress) = readings.erase_middle(&site, &["--yes"]);
     assert!(code == 0 && progress.contains("sink files: done, 12 events removed"), "{progress}");
-    site.clouds[1].kill9();
     assert_eq!(levels_in_files(&site, METER), Readings::outside_the_middle());
     assert_eq!(levels_in_files(&site, "pump").len(), 24);
     wait_for_hours_outside_the_middle(&site, &readings);
@@ -138,7 +127,7 @@ fn erasure_applies_to_restored_files_and_history_and_to_events_that_are_read_aga
     };
     while_stopped(&mut site, &|| backups.iter().for_each(|(backup, original)| replace_dir(original, backup)));
     site.wait_ready(0);
-    assert_eq!(readings.erase_middle(&site, 0, &["--yes"]).0, 0);
+    assert_eq!(readings.erase_middle(&site, &["--yes"]).0, 0);
     let saved = site.path("cloud-0/cloud-data/erasures-erase-restore");
     eventually("the erasure to be saved", || saved.exists());
 
@@ -148,9 +137,9 @@ fn erasure_applies_to_restored_files_and_history_and_to_events_that_are_read_aga
     wait_for_hours_outside_the_middle(&site, &readings);
     assert_audit_is_exact(&site, Readings::EVENTS);
 
-    // A new process learns the erasure only if the first one has given it back to the broker.
-    add_standby(&mut site);
-    site.wait(1, "/v1/erasures", |list| list["items"][0]["reason"] == "request 41");
+    // A new worker learns the erasure only if the control process has given it back to the broker.
+    site.add_worker(ABSENT_DATABASE);
+    eventually("the worker's copy", || site.path("cloud-1/cloud-data/erasures-erase-restore").exists());
     site.clouds[1].kill9();
     while_stopped(&mut site, &|| {
         fs::remove_dir_all(&events).unwrap();

@@ -44,12 +44,12 @@ impl Readings {
         (0..24).filter(|level| !Self::MIDDLE.contains(level)).collect()
     }
 
-    /// Erases the middle of the meter through cloud process `n`. Returns the exit code and standard error.
-    fn erase_middle(&self, site: &Site, n: usize, more: &[&str]) -> (i32, String) {
+    /// Erases the middle of the meter. Returns the exit code and standard error.
+    fn erase_middle(&self, site: &Site, more: &[&str]) -> (i32, String) {
         let [from, to] =
             [self.middle_ms().start, self.middle_ms().end].map(|ms| Timestamp::from_unix_ms(ms).to_string());
         let command = ["devices", "erase", METER, "--from", &from, "--to", &to, "--reason", "request 41"];
-        let (code, _, error) = site.cli(n, &[&command, more].concat());
+        let (code, _, error) = site.cli(0, &[&command, more].concat());
         (code, error)
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{HOUR_MS, now_ms, start_site};
-use crate::support::site::{CloudOptions, Site};
+use crate::support::site::Site;
 
 const PATH: &str = "/v1/descriptions";
 
@@ -35,7 +35,7 @@ fn is_described(chart: &Value) -> bool {
 }
 
 #[test]
-fn tables_and_labels_apply_to_the_past_in_every_process_and_survive_a_kill() {
+fn tables_and_labels_apply_to_the_past_and_survive_a_kill() {
     let mut site = site_with_freezer("descriptions-past");
     let said =
         site.devices("series set t --device freezer-* --label Air --unit °C --scale 0.1 --no-value -1270,n/a", 0);
@@ -46,12 +46,8 @@ fn tables_and_labels_apply_to_the_past_in_every_process_and_survive_a_kill() {
 
     site.clouds[0].kill9();
     site.clouds[0].restart();
-    site.add_cloud(CloudOptions::default());
     let labels = json!({ "name": "Fish", "place": "Köln" });
-    for process in 0..2 {
-        site.wait(process, PATH, |all| all["version"] == 3 && all["labels"]["press-7"]["freezer-2"] == labels);
-    }
-    site.clouds.pop();
+    site.wait(0, PATH, |all| all["version"] == 3 && all["labels"]["press-7"]["freezer-2"] == labels);
     let chart = site.wait(0, "/v1/series?device=freezer-2", |chart| is_described(chart) && chart["labels"] == labels);
     assert_eq!([&chart["series"][0]["label"], &chart["series"][0]["unit"]], ["Air", "°C"]);
     for (search, total) in [("K%C3%96LN", 1), ("place%3Dk", 1), ("place", 0), ("press", 2)] {

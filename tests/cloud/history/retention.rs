@@ -9,7 +9,7 @@ use super::{HOUR_MS, eventually, now_ms, start_site};
 use crate::support::cloud::stored_in;
 use crate::support::files::event_files;
 use crate::support::postgres::Postgres;
-use crate::support::site::{CloudOptions, PATIENCE, Site};
+use crate::support::site::{PATIENCE, Site};
 use tidegate_common::sys::random::hex16;
 
 fn assert_audit_is_whole(site: &mut Site, events: usize) {
@@ -41,25 +41,15 @@ fn size_limit_deletes_the_oldest_files_but_neither_history_nor_audit() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn two_processes_with_only_postgres_share_history_export_and_expire_rows() {
+fn history_export_and_expiry_work_with_only_postgres_and_a_worker() {
     let (database, start_ms) = (Postgres::start(), now_ms());
     let mut site = start_site("retention-rows", "");
-    site.add_cloud(CloudOptions::default());
-    for cloud in &mut site.clouds {
-        cloud.kill9();
-        let mut config: toml::Table = std::fs::read_to_string(cloud.config()).unwrap().parse().unwrap();
-        config.extend((database.sink() + "keep_for = \"2s\"").parse::<toml::Table>().unwrap());
-        std::fs::write(cloud.config(), config.to_string()).unwrap();
-        cloud.restart();
-    }
+    let sink = database.sink() + "keep_for = \"2s\"\n";
+site.replace_sections(&sink);
+site.add_worker(&sink);
     site.gateways[0]
         .post_readings([-1000, 100].map(|hours| ("d", start_ms + hours * HOUR_MS, json!({"bar": hours}).to_string())));
-    eventually("one keeper", || {
-        [0, 1].iter().filter(|n| site.get(**n, "/v1/status")["is_keeper"] == true).count() == 1
-    });
-    for n in 0..2 {
-        site.wait(n, "/v1/devices", |page| page["total"] == 1);
-    }
+    site.wait(0, "/v1/devices", |page| page["total"] == 1);
     eventually("the old row to go", || {
         site.get(0, "/v1/audit")["totals"]["delivered"] == 2
             && database.sql("select count(*) from events").trim() == "1"

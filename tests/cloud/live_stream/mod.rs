@@ -4,4 +4,3 @@ pub mod client;
 mod many_subscribers;
 mod replays;
 mod subscribers;
-mod two_processes;

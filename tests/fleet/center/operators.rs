@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::Site;
 use crate::support::binary;
 use crate::support::broker::Broker;
+use crate::support::cloud::ABSENT_DATABASE;
 use crate::support::process::run_as;
 use crate::support::site::{self, CloudOptions, operator_request};
 
@@ -42,23 +43,26 @@ fn administrator_manages_operators_from_another_machine() {
 #[test]
 fn operators_hold_in_every_cloud_process_and_while_the_broker_is_down() {
     let mut site = site::Site::with_cloud(Broker::start(), "operators", CloudOptions::default());
-    site.add_cloud(CloudOptions::default());
+    site.add_worker(ABSENT_DATABASE);
+    site.clouds[1].kill9();
+    site.clouds[1].env.push(("TIDEGATE_HTTP_ANONYMOUS_VIEW", "false"));
+    site.clouds[1].restart();
     site.wait_ready(0);
-    site.wait_ready(1);
     let [anna, ben] =
         ["anna", "ben"].map(|name| format!("Bearer {}", site.cli(0, &["operators", "add", name]).1.trim()));
     let wait_status = |site: &mut site::Site, n: usize, bearer: &str, status: u16| {
+        let path = ["/v1/operator", "/v1/status"][n];
         site.clouds[n].wait_for("to judge the token", Duration::from_secs(90), |cloud| {
-            operator_request("GET", &format!("{}/v1/operator", cloud.url()), bearer, "", b"").0 == status
+            operator_request("GET", &(cloud.url() + path), bearer, "", b"").0 == status
         });
     };
     wait_status(&mut site, 1, &ben, 200);
-    assert_eq!(site.cli(1, &["operators", "remove", "ben"]).0, 0);
-    wait_status(&mut site, 0, &ben, 401);
+    assert_eq!(site.cli(0, &["operators", "remove", "ben"]).0, 0);
+    wait_status(&mut site, 1, &ben, 401);
 
     site.broker.kill9();
-    site.clouds[1].kill9();
-    site.clouds[1].restart();
-    wait_status(&mut site, 1, &anna, 200);
-    wait_status(&mut site, 1, &ben, 401);
+    site.clouds[0].kill9();
+    site.clouds[0].restart();
+    wait_status(&mut site, 0, &anna, 200);
+    wait_status(&mut site, 0, &ben, 401);
 }

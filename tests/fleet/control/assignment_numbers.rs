@@ -50,7 +50,7 @@ fn runs(site: &Site, version: u64) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
-    let mut site = start_site("numbers-log", 1, "");
+    let mut site = start_site("numbers-log", "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");
     site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);
@@ -88,7 +88,7 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bundle_with_higher_epoch_restores_config_pushes_after_controller_key_theft() {
-    let mut site = start_site("numbers-stolen", 1, "");
+    let mut site = start_site("numbers-stolen", "");
     site.wait_ready(0);
     site.add_gateway("press-7", "85s", "");
     site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);

@@ -20,7 +20,7 @@ fn told(done: &(i32, String, String), code: i32, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn config_push_completes_appears_in_history_and_rolls_back() {
-    let site = start_site("commands", 1, "");
+    let site = start_site("commands", "");
     let fleet = FakeGateways::start(&site);
     fleet.install(["press-1", "press-2", "press-3"].map(str::to_owned), "plant-7");
     site.wait(0, "/v1/gateways?state=present", |gateways| gateways["items"].as_array().is_some_and(|n| n.len() == 3));
@@ -90,7 +90,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn device_command_is_signed_and_written_to_gateway_topic() {
-    let site = start_site("devices", 1, "");
+    let site = start_site("devices", "");
     site.wait_ready(0);
     let send = |more: &[&str]| {
         site.cli(0, &[&["devices", "command", "send", "sensor-3", "reboot", "--gateway", "press-7"], more].concat())
@@ -134,7 +134,7 @@ async fn operator_log_names_operator_identified_by_token() {
     std::fs::write(&token, "anna-s3cret\n").unwrap();
     let hash = super::site::sha256("anna-s3cret");
     std::fs::write(&operators, format!("anna = \"{hash}\"\n")).unwrap();
-    let site = start_site("operators", 1, &format!("operators_file = {operators:?}"));
+    let site = start_site("operators", &format!("operators_file = {operators:?}"));
     site.wait_ready(0);
     let key = site.path("anna.key").display().to_string();
     let file = site.file("press.toml", "[http]\nmax_batch = 5\n").display().to_string();

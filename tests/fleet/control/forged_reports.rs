@@ -34,7 +34,7 @@ pub fn decided(gateway: &str, number: u64, outcome: Outcome) -> GatewayReport {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cloud_ignores_gateway_reports_not_signed_with_that_gateways_known_key() {
-    let mut site = start_site(TENANT, 1, "");
+    let mut site = start_site(TENANT, "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-7".to_owned()], "plant-7");
@@ -117,7 +117,7 @@ const TALKERS: usize = 800;
 #[tokio::test(flavor = "multi_thread")]
 async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large() {
     let tenant = "talkers";
-    let site = start_site(tenant, 1, "");
+    let site = start_site(tenant, "");
     site.wait_ready(0);
     let config = config_for(&site.broker, tenant);
     let (tasks, cluster) = (Tasks::new(), Cluster::of(&config.pulsar).unwrap());

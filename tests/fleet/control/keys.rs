@@ -18,7 +18,7 @@ const BEN: u8 = 4;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn document_with_revoked_key_can_be_signed_again_and_restored() {
-    let mut site = start_site("keys-artifact", 1, "");
+    let mut site = start_site("keys-artifact", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-1".to_owned()], "plant-7");

@@ -9,7 +9,7 @@ use crate::support::openapi;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
 async fn cloud_responses_conform_to_openapi_description() {
-    let site = start_site("openapi", 1, "");
+    let site = start_site("openapi", "");
     let fleet = FakeGateways::start(&site);
     fleet.install(["press-7".to_owned()], "plant-7");
     site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);

@@ -14,7 +14,7 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
     let dir = tempfile::tempdir().unwrap();
     let policy = dir.path().join("policy.rego");
     std::fs::write(&policy, include_str!("../../../config/policy.rego")).unwrap();
-    let site = start_site("requests-documents", 1, &format!("policy = {policy:?}"));
+    let site = start_site("requests-documents", &format!("policy = {policy:?}"));
     site.wait_ready(0);
     let post = |body: &str| site.request(0, "POST", "/v1/documents", body);
     let refused = |body: &str, words: &str| {
@@ -67,7 +67,7 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_api_rejects_invalid_requests_with_a_reason() {
-    let mut site = start_site("requests-rollouts", 1, "");
+    let mut site = start_site("requests-rollouts", "");
     site.wait_ready(0);
     let text = document(1, "max_batch = 5");
     let digest = site.store(0, &text);
@@ -135,7 +135,7 @@ const GIVEN_UP: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_request_completes_and_is_logged_after_client_disconnects() {
-    let site = start_site("requests-gone", 1, "");
+    let site = start_site("requests-gone", "");
     site.wait_ready(0);
     assert_eq!(site.request(0, "POST", "/v1/gateways/press-7/set", r#"{"groups":["new"]}"#).0, 200);
     let (path, body) = ("/v1/gateways/press-7/devices/sensor-3/commands", r#"{"name":"reboot"}"#);

@@ -4,7 +4,7 @@ use super::site::start_site;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn config_push_commits_good_document_and_reverts_bad_one_on_gateway_process() {
-    let mut site = start_site("real", 1, "");
+    let mut site = start_site("real", "");
     site.wait_ready(0);
     site.add_gateway("press-7", "20s", "");
     let heard = site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);

@@ -42,7 +42,7 @@ fn restart(site: &mut Site) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_key_stays_out_after_a_cloud_restart() {
-    let mut site = start_site("key-reset", 1, "");
+    let mut site = start_site("key-reset", "");
     site.register(&["press-7"]);
     report(&site, "press-7", false).await;
     site.wait(0, "/v1/gateways/press-7", |gateway| gateway["key"] == id(false) && gateway["present"] == true);
@@ -64,7 +64,7 @@ async fn replaced_key_stays_out_after_a_cloud_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_that_was_removed_or_never_joined_is_not_listed() {
-    let mut site = start_site("removal", 1, "");
+    let mut site = start_site("removal", "");
     site.register(&["press-7", "press-8", "press-9"]);
     for gateway in ["press-7", "press-8"] {
         report(&site, gateway, false).await;

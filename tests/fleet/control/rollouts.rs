@@ -17,7 +17,7 @@ fn is(stage: &'static str) -> impl Fn(&serde_json::Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
-    let site = start_site("waves", 1, "absent_after = \"5s\"");
+    let site = start_site("waves", "absent_after = \"5s\"");
     let fleet = FakeGateways::start(&site);
     fleet.install(names(10), "plant-7");
     site.wait(0, "/v1/gateways?group=plant-7&state=present", |gateways| {
@@ -65,31 +65,26 @@ async fn rollout_runs_in_waves_stops_on_failure_and_includes_late_gateways() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_completes_although_leader_is_killed_in_every_wave() {
-    let mut site = start_site("failover", 2, "");
+    let mut site = start_site("failover", "");
     let fleet = FakeGateways::start(&site);
     fleet.install(names(10), "plant-7");
-    for n in 0..2 {
-        site.wait_ready(n);
-        site.wait(n, "/v1/gateways?state=present", |gateways| {
+        site.wait_ready(0);
+        site.wait(0, "/v1/gateways?state=present", |gateways| {
             gateways["items"].as_array().is_some_and(|n| n.len() == 10)
         });
-    }
     let first = site.store(0, &document(1, "max_batch = 5"));
     let waves = [10, 30, 60, 100];
-    site.push(1, "one", Some(&first), &json!({ "all": true }), &plan(&waves, 1_000));
+    site.push(0, "one", Some(&first), &json!({ "all": true }), &plan(&waves, 1_000));
+    site.wait_leader();
     for wave in 0..waves.len() {
-        let leader = site.leader();
         let is_there = |r: &serde_json::Value| r["wave"].as_u64() >= Some(wave as u64) || r["stage"] == "completed";
-        site.wait(leader, "/v1/rollouts/one", is_there);
-        site.clouds[leader].kill9();
-        println!("killed cloud {leader} in wave {wave}");
-        site.wait(1 - leader, "/v1/status", |status| status["control"]["is_leader"] == true);
-        site.clouds[leader].restart();
+        site.wait(0, "/v1/rollouts/one", is_there);
+        site.clouds[0].kill9();
+site.clouds[0].restart();
+site.wait_leader();
     }
-    for n in 0..2 {
-        let done = site.wait(n, "/v1/rollouts/one", is("completed"));
+        let done = site.wait(0, "/v1/rollouts/one", is("completed"));
         assert_eq!((&done["members"], &done["failed"], &done["held"]), (&json!(10), &json!(0), &json!(0)), "{done:#}");
-    }
     eventually("all run it", PATIENCE, || fleet.running(Some(1)), |n| *n == 10).await;
     let log = site.get(0, "/v1/rollout-log?limit=1000");
     let lines = log["lines"].as_array().unwrap();
@@ -99,7 +94,7 @@ async fn rollout_completes_although_leader_is_killed_in_every_wave() {
     };
     assert_eq!(counted("advanced"), [json!(3), json!(2), json!(1)], "each once: {lines:#?}");
     assert_eq!(counted("completed").len(), 1);
-    assert!(counted("claimed").len() > waves.len(), "the lead went to and fro");
+    assert!(counted("claimed").len() > waves.len(), "each start claims a term");
     for (name, gateway) in fleet.all() {
         assert_eq!(gateway.decided.len(), 1, "{name} was told once: {gateway:?}");
         assert!(gateway.refused.iter().all(|code| code == "replayed"), "{name}: {:?}", gateway.refused);

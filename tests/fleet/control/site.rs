@@ -15,26 +15,15 @@ use crate::support::site::Site;
 /// A leader that has written nothing for this long has nothing left to write.
 const LEADER_PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// Starts a tenant with `clouds` cloud processes. `control` is added to their `[control]`.
-pub fn start_site(tenant: &str, clouds: usize, control: &str) -> Site {
-    let options = CloudOptions { control, ..CloudOptions::default() };
-    let mut site = Site::with_cloud(Broker::shared(), tenant, options);
-    (1..clouds).for_each(|_| site.add_cloud(options));
-    site
+/// Starts a tenant with its control process. `control` is added to its `[control]`.
+pub fn start_site(tenant: &str, control: &str) -> Site {
+    Site::with_cloud(Broker::shared(), tenant, CloudOptions { control, ..CloudOptions::default() })
 }
 
 impl Site {
-    /// Waits for a leader and returns its index.
-    pub fn leader(&self) -> usize {
-        let begun = Instant::now();
-        loop {
-            let leads = |n: &usize| self.get(*n, "/v1/status")["control"]["is_leader"] == true;
-            if let Some(n) = (0..self.clouds.len()).find(leads) {
-                return n;
-            }
-            assert!(begun.elapsed() < PATIENCE, "nobody has the lead\n{}", self.clouds[0].log_tail());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+    /// Waits until the control process drives the rollouts.
+    pub fn wait_leader(&self) {
+        self.wait(0, "/v1/status", |status| status["control"]["is_leader"] == true);
     }
 
     /// Waits until the leader has nothing left to write, and returns the length of the rollout log.
@@ -51,12 +40,11 @@ impl Site {
         }
     }
 
-    /// Lets gateways join with the keys of [`key_of`], and waits until every cloud process knows them.
+    /// Lets gateways join with the keys of [`key_of`].
     pub fn register(&self, gateways: &[&str]) {
         let admission = self.admission();
         let token = admission.token(&[]);
         gateways.iter().for_each(|gateway| admission.register(gateway, &key_of(gateway, false), &token));
-        self.clouds.iter().for_each(|cloud| Admission::of(cloud).catch_up());
     }
 
     /// Gives the name to the key that the gateway has after a disk replacement, through cloud process `n`.

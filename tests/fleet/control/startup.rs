@@ -21,9 +21,9 @@ const WRITERS: usize = 64;
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_cloud_reports_caught_up_only_after_reading_whole_rollout_history() {
     let entries: usize = size(2000, 20_000);
-    let mut site = start_site("startup", 1, "");
+    let mut site = start_site("startup", "");
     site.wait_ready(0);
-    site.leader();
+    site.wait_leader();
     site.clouds[0].kill9();
     let cluster = site.cluster();
     let (tasks, topic) = (Tasks::new(), names::rollouts_topic("startup"));
@@ -74,7 +74,7 @@ async fn send_reports(site: &Site, gateway: &str, is_replaced: bool, count: u64)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn start_from_a_snapshot_shows_what_a_running_process_does() {
-    let mut site = start_site("snapshot", 2, "");
+    let mut site = start_site("snapshot", "");
     site.register(&["quiet", "replaced", "unset", "busy", "new"]);
     for gateway in ["quiet", "replaced"] {
         send_reports(&site, gateway, false, 3).await;
@@ -94,8 +94,10 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
     assert!(unset["last_seen_at"].is_string(), "{unset}");
 
     site.clouds[0].kill9();
+    site.add_cloud(CloudOptions::default());
     site.wait_ready(1);
     site.replace_key(1, "replaced");
+    site.clouds.pop();
     send_reports(&site, "replaced", true, 1).await;
     send_reports(&site, "new", false, 5).await;
     std::fs::remove_dir_all(site.path("cloud-0/events")).unwrap();
@@ -118,7 +120,7 @@ async fn start_from_a_snapshot_shows_what_a_running_process_does() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expiry_of_all_reports_keeps_the_state() {
-    let site = start_site("expired", 1, "");
+    let site = start_site("expired", "");
     site.register(&["old", "new"]);
     send_reports(&site, "old", false, 3).await;
     site.wait(0, "/v1/gateways/old", |gateway| gateway["uptime_s"] == 3);
@@ -134,14 +136,14 @@ async fn expiry_of_all_reports_keeps_the_state() {
 #[ignore = "needs Pulsar"]
 async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
     let mut site = Site::with_cloud(Broker::shared_pulsar(), "trimmed", CloudOptions::default());
-    site.leader();
+    site.wait_leader();
     let gateways = Vec::from_iter((0..200).map(|n| format!("{n:064}")));
     let first = site.store(0, &document(1, "max_batch = 11"));
     site.push(0, "running", Some(&first), &json!({ "gateways": gateways }), &plan(&[1, 100], 0));
     site.clouds[0].kill9();
     site.broker.unload("trimmed/rollouts/config");
     site.clouds[0].restart();
-    site.leader();
+    site.wait_leader();
     // Nothing but the snapshot will know the first events. These only fill the next ledger.
     let others = json!({ "gateways": Vec::from_iter((200..400).map(|n| format!("{n:064}"))) });
     for id in (0..40).map(|n| format!("aborted-{n}")) {
@@ -168,7 +170,7 @@ async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
     eventually("the deletion of the first ledger", PATIENCE, entries_after_truncation, |entries| *entries < events)
         .await;
     site.clouds[0].restart();
-    site.leader();
+    site.wait_leader();
     assert_eq!(view(&site), before);
     assert_eq!(site.get(0, "/v1/status")["control"]["log"], events + 1, "one more event names the new leader");
 }

@@ -42,7 +42,7 @@ fn created(site: &Site) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
-    let site = start_site("no-room", 1, "");
+    let site = start_site("no-room", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-1".to_owned()], "plant-7");
@@ -75,7 +75,7 @@ async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
-    let site = start_site("waits", 1, "absent_after = \"6s\"");
+    let site = start_site("waits", "absent_after = \"6s\"");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["good", "deaf", "busy", "away"].map(str::to_owned), "plant-7");
@@ -111,7 +111,7 @@ async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn config_rollback_reverts_online_gateways_without_waiting_for_offline_ones() {
-    let site = start_site("rollbacks", 1, "");
+    let site = start_site("rollbacks", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["gate-a".to_owned()], "gg");
@@ -157,7 +157,7 @@ async fn config_rollback_reverts_online_gateways_without_waiting_for_offline_one
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_gateways_do_not_get_document_of_aborted_rollout() {
-    let site = start_site("aborted-before", 1, "");
+    let site = start_site("aborted-before", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["gate-a".to_owned()], "gg");
@@ -176,7 +176,7 @@ async fn late_gateways_do_not_get_document_of_aborted_rollout() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_abort_restores_document_the_gateway_last_ran_successfully() {
-    let site = start_site("put-back", 1, "");
+    let site = start_site("put-back", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-1".to_owned()], "plant-7");

@@ -51,7 +51,7 @@ pub type Gateways = BTreeMap<String, GatewayCondition>;
 pub struct Now {
     /// For the times that people read.
     pub unix_ms: i64,
-    /// For all waits: the running time of this keeper and of all earlier ones.
+    /// For all waits: the running time of this control process and of all earlier ones.
     pub elapsed_ms: i64,
 }
 

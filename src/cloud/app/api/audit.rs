@@ -35,7 +35,7 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let mut closed_gateways = HashSet::new();
     let problems = problems(shared, &monitors);
     for monitor in monitors {
-        for ((gateway, reason), events) in monitor.forged() {
+        for ((gateway, reason), events) in whole_lane(shared, monitor).forged() {
             if gateways.as_ref().is_none_or(|gateways| gateways.matches(&gateway)) {
                 let lane = monitor.lane().to_string();
                 forged.push(ForgedEvents { gateway, lane, reason, advice: reason.advice().to_owned(), events });
@@ -78,6 +78,12 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let unheard = shared.control.unheard.list(|name| gateways.as_ref().is_none_or(|pattern| pattern.matches(name)));
     let sink = sink.to_owned();
     Ok(AuditResponse { sink, totals, streams, streams_left_out: left_out, forged, problems, unheard })
+}
+
+/// Returns `monitor`. If workers share its lane, prefers a sink in which this process reads all of that lane.
+fn whole_lane<'a>(shared: &'a ApiContext, monitor: &'a LaneMonitor) -> &'a LaneMonitor {
+    let of_lane = shared.monitors.iter().filter(|other| other.lane() == monitor.lane());
+    std::iter::once(monitor).chain(of_lane).find(|other| !other.is_elsewhere(None)).unwrap_or(monitor)
 }
 
 /// Returns a stream for each selected gateway with raw events that no lane counts, and adds them to `totals`.

@@ -7,7 +7,7 @@ use warp::reply::Response;
 use super::operators::Role;
 use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, Request, rules};
-use crate::keeper::{Answer, AnswerError, Keeper, Question, TablesOutcome, TablesQuestion};
+use crate::monitoring::{QueryError, TablesOutcome};
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
 use tidegate_config::descriptions::device_line;
 use tidegate_config::fleet_rules::{NO_SWITCH, SWITCH_KEYS};
@@ -52,10 +52,11 @@ pub async fn handle(
         ChangedDescriptions { version, stored_from_ms: None, receivers: Vec::new(), warnings: Vec::new() };
     changed.receivers.extend(missing_in(&before.receivers, receivers).into_iter().map(|receiver| receiver.name));
     if *tables != *before.tables {
-        let question = TablesQuestion { version, new_tables: missing_in(&before.tables.0, &tables.0) };
-        add_outcome(&mut changed, follow_change(&shared.keeper, question).await);
+        let new_tables = missing_in(&before.tables.0, &tables.0);
+let outcome = shared.monitoring.with_history(move |history| history.follow_change(version, new_tables)).await;
+add_outcome(&mut changed, outcome);
     }
-    changed.warnings.extend(rules::warnings(&shared.keeper, &after, &missing_in(&before.rules, rules)).await);
+    changed.warnings.extend(rules::warnings(&shared.monitoring, &after, &missing_in(&before.rules, rules)).await);
     if held.count > 0 {
         changed.warnings.push(format!(
             "this replaces rules on {held} that the cloud does not know; check \"tidegate alerts rules\", and repeat \
@@ -115,12 +116,7 @@ fn describe_alerts(old: &Descriptions, rules: &[Rule], receivers: &[Receiver]) -
     parts
 }
 
-async fn follow_change(keeper: &Keeper, question: TablesQuestion) -> Result<TablesOutcome, AnswerError> {
-    let Answer(outcome) = keeper.ask(Question::Tables(question)).await?;
-    Ok(serde_json::from_str(&outcome)?)
-}
-
-fn add_outcome(changed: &mut ChangedDescriptions, outcome: Result<TablesOutcome, AnswerError>) {
+fn add_outcome(changed: &mut ChangedDescriptions, outcome: Result<TablesOutcome, QueryError>) {
     const NOT_YET: &str = "the change is stored, but charts do not show it yet";
     match outcome {
         Ok(TablesOutcome { is_applied, unmatched, stored_from_ms }) => {
@@ -133,7 +129,7 @@ fn add_outcome(changed: &mut ChangedDescriptions, outcome: Result<TablesOutcome,
                 changed.warnings.push(format!("{NOT_YET}, because history is busy"));
             }
         }
-        Err(AnswerError::Disabled) => {}
+        Err(QueryError::NoHistory) => {}
         Err(error) => changed.warnings.push(format!("{NOT_YET}: {error}")),
     }
 }

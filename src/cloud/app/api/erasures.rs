@@ -1,26 +1,23 @@
 //! Serves `/v1/erasures`: orders an erasure, and lists the erasures with their progress.
 
-use std::collections::BTreeMap;
-
 use hyper::StatusCode;
 use warp::reply::Response;
 
 use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest};
-use crate::keeper::{Answer, AnswerError, Question};
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureRequest, ErasureView};
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::random;
-use tidegate_store::erasure::{HISTORY, PlaceProgress, place_of_sink};
+use tidegate_store::erasure::{HISTORY, place_of_sink};
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     if request.method == "GET" {
-        return Ok(json(StatusCode::OK, &list(shared, request.query.get("id")).await?));
+        return Ok(json(StatusCode::OK, &list(shared, request.query.get("id"))?));
     }
-    let erasure = new_erasure(parse_json(body)?, request.by, shared.keeper.clock().unix_ms())?;
+    let erasure = new_erasure(parse_json(body)?, request.by, shared.clock.unix_ms())?;
     shared.control.erasures.order(&erasure).await?;
     let Erasure { id, gateway, device, reason, .. } = &erasure;
     let [gateway, device] = [gateway, device].map(|name| name.as_deref().unwrap_or("(all)"));
@@ -45,8 +42,8 @@ fn new_erasure(request: ErasureRequest, by: &str, now_ms: i64) -> Result<Erasure
     Ok(Erasure { id: random::hex16(), gateway, device, from_ms, to_ms, reason, by: by.to_owned(), at_ms: now_ms })
 }
 
-async fn list(shared: &ApiContext, id: Option<&str>) -> Result<ErasureList, Problem> {
-    let config = shared.keeper.config();
+fn list(shared: &ApiContext, id: Option<&str>) -> Result<ErasureList, Problem> {
+    let config = &shared.config;
     let set = shared.control.erasures.current()?;
     let selected: Vec<_> = set.all().iter().filter(|erasure| id.is_none_or(|id| id == erasure.id)).collect();
 
@@ -55,32 +52,21 @@ async fn list(shared: &ApiContext, id: Option<&str>) -> Result<ErasureList, Prob
         Sink::Mqtt(_) => false,
     };
     let mut places: Vec<_> = config.sinks.iter().filter(is_reached).map(|sink| place_of_sink(sink.name())).collect();
-    let here = shared.keeper.erasures();
-    let mut progress: BTreeMap<_, _> = places.iter().map(|place| (place.clone(), here.progress(place))).collect();
-    if config.history_dir().is_some() {
+    let erasures = &shared.control.erasures.erasures;
+    let mut progress: Vec<_> = places.iter().map(|place| erasures.progress(place)).collect();
+    if let Some(history) = shared.monitoring.history() {
+        let mut in_history = erasures.progress(HISTORY);
+        in_history.problem = history.progress().problem.or(in_history.problem);
         places.push(HISTORY.to_owned());
-        if !selected.is_empty() {
-            progress.extend(progress_of_keeper(shared).await);
-        }
+        progress.push(in_history);
     }
 
     let view = |erasure: &Erasure| {
-        let in_place = |place: &String| Some(progress.get(place)?.of(place, erasure));
-        ErasureView { erasure: erasure.clone(), progress: places.iter().filter_map(in_place).collect() }
+        let in_places = places.iter().zip(&progress).map(|(place, progress)| progress.of(place, erasure));
+        ErasureView { erasure: erasure.clone(), progress: in_places.collect() }
     };
     let items = selected.into_iter().rev().map(view).collect();
     Ok(ErasureList { items, places, out_of_reach: out_of_reach(config) })
-}
-
-/// Returns the progress in history and in the files that it follows, which may be on another machine.
-async fn progress_of_keeper(shared: &ApiContext) -> BTreeMap<String, PlaceProgress> {
-    let mut places = vec![HISTORY.to_owned()];
-    places.extend(shared.keeper.config().local_files().map(|files| place_of_sink(&files.name)));
-    let answer = shared.keeper.ask(Question::Erasures(places.clone())).await;
-    answer.and_then(|Answer(json)| Ok(serde_json::from_str(&json)?)).unwrap_or_else(|error: AnswerError| {
-        let unknown = PlaceProgress { problem: Some(error.to_string()), ..PlaceProgress::default() };
-        places.into_iter().map(|place| (place, unknown.clone())).collect()
-    })
 }
 
 fn out_of_reach(config: &CloudConfig) -> Vec<String> {
@@ -115,7 +101,7 @@ fn out_of_reach(config: &CloudConfig) -> Vec<String> {
         [
             "backups; a restored sink or history is erased again, unless the whole server is older than the order",
             "exports, copied files, and whatever other programs have read",
-            "quarantined files, and the files of a cloud process that is stopped, until it starts",
+            "quarantined files",
             "labels, alerts, notifications and logs that name the device",
         ]
         .map(String::from),

@@ -8,16 +8,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use warp::reply::{Reply as _, Response};
 
 use super::body::parse_json;
-use super::response::{Problem, Query, RequestSummary, json, typed};
+use super::response::{Problem, Query, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler, stream};
 use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
-use crate::keeper::{Answer, Question};
+use crate::monitoring::QueryError;
+use tidegate_alerts::{Alerts, AlertsError};
 use tidegate_api::List;
 use tidegate_api::alerts::{AckRequest, Silence, SilenceRequest};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
+use tidegate_history::HistoryError;
 use tidegate_history::listing::{DeviceQuery, Order};
 use tidegate_history::query::Selection;
 
@@ -28,49 +30,97 @@ const TEXT_BYTES_MAX: usize = 256;
 const COMPARED_DEVICES_MAX: usize = 20;
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-    let keeper = &shared.keeper;
+    let monitoring = &shared.monitoring;
     let query = request.query;
-    let mut about = String::new();
-    let question = match (request.method, request.path) {
-        ("GET", ["devices"]) => Question::Devices(device_query(query)?),
-        ("GET", ["comparison"]) => comparison(query)?,
-        ("GET", ["series"]) => Question::Series(device_selection(query)?),
-        ("GET", ["events"]) => Question::Events(device_selection(query)?),
-        ("GET", ["export"]) => return export(shared, query),
-        ("GET", ["exports", id]) => {
-            let progress =
-                shared.exports.progress(id).ok_or_else(|| Problem::not_found("this process has no such export"))?;
-            return Ok(json(StatusCode::OK, &progress));
+    match request.path {
+        ["devices"] => {
+            let query = device_query(query)?;
+            let page = monitoring.with_history(move |history| history.devices(&query)).await?;
+            Ok(json(StatusCode::OK, &page))
         }
-        ("GET", ["alerts"]) => Question::Alerts,
+        ["comparison"] => {
+            let devices = compared_devices(query)?;
+            let selection = selection(query)?;
+            let chart = monitoring.with_history(move |history| history.compare(&selection, &devices)).await?;
+            Ok(json(StatusCode::OK, &chart))
+        }
+        ["series"] => {
+            let selection = device_selection(query)?;
+            let unknown = Problem::not_found(format!("the history has no device {:?}", selection.device));
+            let chart = monitoring.with_history(move |history| history.chart(&selection)).await?;
+            Ok(json(StatusCode::OK, &chart.ok_or(unknown)?))
+        }
+        ["events"] => {
+            let selection = device_selection(query)?;
+            let events = monitoring.with_history(move |described| Ok(described.history.events(&selection)?)).await?;
+            Ok(json(StatusCode::OK, &events))
+        }
+        ["export"] => export(shared, query),
+        ["exports", id] => {
+            let progress = shared.exports.progress(id).ok_or_else(|| Problem::not_found("there is no such export"))?;
+            Ok(json(StatusCode::OK, &progress))
+        }
+        _ => handle_alerts(shared, request, body).await,
+    }
+}
+
+async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    let monitoring = &shared.monitoring;
+    match (request.method, request.path) {
+        ("GET", ["alerts"]) => Ok(json(StatusCode::OK, &monitoring.with_alerts(Alerts::view).await?)),
         ("POST", ["alerts", "test"]) => {
             let receivers = shared.control.descriptions.current()?.receivers;
-            let results = tidegate_alerts::send_samples(&receivers, request.by, keeper.clock().unix_ms()).await;
-            // The caller gets the results even if no process runs the alerts now.
-            let _ = keeper.ask(Question::Sampled(results.clone())).await;
-            return Ok(json(StatusCode::OK, &List { items: results }));
+            let results = tidegate_alerts::send_samples(&receivers, request.by, shared.clock.unix_ms()).await;
+            let list = List { items: results.clone() };
+            monitoring.with_alerts(move |alerts| alerts.note_samples(results)).await?;
+            Ok(json(StatusCode::OK, &list))
         }
         ("POST", ["alerts", "ack"]) => {
             let asked: AckRequest = parse_json(body)?;
-            about = describe_ack(&asked)?;
-            Question::Acknowledge { request: asked, by: request.by.to_owned() }
+            let about = describe_ack(&asked)?;
+            let by = request.by.to_owned();
+            let result = monitoring.with_alerts(move |alerts| alerts.acknowledge(&asked, &by)).await??;
+            Ok(json_with_summary(StatusCode::OK, &result, about))
         }
         ("POST", ["alerts", "silences"]) => {
             let asked: SilenceRequest = parse_json(body)?;
-            let silence = new_silence(&asked, request.by, keeper.clock().unix_ms())?;
-            about = format!(
+            let silence = new_silence(&asked, request.by, shared.clock.unix_ms())?;
+            let about = format!(
                 "{} of gateway {} and device {} for {}",
                 silence.rule, silence.gateway, silence.device, asked.duration
             );
-            Question::Silence(silence)
+            let added = silence.clone();
+            monitoring.with_alerts(move |alerts| alerts.add_silence(added)).await??;
+            Ok(json_with_summary(StatusCode::OK, &silence, about))
         }
-        ("DELETE", ["alerts", "silences", id]) => Question::Unsilence((*id).to_owned()),
-        _ => return Err(no_handler(request)),
-    };
-    let Answer(answer) = keeper.ask(question).await.map_err(|error| Problem::new(error.status(), error.to_string()))?;
-    let mut response = typed(StatusCode::OK, "application/json", answer);
-    response.extensions_mut().insert(RequestSummary(about));
-    Ok(response)
+        ("DELETE", ["alerts", "silences", id]) => {
+            let unknown = Problem::not_found(format!("there is no silence {id:?}"));
+            let id = (*id).to_owned();
+            let ended = monitoring.with_alerts(move |alerts| alerts.remove_silence(&id)).await?;
+            Ok(json(StatusCode::OK, &ended.ok_or(unknown)?))
+        }
+        _ => Err(no_handler(request)),
+    }
+}
+
+impl From<QueryError> for Problem {
+    fn from(error: QueryError) -> Self {
+        let text = error.to_string();
+        match error {
+            QueryError::NoHistory | QueryError::NoAlerts => Self::not_found(text),
+            QueryError::History(HistoryError::Axis(_)) => Self::bad_request(text),
+            QueryError::History(_) | QueryError::Busy | QueryError::DryRunInProgress | QueryError::Fleet(_) => {
+                Self::unavailable(text)
+            }
+            QueryError::Task(_) => Self::new(StatusCode::INTERNAL_SERVER_ERROR, text),
+        }
+    }
+}
+
+impl From<AlertsError> for Problem {
+    fn from(error: AlertsError) -> Self {
+        Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
+    }
 }
 
 /// Returns the text for the operator log. Fails if a pattern is too long.
@@ -152,7 +202,7 @@ fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
     Ok(parsed)
 }
 
-fn comparison(query: &Query) -> Result<Question, Problem> {
+fn compared_devices(query: &Query) -> Result<Vec<[String; 2]>, Problem> {
     if query.get("name").is_none() {
         return Err(Problem::bad_request("the parameter name is missing; name the series to compare"));
     }
@@ -165,7 +215,7 @@ fn comparison(query: &Query) -> Result<Question, Problem> {
             "the comparison has {count} devices, and the limit is {COMPARED_DEVICES_MAX}; choose fewer"
         )));
     }
-    Ok(Question::Comparison { selection: selection(query)?, devices })
+    Ok(devices)
 }
 
 fn offset(query: &Query) -> Result<u32, Problem> {

@@ -35,13 +35,14 @@ use self::response::{Problem, Query, json, typed};
 use self::routes::{BodyKind, Route};
 use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::export::Exports;
-use crate::keeper::Keeper;
+use crate::monitoring::Monitoring;
 use crate::replay::Replays;
 use crate::stream::LiveStream;
 use tidegate_api::status::{Health, HealthStatus, Status};
 use tidegate_audit::AuditAction;
 use tidegate_backup::BackupMonitor;
-use tidegate_cloud_config::Http;
+use tidegate_cloud_config::{CloudConfig, Http};
+use tidegate_common::sys::clock::Clock;
 use tidegate_clusters::ClusterMonitor;
 use tidegate_common::listen::{BindError, BoundListener, SharedConnection};
 use tidegate_common::observe::limit::Limit;
@@ -103,7 +104,9 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 pub(super) struct ApiContext {
     pub monitors: Arc<[LaneMonitor]>,
     pub live: LiveStream,
-    pub keeper: Keeper,
+    pub config: Arc<CloudConfig>,
+    pub clock: Clock,
+    pub monitoring: Monitoring,
     pub backup: BackupMonitor,
     pub clusters: ClusterMonitor,
     pub exports: Exports,
@@ -309,6 +312,9 @@ async fn respond<B: Buf + Send + 'static>(
     if request.peer.is_on_broker_port && path != tidegate_fleet::join::PATH {
         return Err(Problem::not_found("this port serves only gateways; use the address of http.listen"));
     }
+    if shared.config.cloud.is_worker() {
+ routes::require_served_by_worker(path)?;
+}
     if let (&(Method::GET | Method::HEAD), Some(file)) = (&request.method, Page::Cloud.respond(path, &request.headers))
     {
         return Ok(file.map(Into::into));
@@ -363,7 +369,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
             shared.control.replica.is_starting()
         }
         ["device-configs" | "operators", ..] => shared.control.replica.is_starting(),
-        ["descriptions" | "erasures" | "export"] | ["alerts", "rules" | "receivers" | "dry-run"] => {
+        ["descriptions" | "erasures" | "export"] | ["alerts", _] => {
             shared.control.replica.is_starting()
         }
         _ => false,
@@ -409,7 +415,7 @@ async fn dispatch<B: Buf>(
         ["devices" | "series" | "comparison" | "events" | "export" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, &body.bytes)).await
         }
-        ["forecast"] => Box::pin(forecast::handle(&shared.keeper)).await,
+        ["forecast"] => Box::pin(forecast::handle(shared)).await,
         ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, &body.bytes)).await,
         ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, &body.bytes)).await,
         ["operators", ..] => Box::pin(roster::handle(shared, authorized, &body.bytes)).await,
@@ -459,7 +465,6 @@ fn status(shared: &ApiContext) -> Status {
     Status {
         ready,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        is_keeper: shared.keeper.history().is_some(),
         listeners: shared.live.listeners(),
         lanes,
         control: shared.control.views.status(),

@@ -31,6 +31,8 @@ pub const STREAM: &str = "/v1/stream";
 /// The metrics route. Prometheus may scrape it under any host name.
 pub const METRICS: &str = "/metrics";
 
+const WORKER_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/status", METRICS, STREAM];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyKind {
     /// The body is not read.
@@ -187,6 +189,15 @@ pub fn find(method: &Method, path: &str) -> Result<(&'static Route, Vec<String>)
         parts.remove(0);
     }
     Ok((route, parts))
+}
+
+pub fn require_served_by_worker(path: &str) -> Result<(), Problem> {
+    if WORKER_PATHS.contains(&path) {
+        return Ok(());
+    }
+    let paths = WORKER_PATHS.join(", ");
+    let text = format!("this process is a worker, and serves only {paths}; send this request to the control process");
+    Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, text))
 }
 
 fn decoded(part: &str) -> Result<String, Problem> {

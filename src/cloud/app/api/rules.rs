@@ -7,8 +7,8 @@ use warp::reply::Response;
 use super::descriptions::parse_body;
 use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler};
-use crate::keeper::{Answer, AnswerError, Keeper, Question};
-use tidegate_api::rules::{DryRun, DryRunRequest, FleetReceivers, FleetRules, ReceiverSettings, Watched};
+use crate::monitoring::{Monitoring, QueryError};
+use tidegate_api::rules::{DryRunRequest, FleetReceivers, FleetRules, ReceiverSettings, Watched};
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_control::RequestError;
 use tidegate_control::state::descriptions::{Descriptions, check_rules};
@@ -28,8 +28,8 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
 }
 
 /// Returns what an operator should know about `rules`, which are new.
-pub async fn warnings(keeper: &Keeper, descriptions: &Descriptions, rules: &[Rule]) -> Vec<String> {
-    let mut warnings = selection_warnings(keeper, &judged_by_gateways(rules)).await;
+pub async fn warnings(monitoring: &Monitoring, descriptions: &Descriptions, rules: &[Rule]) -> Vec<String> {
+    let mut warnings = selection_warnings(monitoring, &judged_by_gateways(rules)).await;
     warnings.extend(receiver_warning(descriptions, rules));
     warnings
 }
@@ -40,7 +40,7 @@ async fn list_rules(shared: &ApiContext) -> Result<FleetRules, Problem> {
     let listing = spawn_blocking(move || fleet_rules(&targets)).await;
     let mut list = listing.map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
 
-    match count_watched(&shared.keeper, &judged_by_gateways(&descriptions.rules)).await {
+    match count_watched(&shared.monitoring, &judged_by_gateways(&descriptions.rules)).await {
         Ok(counts) => {
             let counted = list.items.iter_mut().filter(|item| is_judged_by_gateways(&item.rule));
             for (item, watched) in counted.zip(counts) {
@@ -57,12 +57,12 @@ async fn list_rules(shared: &ApiContext) -> Result<FleetRules, Problem> {
 async fn dry_run(shared: &ApiContext, DryRunRequest { rules }: DryRunRequest) -> Result<Response, Problem> {
     check_rules(&rules).map_err(RequestError::from)?;
     let tried = judged_by_gateways(&rules);
-    let asked = ask::<DryRun>(&shared.keeper, Question::DryRun(tried.clone())).await;
-    let mut result = asked.map_err(|error| Problem::new(error.status(), error.to_string()))?;
+    let simulated = tried.clone();
+let mut result = shared.monitoring.with_history(move |history| history.dry_run(&simulated)).await?;
     for rule in rules.iter().filter(|rule| !is_judged_by_gateways(rule)) {
         result.warnings.push(format!("the rule {} was not tried: it is disabled, or not about readings", rule.name));
     }
-    result.warnings.extend(selection_warnings(&shared.keeper, &tried).await);
+    result.warnings.extend(selection_warnings(&shared.monitoring, &tried).await);
     Ok(json_with_summary(StatusCode::OK, &result, "changed nothing"))
 }
 
@@ -79,26 +79,22 @@ fn judged_by_gateways(rules: &[Rule]) -> Vec<Rule> {
     rules.iter().filter(|rule| is_judged_by_gateways(rule)).cloned().collect()
 }
 
-async fn ask<T: serde::de::DeserializeOwned>(keeper: &Keeper, question: Question) -> Result<T, AnswerError> {
-    let Answer(answer) = keeper.ask(question).await?;
-    Ok(serde_json::from_str(&answer)?)
-}
-
-async fn count_watched(keeper: &Keeper, rules: &[Rule]) -> Result<Vec<Watched>, AnswerError> {
+async fn count_watched(monitoring: &Monitoring, rules: &[Rule]) -> Result<Vec<Watched>, QueryError> {
     if rules.is_empty() {
         return Ok(Vec::new());
     }
-    ask(keeper, Question::Watched(rules.to_vec())).await
+    let rules = rules.to_vec();
+monitoring.with_history(move |history| history.count_watched(&rules)).await
 }
 
-async fn selection_warnings(keeper: &Keeper, rules: &[Rule]) -> Vec<String> {
-    match count_watched(keeper, rules).await {
+async fn selection_warnings(monitoring: &Monitoring, rules: &[Rule]) -> Vec<String> {
+    match count_watched(monitoring, rules).await {
         Ok(counts) => rules.iter().zip(counts).filter_map(|(rule, watched)| selection_warning(rule, watched)).collect(),
         Err(error) => vec![not_counted(&error)],
     }
 }
 
-fn not_counted(error: &AnswerError) -> String {
+fn not_counted(error: &QueryError) -> String {
     format!("cannot count the series that the rules watch: {error}")
 }
 

@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use super::ledger::Ledger;
 use super::table::{Csv, Parquet, Row, Table};
 use super::{Format, Plan, Source, lock};
-use crate::keeper::Keeper;
 use crate::stream::FilterInput;
 use tidegate_api::exports::Progress;
 use tidegate_cloud_config::FilesSink;
@@ -24,6 +23,8 @@ use tidegate_common::event::{Timestamp, pattern};
 use tidegate_readings::series::{self, Reading, SeriesKey, Wanted};
 use tidegate_readings::steps::TimeSpan;
 use tidegate_readings::summaries::{DeviceSummary, Window, windows_of};
+use tidegate_history::History;
+use tidegate_store::erasure::Erasures;
 use tidegate_store::sinks::postgres::{self, RowSelection};
 use tidegate_store::stored::scan::{Prefilter, Scan, Selection, StoredEvents};
 use tidegate_store::stored::{StoredEvent, StoredFile};
@@ -41,7 +42,8 @@ const UNMATCHED_SUMMARIES_NOTE: &str = "the type or the conditions leave out sum
 pub struct Job {
     pub plan: Plan,
     pub source: Source,
-    pub keeper: Keeper,
+    pub erasures: Erasures,
+    pub history: Option<Arc<History>>,
     pub progress: Arc<Mutex<Progress>>,
     pub body: BodyWriter,
 }
@@ -256,7 +258,7 @@ impl Job {
             devices: device.as_ref().map(std::slice::from_ref),
             ranges_ms: Some(std::slice::from_ref(&range_ms)),
         };
-        let erased = self.keeper.erasures().current();
+        let erased = self.erasures.current();
         let mut visit_if_named = |event: &StoredEvent<'_>, time| {
             self.body.ensure_not_interrupted()?;
             let is_named = gateway.is_none_or(|name| name == event.gateway())
@@ -284,7 +286,7 @@ impl Job {
         mut visit: impl FnMut(&StoredEvent<'_>, Timestamp) -> io::Result<()>,
     ) -> io::Result<()> {
         // History follows the same sink, and remembers the times of its files.
-        let shared = self.keeper.history().map(|history| history.stored().clone());
+        let shared = self.history.as_ref().map(|history| history.stored().clone());
         let stored = shared.unwrap_or_else(|| Arc::new(StoredEvents::new(sink.dir.clone())));
         let stored_bytes = stored.bytes_for(&selection)?;
         let mut progress = lock(&self.progress);

@@ -12,14 +12,15 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::job::{BodyWriter, Job};
-use crate::keeper::Keeper;
 use crate::stream::Filter;
 use tidegate_api::exports::Progress;
 use tidegate_cloud_config::history::COPY;
-use tidegate_cloud_config::{FilesSink, PostgresSink, Sink};
+use tidegate_cloud_config::{CloudConfig, FilesSink, PostgresSink, Sink};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::{random, tasks};
+use tidegate_history::History;
 use tidegate_readings::series::SeriesTables;
+use tidegate_store::erasure::Erasures;
 
 mod job;
 mod ledger;
@@ -66,12 +67,12 @@ pub struct Export {
     pub body: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-/// A reason why an export cannot start now, or not in this process.
+/// A reason why an export cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     #[error("{RUNNING_MAX} exports are running; try again when one has finished")]
     TooMany,
-    #[error("this process cannot read the stored events; ask the one that keeps the history")]
+    #[error("an export needs a sink with local files, PostgreSQL or history; query your sink instead")]
     NoSource,
     #[error("cannot start a thread: {0}")]
     Thread(#[source] io::Error),
@@ -80,7 +81,9 @@ pub enum ExportError {
 /// The running and recently finished exports of this process. Cheap to clone.
 #[derive(Clone)]
 pub struct Exports {
-    keeper: Keeper,
+    config: Arc<CloudConfig>,
+    erasures: Erasures,
+    history: Option<Arc<History>>,
     stopping: CancellationToken,
     /// The progress of each export, oldest first.
     listed: Arc<Mutex<VecDeque<Arc<Mutex<Progress>>>>>,
@@ -98,8 +101,8 @@ impl Plan {
 }
 
 impl Exports {
-    pub fn new(keeper: Keeper, stopping: CancellationToken) -> Self {
-        Self { keeper, stopping, listed: Arc::default() }
+    pub fn new(config: Arc<CloudConfig>, erasures: Erasures, history: Option<Arc<History>>, stopping: CancellationToken) -> Self {
+        Self { config, erasures, history, stopping, listed: Arc::default() }
     }
 
     pub fn progress(&self, id: &str) -> Option<Progress> {
@@ -122,7 +125,7 @@ impl Exports {
 
         let (chunks, body) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let writer = BodyWriter { chunks, runtime: Handle::current(), stopping: self.stopping.clone() };
-        let job = Job { plan, source, keeper: self.keeper.clone(), progress: progress.clone(), body: writer };
+        let job = Job { plan, source, erasures: self.erasures.clone(), history: self.history.clone(), progress: progress.clone(), body: writer };
         tasks::background_thread("export", move || job.run()).map_err(ExportError::Thread)?;
 
         if listed.len() >= LISTED_MAX
@@ -136,7 +139,7 @@ impl Exports {
 
     /// Prefers the user's files sink, then PostgreSQL, and last the copy of recent events that history keeps.
     fn choose_source(&self) -> Result<Source, ExportError> {
-        let config = self.keeper.config();
+        let config = &self.config;
         if let Some(files) = config.local_files()
             && files.name != COPY
         {
@@ -148,7 +151,7 @@ impl Exports {
             }
         }
         match config.local_files() {
-            Some(copy) if self.keeper.history().is_some() => Ok(Source::Files(copy.clone())),
+            Some(copy) if self.history.is_some() => Ok(Source::Files(copy.clone())),
             _ => Err(ExportError::NoSource),
         }
     }

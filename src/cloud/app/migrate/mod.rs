@@ -242,7 +242,7 @@ impl Migration {
         let clock = Clock::system();
         let never_stop = CancellationToken::new();
         for sink in &self.config.sinks {
-            for lane in &self.config.all_lanes() {
+            for lane in &self.config.lanes_of(sink) {
                 // With a service of its own, the migration shares a database with no running process.
                 let service = "migration".to_owned();
                 let subscription = self.config.subscription(sink);

@@ -220,7 +220,7 @@ fn replayable_topic(name: &str, tenant: &str) -> Result<String, PlanError> {
 fn validate_target(name: &str, tenant: &str, source: &str) -> Result<String, PlanError> {
     let topic = qualify_topic(name, tenant)?;
     let namespace = namespace_of(&topic);
-    if is_control_namespace(namespace) || [names::TELEMETRY, names::MODELS, names::CLOUD].contains(&namespace) {
+    if is_control_namespace(namespace) || [names::TELEMETRY, names::MODELS].contains(&namespace) {
         return Err(PlanError::ReservedTarget { topic, tenant: tenant.to_owned() });
     }
     if topic == source {

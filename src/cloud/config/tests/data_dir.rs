@@ -32,3 +32,19 @@ fn alert_tables_in_the_cloud_are_rejected_with_their_replacement() {
     assert_eq!(messages.len(), 2, "{messages:?}");
     assert!(messages.iter().all(|message| message.contains("tidegate alerts apply")), "{messages:?}");
 }
+
+#[test]
+fn worker_is_refused_the_jobs_of_the_control_process() {
+    let worker = "[cloud]\nrole = \"worker\"\n";
+    let database = "[[sink]]\nkind = \"postgres\"\nurl = \"postgres://tidegate@127.0.0.1/tidegate\"\n";
+    let (config, _) = cloud(&format!("{worker}{database}")).unwrap();
+    assert_eq!((config.sinks.len(), config.history_dir()), (1, None));
+    for (more, job) in [
+        (String::new(), "the sink files"),
+        (format!("{database}[pulsar]\nservice = \"embedded\""), "run the broker"),
+        (format!("{database}[backup]\ndir = \"/b\""), "makes the backup"),
+    ] {
+        let messages = cloud(&format!("{worker}{more}")).unwrap_err().messages();
+        assert!(messages.iter().any(|message| message.contains(job)), "{messages:?}");
+    }
+}

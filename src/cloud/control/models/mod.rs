@@ -3,15 +3,15 @@
 //!
 //! ```text
 //!  updates ─┐
-//!  upload ──┴ disk ─► verify ──► chunk ──► delta ◄── headers of earlier packs      every process
+//!  upload ──┴ disk ─► verify ──► chunk ──► delta ◄── headers of earlier packs      the cloud
 //!  (api)              signature            │                                           ▲
 //!                     digest, format       ▼                                           │ reads
 //!                                    models/pack-<name>-<version> ──► rollouts/models ─┘
-//!                                    one process at a time            the catalog
+//!                                    one writer at a time             the catalog
 //! ```
 //! A process keeps no durable state. A version enters the catalog once its whole pack is stored, and the upload
-//! succeeds once that entry is read back. Until then the sender must keep the file and retry. It may retry on any
-//! process, and publishing resumes where the pack topic ends (`resume`). Afterward the pack topics hold the data,
+//! succeeds once that entry is read back. Until then the sender must keep the file and retry. Publishing
+//! then resumes where the pack topic ends (`resume`). Afterward the pack topics hold the data,
 //! until no version needs them (`retire`).
 
 mod assignment;
@@ -68,7 +68,7 @@ impl Models {
         let publisher = Arc::new(Publisher::new(control, catalog.clone(), config, metrics));
         let results = start_writer("model update results", names::results_topic(&replica.tenant));
         // In a standby, updates wait for the control plane.
-        if config.control_plane.refusal.is_none() {
+        if config.control_plane.refusal.is_none() && !config.cloud.is_worker() {
             let updates = updates::run(publisher.clone(), config.pulsar.subscription.clone(), results, stop.clone());
             tasks.spawn_contained("model updates", updates);
             let retirer = PackRetirer::new(control, catalog.clone(), config.pulsar.clone());

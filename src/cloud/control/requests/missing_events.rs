@@ -18,7 +18,7 @@ use crate::topics::{ControlTopics, Replica};
 use tidegate_audit::Summary;
 use tidegate_fleet::artifact::Action;
 use tidegate_fleet::artifact::request::{RANGES_MAX, RunRange};
-use tidegate_pulsar::{murmur, names};
+use tidegate_pulsar::names;
 use tidegate_store::lane_monitor::LaneMonitor;
 use tidegate_topics::{EntryId, TopicError};
 
@@ -30,6 +30,10 @@ const QUIET: Duration = Duration::from_secs(10);
 
 /// Time after which the ends of the partitions are asked for again. An entry there may never be delivered.
 const ENDS_VALID: Duration = Duration::from_secs(60);
+
+/// Time without progress after which a worker's partition counts as read. Its checkpoint stops before entries that have
+/// no events, such as probes.
+const WORKER_RESTS_AFTER: Duration = Duration::from_secs(30);
 
 /// The task for one lane in one sink.
 pub struct MissingEvents {
@@ -49,10 +53,27 @@ struct Schedule {
     delay: Duration,
 }
 
-/// The last entry of each partition that this process stores, at one time.
+/// The last entry of each partition, at one time.
 struct TopicEnds {
     at: Instant,
-    entries: Vec<(u32, EntryId)>,
+    entries: Vec<PartitionEnd>,
+}
+
+struct PartitionEnd {
+    index: u32,
+    last: EntryId,
+    /// How far the sink had come at that time.
+    stored: Option<EntryId>,
+}
+
+impl TopicEnds {
+    fn are_read(&self, monitor: &LaneMonitor) -> bool {
+        self.entries.iter().all(|end| {
+            let stored = monitor.stored(end.index);
+            let is_resting = stored == end.stored && self.at.elapsed() >= WORKER_RESTS_AFTER;
+            stored >= Some(end.last) || (is_resting && monitor.is_elsewhere(Some(end.index)))
+        })
+    }
 }
 
 impl MissingEvents {
@@ -82,9 +103,7 @@ impl MissingEvents {
             self.schedules.entry(gateway.clone()).or_insert(first);
         }
 
-        let is_read =
-            |ends: &mut TopicEnds| ends.entries.iter().all(|(index, end)| self.monitor.has_stored(*index, *end));
-        if let Some(TopicEnds { at, .. }) = self.ends.take_if(is_read) {
+        if let Some(TopicEnds { at, .. }) = self.ends.take_if(|ends| ends.are_read(&self.monitor)) {
             let mut due = Vec::new();
             for (gateway, schedule) in self.schedules.iter_mut().filter(|(_, schedule)| schedule.due <= at) {
                 schedule.due = now + schedule.delay;
@@ -101,22 +120,21 @@ impl MissingEvents {
         Ok(())
     }
 
-    /// Returns the streams with missing events whose gateway is online, and whose partition this process stores.
+    /// Returns the streams with missing events whose gateway is online. Workers may store them.
     fn streams_to_fill(&self) -> BTreeMap<String, Summary> {
         let mut streams = self.monitor.missing_by_gateway();
         if streams.is_empty() {
             return streams;
         }
         let status = self.monitor.status();
-        let partitions = status.partitions.filter(|_| status.ready && !status.standby).unwrap_or(0);
-        let own_partitions = self.monitor.own_partitions();
+        if !status.ready || status.standby {
+return BTreeMap::new();
+}
         let now_ms = self.replica.now_ms();
         self.replica.with(|state| {
             streams.retain(|gateway, _| {
-                let partition = murmur::java(gateway.as_bytes()).checked_rem(partitions);
                 let reported = state.fleet.get(&gateway.as_str().into());
-                partition.is_some_and(|partition| own_partitions.contains(&partition))
-                    && reported.is_some_and(|reported| reported.is_online(now_ms, self.replica.present_ms))
+                reported.is_some_and(|reported| reported.is_online(now_ms, self.replica.present_ms))
             });
         });
         streams
@@ -125,9 +143,9 @@ impl MissingEvents {
     async fn find_ends(&self, at: Instant) -> Result<TopicEnds, TopicError> {
         let topic = names::lane_topic(&self.replica.tenant, self.monitor.lane());
         let mut entries = Vec::new();
-        for index in self.monitor.own_partitions() {
+        for index in 0..self.monitor.status().partitions.unwrap_or(0) {
             let end = tidegate_topics::newest(&self.replica.cluster, &names::partition(&topic, index)).await?;
-            entries.extend(end.map(|end| (index, end)));
+            entries.extend(end.map(|last| PartitionEnd { index, last, stored: self.monitor.stored(index) }));
         }
         Ok(TopicEnds { at, entries })
     }

@@ -1,12 +1,12 @@
-//! Accepts documents and rollouts from operators, and runs the rollouts in the leader.
+//! Accepts documents and rollouts from operators, and runs the rollouts.
 //!
-//! Every process serves `uploads` and `operator_requests`, which pass the `document_checks` first. The process that
-//! wins the `election` runs the `controller`, which appends its decisions to the log, and the `sender`, which writes
+//! `uploads` and `operator_requests` pass the `document_checks` first. While the control process holds the `fence`, it
+//! is the *leader*. It runs the `controller`, which appends its decisions to the log, and the `sender`, which writes
 //! the resulting assignments to the gateways' inboxes.
 
 pub(super) mod controller;
 pub(super) mod document_checks;
-pub(super) mod election;
+pub(super) mod fence;
 pub(super) mod gate_monitor;
 mod inbox_retries;
 pub mod operator_requests;

@@ -60,7 +60,7 @@ pub struct SharedState {
     pub(super) appended_operators: Roster,
 }
 
-/// One term of this process as the leader, the one cloud process that drives rollouts.
+/// One term of this process as the leader, which drives the rollouts.
 pub struct LeaderTerm {
     /// Shows whether the broker still grants the leadership.
     pub lease: LeaderLease,

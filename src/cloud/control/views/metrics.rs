@@ -47,7 +47,6 @@ tidegate_common::metrics! {
         paused: Gauge = "cloud_rollouts_paused", "Active rollouts that are paused";
         aborted_s: Gauge = "cloud_rollout_aborted_timestamp_seconds",
             "Unix time at which the cloud last aborted a rollout because of failures, or 0 if it never did";
-        leader: Gauge = "cloud_leader", "1 while this process is the rollout leader";
     }
 }
 
@@ -76,7 +75,6 @@ impl FleetGauges {
         self.metrics.gateways("away", state.fleet.len() - present + unreported);
         self.metrics.rollouts(state);
         self.metrics.members(&state.members);
-        self.metrics.leader.set(i64::from(shared.is_leader));
     }
 }
 

@@ -22,7 +22,7 @@ use self::gateway::gateway_view;
 use self::gateway_filter::GatewayFilter;
 use self::problems::GatewayCondition;
 use super::joining::permissions::Permissions;
-use super::rollouts::election::Election;
+use super::rollouts::fence::Fence;
 use super::state::ControlState;
 use super::state::descriptions::UnknownFormatError;
 use super::state::reports::ReportedState;
@@ -53,18 +53,18 @@ const PROBLEMS_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Views {
     replica: Arc<Replica>,
     trust: Arc<Trust>,
-    election: Arc<Election>,
+    fence: Fence,
     permissions: Arc<Permissions>,
     /// The problems in the last status.
     problems: Mutex<Vec<Problem>>,
 }
 
 impl Views {
-    pub(super) fn new(topics: &ControlTopics, election: Arc<Election>, permissions: Arc<Permissions>) -> Self {
+    pub(super) fn new(topics: &ControlTopics, fence: Fence, permissions: Arc<Permissions>) -> Self {
         Self {
             replica: topics.replica.clone(),
             trust: topics.trust.clone(),
-            election,
+            fence,
             permissions,
             problems: Mutex::default(),
         }
@@ -182,7 +182,7 @@ impl Views {
         let is_read = shared.progress.is_all_read();
 
         let mut problems: Vec<String> = shared.progress.problems().cloned().collect();
-        problems.extend(self.election.problem());
+        problems.extend(self.fence.problem());
         problems.extend(self.permissions.problem());
         problems.extend(state.newer_record.clone());
         if state.descriptions.has_unknown_format {
@@ -197,11 +197,10 @@ impl Views {
         let mut known = self.problems.lock();
         *known = Problem::with_times(problems, &known, self.replica.clock.unix_ms());
 
-        let (leader_term, leader) = state.rollouts.leader();
+        let (leader_term, _) = state.rollouts.leader();
         ControlStatus {
             has_controller_key: self.trust.controller_key().is_some(),
             is_leader: shared.is_leader,
-            leader: (!leader.is_empty()).then(|| leader.to_owned()),
             leader_term,
             gateways: state.fleet.len(),
             unreported: state.unreported().count(),

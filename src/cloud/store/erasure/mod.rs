@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 pub use self::set::ErasureSet;
@@ -46,7 +45,7 @@ struct Inner {
 }
 
 /// How far the erasures have come in one sink, or in history.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub struct PlaceProgress {
     /// The IDs of the erasures that the place is known to reflect.
     pub done: BTreeSet<String>,

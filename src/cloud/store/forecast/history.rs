@@ -2,7 +2,6 @@
 //!
 //! A *halving* halves the time for which a gateway's values are kept, at every resolution.
 
-use serde::{Deserialize, Serialize};
 
 use super::disk::HistoryLimit;
 use super::{DAY_MS, Growth, in_words};
@@ -18,7 +17,7 @@ const LARGEST_RATIO: f64 = 0.9;
 const WARNING_MS: i64 = 365 * DAY_MS;
 
 /// How history would grow without a size limit. The arrays have minutes, quarter hours and hours.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub struct HistoryGrowth {
     /// The size of the database.
     pub bytes: f64,

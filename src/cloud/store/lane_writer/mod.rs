@@ -281,6 +281,7 @@ impl LaneWriter {
         let streams = self.sink.refresh(&mut self.checkpoint)?;
         let Checkpoint { audit, without_stream, through } = &self.checkpoint;
         self.monitor.revoke_claims(|partition| through.get(&partition) != before.get(&partition));
+        self.monitor.set_stored_elsewhere(through);
         let changed = streams.iter().filter_map(|name| Some((&**name, audit.summary(name)?)));
         let missing = self.monitor.update_streams(changed, *without_stream);
         self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));

@@ -1,8 +1,7 @@
 //! Implements [`LaneSink`] for files, with the checkpoint in the lane's state file.
 //!
-//! Only one process at a time writes to a lane's directory. Other processes wait until it exits.
+//! A lane's directory has a lock of its own, because it may lie outside the data directory.
 
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -32,24 +31,19 @@ pub struct LaneLock {
 }
 
 impl LaneLock {
-    /// Tries to lock `dir`, and returns whether this process now holds the lock.
-    fn try_acquire(&self, dir: &Path) -> io::Result<bool> {
+    /// Creates and locks the directory of a lane.
+    pub(super) fn acquire(&self, dir: &Path) -> Result<(), FilesError> {
+        files::create_dir_durable(dir).map_err(failed("cannot create directory", dir))?;
         let mut lock = self.lock();
         if lock.is_none() {
-            *lock = DirLock::take(dir)?;
+            *lock = DirLock::claim(dir).map_err(failed("cannot lock", dir))?;
         }
-        Ok(lock.is_some())
+        if lock.is_some() { Ok(()) } else { Err(FilesError::InUse { dir: dir.to_owned() }) }
     }
 
     /// Returns whether this process holds the lock, without trying to acquire it.
     pub fn is_held(&self) -> bool {
         self.lock().is_some()
-    }
-
-    /// Releases the lock for other processes. The caller must have stopped writing.
-    pub fn release(&self) {
-        *self.is_recovered() = false;
-        *self.lock() = None;
     }
 
     /// Runs `work`, which may replace files, if this process has recovered the lane. No recovery starts meanwhile.
@@ -69,10 +63,7 @@ impl LaneLock {
 
 /// Opens the output directory of `lane` and loads the checkpoint from which to resume writing.
 pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
-    let dir = &config.dir.join(lane);
-    if let Some(theirs) = lock_or_read(dir, lane_lock)? {
-        return Ok(OpenOutcome::OwnedByOther(theirs));
-    }
+    lane_lock.acquire(&config.dir.join(lane))?;
     let mut is_recovered = lane_lock.is_recovered();
     *is_recovered = false;
     let (files, checkpoint) = LaneFiles::open(config, lane, clock)?;
@@ -80,20 +71,9 @@ pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock)
     Ok(OpenOutcome::Owned(Box::new(FileSink { files, buffer: Vec::with_capacity(2 * BUFFER_BYTES) }), checkpoint))
 }
 
-/// Creates and locks the directory of a lane. If another process has locked it, returns that one's checkpoint.
-pub(super) fn lock_or_read(dir: &Path, lane_lock: &LaneLock) -> Result<Option<Checkpoint>, FilesError> {
-    files::create_dir_durable(dir).map_err(failed("cannot create directory", dir))?;
-    if lane_lock.try_acquire(dir).map_err(failed("cannot lock", dir))? {
-        return Ok(None);
-    }
-    Ok(Some(read_checkpoint(dir)?.unwrap_or_default()))
-}
-
 /// Returns the checkpoint of the last commit in a lane's directory, if there was one. Writes nothing.
 pub(super) fn read_checkpoint(dir: &Path) -> Result<Option<Checkpoint>, FilesError> {
-    // The owner may replace its log between the two reads of one attempt.
-    let read = || recovery::read_state(&dir.join(state::FILE));
-    Ok(read().or_else(|_| read())?.map(|(_, checkpoint)| checkpoint))
+    Ok(recovery::read_state(&dir.join(state::FILE))?.map(|(_, checkpoint)| checkpoint))
 }
 
 impl FileSink {

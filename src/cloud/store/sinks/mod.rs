@@ -126,7 +126,7 @@ impl SinkError {
 pub enum OpenOutcome {
     /// This process may write, and resumes from the given checkpoint.
     Owned(Box<dyn LaneSink>, Checkpoint),
-    /// Another process is writing these events to the sink. Contains that process's checkpoint.
+    /// A process of another Pulsar cluster has the lease in PostgreSQL. Contains that process's checkpoint.
     ///
     /// The caller should retry later, in case the other process exits.
     OwnedByOther(Checkpoint),

@@ -38,6 +38,8 @@ const OUT_BYTES: usize = 128 << 10;
 /// Error from reading or writing a lane's files. The lane must be reopened afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
+    #[error("another process writes to {}; stop it, or give this sink another directory", dir.display())]
+    InUse { dir: PathBuf },
     #[error("file sink error: {action} {}: {source}; nothing is lost because the broker keeps the events until a retry \
          succeeds", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },

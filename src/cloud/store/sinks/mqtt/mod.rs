@@ -19,7 +19,7 @@ use self::topic::Names;
 use super::audit_log::AuditLog;
 use super::files::{FilesError, failed};
 use super::state::{self, FileSinkState, StateError};
-use super::{CommitStats, Event, LaneLock, LaneSink, OpenOutcome, RejectedEvents, SinkError, file_sink, recovery};
+use super::{CommitStats, Event, LaneLock, LaneSink, OpenOutcome, RejectedEvents, SinkError, recovery};
 use crate::checkpoint::Checkpoint;
 use tidegate_audit::gateway_of;
 use tidegate_cloud_config::MqttSink;
@@ -74,9 +74,7 @@ pub fn open(
     stopping: &CancellationToken,
 ) -> Result<OpenOutcome, SinkError> {
     let dir = config.dir.join(lane);
-    if let Some(theirs) = file_sink::lock_or_read(&dir, lane_lock)? {
-        return Ok(OpenOutcome::OwnedByOther(theirs));
-    }
+    lane_lock.acquire(&dir)?;
     let path = dir.join(state::FILE);
     let checkpoint = match recovery::read_state(&path) {
         Ok(saved) => saved.unwrap_or_default().1,

@@ -9,7 +9,7 @@ use tidegate_control::state::membership::record::Profile;
 use tidegate_history::{History, HistoryError};
 use tidegate_readings::rules::Rule;
 
-/// Time after which counting stops. It is shorter than the time for which the relay waits.
+/// Time after which counting stops.
 const TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Returns one count for each of `rules`. Blocks on disk I/O.

@@ -19,7 +19,7 @@ mod arrivals;
 mod simulation;
 
 /// Time after which a run ends early. Commands wait longer for an answer.
-pub const TIME_MAX: Duration = Duration::from_secs(45);
+const TIME_MAX: Duration = Duration::from_secs(45);
 const DAY_MS: i64 = 86_400_000;
 const WEEK_MS: i64 = 7 * DAY_MS;
 /// Maximum number of series and rules in all evaluators. They take about 100 MB.

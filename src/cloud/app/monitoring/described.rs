@@ -4,8 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::question::{AnswerError, TablesOutcome, TablesQuestion};
-use super::{dry_run, watched};
+use super::{QueryError, dry_run, watched};
 use parking_lot::Mutex;
 use tidegate_alerts::{Alerts, mark_episodes};
 use tidegate_api::history::{Chart, Comparison, DevicePage, DeviceView};
@@ -16,11 +15,11 @@ use tidegate_control::state::descriptions::Descriptions;
 use tidegate_history::context::{FleetContext, GatewayContext};
 use tidegate_history::listing::DeviceQuery;
 use tidegate_history::query::Selection;
-use tidegate_history::{History, HistoryError};
+use tidegate_history::History;
 use tidegate_readings::rules::Rule;
+use tidegate_readings::series::SeriesTable;
 
-/// Time for which an operator's change waits until history applies it, and then for the search of its series. Both
-/// together are shorter than the time for which the relay waits.
+/// Time for which an operator's change waits until history applies it, and then for the search of its series.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of alerts of one device in a list of devices, and in a chart.
@@ -31,11 +30,19 @@ const CHARTED_ALERTS_MAX: usize = 50;
 #[derive(Clone)]
 pub struct DescribedHistory {
     pub history: Arc<History>,
-    pub topic: Arc<DescriptionsTopic>,
+    topic: Arc<DescriptionsTopic>,
     alerts: Arc<Alerts>,
     clock: Clock,
     /// Allows one dry run at a time, so that other questions are still answered.
     dry_run_lock: Arc<Mutex<()>>,
+}
+
+pub struct TablesOutcome {
+    pub is_applied: bool,
+    /// The new tables that match no series.
+    pub unmatched: Vec<SeriesTable>,
+    /// When the oldest stored file was begun, in Unix milliseconds.
+    pub stored_from_ms: Option<i64>,
 }
 
 impl DescribedHistory {
@@ -50,7 +57,7 @@ impl DescribedHistory {
         Some(current)
     }
 
-    pub fn devices(&self, query: &DeviceQuery) -> Result<DevicePage, AnswerError> {
+    pub fn devices(&self, query: &DeviceQuery) -> Result<DevicePage, QueryError> {
         if query.group.is_some() || !query.labels.is_empty() {
             // An empty list would be a wrong answer while the fleet is not known.
             self.topic.rule_targets()?;
@@ -61,7 +68,7 @@ impl DescribedHistory {
         Ok(page)
     }
 
-    pub fn chart(&self, selection: &Selection) -> Result<Option<Chart>, HistoryError> {
+    pub fn chart(&self, selection: &Selection) -> Result<Option<Chart>, QueryError> {
         let Some(mut chart) = self.history.chart(selection, &self.fleet())? else { return Ok(None) };
         chart.progress.cuts = self.history.cuts(Some(&chart.device.gateway))?;
         let devices = std::slice::from_mut(&mut chart.device);
@@ -70,7 +77,7 @@ impl DescribedHistory {
         Ok(Some(chart))
     }
 
-    pub fn compare(&self, selection: &Selection, devices: &[[String; 2]]) -> Result<Comparison, HistoryError> {
+    pub fn compare(&self, selection: &Selection, devices: &[[String; 2]]) -> Result<Comparison, QueryError> {
         let mut chart = self.history.compare(selection, devices, &self.fleet())?;
         chart.progress.cuts = self.history.cuts(None)?;
         self.add_alerts(&mut chart.items, CHARTED_ALERTS_MAX);
@@ -78,11 +85,12 @@ impl DescribedHistory {
         Ok(chart)
     }
 
-    pub fn follow_change(&self, question: TablesQuestion) -> Result<TablesOutcome, HistoryError> {
-        let is_applied = self.wait_until_applied(question.version);
+    /// Waits until history applies this `version` of the descriptions, which has added or changed `new_tables`.
+    pub fn follow_change(&self, version: u64, new_tables: Vec<SeriesTable>) -> Result<TablesOutcome, QueryError> {
+        let is_applied = self.wait_until_applied(version);
         let started = Instant::now();
         let mut unmatched = Vec::new();
-        for table in question.new_tables.into_iter().take_while(|_| started.elapsed() < WAIT_MAX) {
+        for table in new_tables.into_iter().take_while(|_| started.elapsed() < WAIT_MAX) {
             if !self.history.has_series_of(&table)? {
                 unmatched.push(table);
             }
@@ -90,14 +98,14 @@ impl DescribedHistory {
         Ok(TablesOutcome { is_applied, unmatched, stored_from_ms: self.history.progress().stored_from_ms })
     }
 
-    pub fn count_watched(&self, rules: &[Rule]) -> Result<Vec<Watched>, AnswerError> {
+    pub fn count_watched(&self, rules: &[Rule]) -> Result<Vec<Watched>, QueryError> {
         Ok(watched::count(&self.history, &self.topic.rule_targets()?, rules)?)
     }
 
-    pub fn dry_run(&self, rules: &[Rule]) -> Result<DryRun, AnswerError> {
+    pub fn dry_run(&self, rules: &[Rule]) -> Result<DryRun, QueryError> {
         let turn = self.dry_run_lock.try_lock();
         if turn.is_none() {
-            return Err(AnswerError::DryRunInProgress);
+            return Err(QueryError::DryRunInProgress);
         }
         Ok(dry_run::run(&self.history, &self.topic.rule_targets()?, rules, self.clock.unix_ms())?)
     }

@@ -1,0 +1,211 @@
+//! Runs history and alerts, which follow the files of one sink, and lets the API query them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+pub use self::described::{DescribedHistory, TablesOutcome};
+use tidegate_alerts::{Alerts, Conditions};
+use tidegate_cloud_config::CloudConfig;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
+use tidegate_common::sys::tasks::{self, Tasks};
+use tidegate_control::{Control, DescriptionsTopic, RequestError};
+use tidegate_history::follower::{self, StopSignal};
+use tidegate_history::{History, HistoryError};
+use tidegate_store::lane_monitor::{LaneMonitor, blocking_problem};
+
+mod described;
+mod dry_run;
+mod watched;
+
+/// Number of queries that history answers at a time.
+const QUERIES_MAX: usize = 4;
+/// Time for which a query waits for its turn, and for a history that is being opened.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time between two looks for new `[[series]]` tables.
+const TABLES_INTERVAL: Duration = Duration::from_millis(250);
+/// Pause before history or alerts start again after a panic.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// Time limit for alerts to be saved, and for history's thread to commit and stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Monitoring {
+    /// `None` in a worker.
+    alerts: Option<Arc<Alerts>>,
+    /// `None` in a worker, and if history is off.
+    described: Option<DescribedHistory>,
+    topic: Arc<DescriptionsTopic>,
+    query_permits: Arc<Semaphore>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    #[error("history is off; query your database, or remove history.enabled = false from cloud.toml")]
+    NoHistory,
+    #[error("this process has no alerts; ask the control process")]
+    NoAlerts,
+    #[error(transparent)]
+    History(#[from] HistoryError),
+    #[error("the history is busy; try again")]
+    Busy,
+    #[error("another dry run is in progress; try again in a minute")]
+    DryRunInProgress,
+    #[error(transparent)]
+    Fleet(#[from] RequestError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+impl Monitoring {
+    /// Loads the state of alerts, which blocks on disk I/O. History and alerts then run until `tasks` stops.
+    pub fn start(
+        tasks: &Tasks,
+        config: &CloudConfig,
+        control: &Control,
+        monitors: &[LaneMonitor],
+        conditions: Conditions,
+        clock: &Clock,
+    ) -> Self {
+        let topic = control.descriptions.clone();
+        let query_permits = Arc::new(Semaphore::new(QUERIES_MAX));
+        let Some((dir, sink)) = config.history_dir().zip(config.local_files()) else {
+            return Self { alerts: None, described: None, topic, query_permits };
+        };
+        // History and alerts report a directory that they cannot use, and events are stored without them.
+        let _ = files::create_dir_durable(&dir);
+        let alerts = Arc::new(Alerts::open(&dir, &sink.dir, clock.clone()));
+        let described = config.history.enabled.then(|| {
+            let history = History::new(dir, sink.dir.clone(), config.history.clone(), clock.clone());
+            let history = history.with_erasures(control.erasures.erasures.clone());
+            DescribedHistory::new(Arc::new(history), topic.clone(), alerts.clone(), clock.clone())
+        });
+        let monitoring = Self { alerts: Some(alerts), described, topic, query_permits };
+        if let Some(lane) = monitors.iter().find(|monitor| monitor.sink() == sink.name) {
+            let work = monitoring.clone().run(lane.clone(), conditions, tasks.stopping().clone());
+            tasks.spawn_contained("history and alerts", work);
+        }
+        monitoring
+    }
+
+    pub fn history(&self) -> Option<Arc<History>> {
+        self.described.as_ref().map(|described| described.history.clone())
+    }
+
+    /// Runs `query`, which may block.
+    pub async fn with_history<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&DescribedHistory) -> Result<T, QueryError> + Send + 'static,
+    ) -> Result<T, QueryError> {
+        let described = self.described.clone().ok_or(QueryError::NoHistory)?;
+        // If this takes too long, the query says that history is being opened.
+        let _ = timeout(WAIT_MAX, wait_while(|| described.history.is_opening())).await;
+        let turn = timeout(WAIT_MAX, self.query_permits.clone().acquire_owned()).await;
+        let Ok(Ok(permit)) = turn else { return Err(QueryError::Busy) };
+        // The blocking task holds the permit, because it goes on even if the client has left.
+        let answering = spawn_blocking(move || {
+            let _permit = permit;
+            query(&described)
+        });
+        answering.await?
+    }
+
+    /// Runs `work`, which may block, with the newest rules and receivers.
+    pub async fn with_alerts<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Alerts) -> T + Send + 'static,
+    ) -> Result<T, QueryError> {
+        let alerts = self.alerts.clone().ok_or(QueryError::NoAlerts)?;
+        let topic = self.topic.clone();
+        let working = spawn_blocking(move || {
+            alerts.configure(&topic);
+            work(&alerts)
+        });
+        Ok(working.await?)
+    }
+
+    /// Waits for `lane` first, so that its files are recovered, and a normal start raises no alert.
+    async fn run(self, lane: LaneMonitor, conditions: Conditions, stopping: CancellationToken) {
+        let is_starting = || {
+            let status = lane.status();
+            !status.ready && blocking_problem(&status).is_none()
+        };
+        if stopping.run_until_cancelled(wait_while(is_starting)).await.is_some() {
+            tokio::join!(self.run_alerts(conditions, &stopping), self.run_history(&stopping));
+        }
+    }
+
+    async fn run_alerts(&self, conditions: Conditions, stopping: &CancellationToken) {
+        let Some(alerts) = self.alerts.clone() else { return };
+        while stopping.run_until_cancelled(alerts.clone().run(conditions.clone(), self.history())).await.is_some() {
+            sleep(RESTART_PAUSE).await;
+        }
+        if timeout(STOP_TIMEOUT, spawn_blocking(move || alerts.save())).await.is_err() {
+            tracing::debug!("the state of alerts was not saved in time");
+        }
+    }
+
+    async fn run_history(&self, stopping: &CancellationToken) {
+        let Some(described) = &self.described else { return };
+        while !stopping.is_cancelled() {
+            described.update_tables();
+            let ended = start_follower(described.history.clone(), stopping.clone());
+            let update_until_stop = async {
+                while stopping.run_until_cancelled(sleep(TABLES_INTERVAL)).await.is_some() {
+                    described.update_tables();
+                }
+                sleep(STOP_TIMEOUT).await;
+            };
+            tokio::select! {
+                _ = ended => {}
+                // A busy machine may starve the thread. The next start reads again what it has not committed.
+                () = update_until_stop => tracing::debug!("history has not stopped in time"),
+            }
+            stopping.run_until_cancelled(sleep(RESTART_PAUSE)).await;
+        }
+    }
+}
+
+async fn wait_while(condition: impl Fn() -> bool) {
+    while condition() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Starts the thread that follows the sink, and returns a channel that closes when the thread ends.
+fn start_follower(history: Arc<History>, stop: CancellationToken) -> oneshot::Receiver<()> {
+    let stop = BlockingStop { token: stop, runtime: Handle::current() };
+    let (ended_sender, ended) = oneshot::channel();
+    let started = tasks::background_thread("history", move || {
+        follower::run(&history, &stop);
+        drop(ended_sender);
+    });
+    if let Err(error) = started {
+        tracing::error!(%error, "cannot start the thread for history; retrying");
+    }
+    ended
+}
+
+/// Lets a thread outside the runtime wait for a cancellation token.
+struct BlockingStop {
+    token: CancellationToken,
+    runtime: Handle,
+}
+
+impl StopSignal for BlockingStop {
+    fn is_set(&self) -> bool {
+        self.token.is_cancelled()
+    }
+
+    fn is_set_within(&self, time: Duration) -> bool {
+        self.is_set() || self.runtime.block_on(async { timeout(time, self.token.cancelled()).await.is_ok() })
+    }
+}
