@@ -49,9 +49,7 @@ fn second_provisioning_run_changes_nothing() {
 
     let second = provision(&config, false).unwrap();
     assert!(second.contains("nothing to do"), "{second}");
-    for namespace in
-        ["twice/telemetry", "twice/control", "twice/reports", "twice/rollouts", "twice/models"]
-    {
+    for namespace in ["twice/telemetry", "twice/control", "twice/reports", "twice/rollouts", "twice/models"] {
         assert_eq!(everything(&api)["namespaces"][namespace], before["namespaces"][namespace]);
     }
 }

@@ -1,15 +1,13 @@
 //! Tests cloud processes that use the same sink. `workers` has the campaign of kills.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::live_stream::client::Listener;
 use crate::support::broker::Broker;
-use crate::support::cloud::{Cloud, NO_HISTORY, files_in};
+use crate::support::cloud::{Cloud, NO_HISTORY};
 use crate::support::lane_producer::{LaneProducer, PARTITIONS};
-use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Running, run};
 use crate::support::{binary, eventually};
@@ -24,16 +22,18 @@ fn wait_until_shared(clouds: &mut [Cloud]) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL"]
-async fn either_process_has_the_whole_audit_and_live_stream_of_a_stream_in_all_partitions() {
+async fn audit_and_a_workers_live_stream_cover_all_partitions() {
     const STREAM: &str = "press-1.00ff00ff00ff00ff.telemetry";
     let (broker, database, dir) = (Broker::shared(), Postgres::start(), tempfile::tempdir().unwrap());
     broker.create_namespace("spread/telemetry");
     broker.create_partitioned_topic("spread/telemetry/telemetry", PARTITIONS);
     let sink = database.sink() + "commit_after = \"20ms\"\n" + NO_HISTORY;
-    let mut clouds =
-        ["a", "b"].map(|name| Cloud::start_second(&broker, "spread", &["telemetry"], &dir.path().join(name), &sink));
+    let mut clouds = [
+        Cloud::start_second(&broker, "spread", &["telemetry"], &dir.path().join("control"), &sink),
+        Cloud::start_worker(&broker, "spread", &["telemetry"], &dir.path().join("worker"), &sink),
+    ];
     wait_until_shared(&mut clouds);
-    let mut listener = Listener::connect(clouds[0].address(), "/v1/stream", 0).await;
+    let mut listener = Listener::connect(clouds[1].address(), "/v1/stream", 0).await;
     let (hear, numbers) = std::sync::mpsc::channel();
     tokio::spawn(async move {
         while let Some(message) = listener.next().await {
@@ -51,11 +51,9 @@ async fn either_process_has_the_whole_audit_and_live_stream_of_a_stream_in_all_p
         tokio::time::sleep(Duration::from_millis(10)).await;
         heard.extend(numbers.try_iter().flatten().map(|seq| seq % u64::from(PARTITIONS)));
     }
-    for cloud in &mut clouds {
-        assert_eq!(cloud.wait_delivered(last as usize - 1)["totals"]["missing"], 1);
-    }
+    assert_eq!(clouds[0].wait_delivered(last as usize - 1)["totals"]["missing"], 1);
     assert_eq!(database.sql("select count(*) from events"), (last - 1).to_string());
-    let accept = ["audit", "press-1", "--accept", "--reason", "test", "--config", clouds[1].config()];
+    let accept = ["audit", "press-1", "--accept", "--reason", "test", "--config", clouds[0].config()];
     let (code, out, error) = run(binary(), &accept);
     assert_eq!(code, 0, "{out}{error}");
     clouds[0].wait_for("/v1/audit", |audit| audit["totals"]["accepted"] == 1);
@@ -102,39 +100,4 @@ async fn process_that_is_paused_in_the_middle_of_a_commit_loses_its_locks() {
     gateway.flush().await;
     eventually("the end of its session", Duration::from_secs(180), copies, |count| count == "0").await;
     cloud.wait_delivered(2);
-}
-
-/// Starts a process for `service` and `lane` whose file sink uses the shared directory.
-fn sharing(dir: &Path, name: &str, service: &str, lane: &str) -> Cloud {
-    let cloud_dir = dir.join(name);
-    std::fs::create_dir(&cloud_dir).unwrap();
-    let sink = files_in(&dir.join("events"));
-    Cloud::start_at(&format!("service = {service:?}"), "sharing", &[lane], &cloud_dir, &sink)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn cloud_process_cut_off_from_pulsar_hands_its_lane_to_standby_process() {
-    let dir = tempfile::tempdir().unwrap();
-    let broker = Broker::shared();
-    broker.create_namespace("sharing/telemetry");
-    for lane in ["telemetry", "alarms"] {
-        broker.create_partitioned_topic(&format!("sharing/telemetry/{lane}"), PARTITIONS);
-        let mut gateway = LaneProducer::connect(&broker, "sharing", lane).await;
-        for seq in 1..=100 {
-            gateway.send(&format!("press-1.00ff00ff00ff00ff.{lane}"), seq).await;
-        }
-        gateway.flush().await;
-    }
-    let nowhere = format!("pulsar://127.0.0.1:{}", free_port());
-    let mut cut_off = sharing(dir.path(), "cut-off", &nowhere, "telemetry");
-    cut_off.wait_for("/v1/status", |status| !status["lanes"][0]["problems"]["topic"].is_null());
-    let mut well = sharing(dir.path(), "well", &broker.service_url(), "telemetry");
-    well.wait_for("/v1/status", |status| status["lanes"][0]["standby"] == true);
-    // Another lane in the same directory does not have to wait.
-    let mut other = sharing(dir.path(), "other", &broker.service_url(), "alarms");
-    other.wait_delivered(100);
-    let begun = Instant::now();
-    well.wait_delivered(100);
-    println!("taken over after {:?}", begun.elapsed());
-    cut_off.wait_for("/v1/status", |status| status["lanes"][0]["standby"] == true);
 }

@@ -149,11 +149,12 @@ impl Conditions {
             }
         }
         if let Some(history) = situation.history.map(History::progress) {
-        if let Some(problem) = &history.problem {
-            add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
-        } else if history.complete_ms.is_none() {
-            findings.unknown.insert(HISTORY_AS_SINK.to_owned());
-        }}
+            if let Some(problem) = &history.problem {
+                add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
+            } else if history.complete_ms.is_none() {
+                findings.unknown.insert(HISTORY_AS_SINK.to_owned());
+            }
+        }
         if let Some(problem) = self.backup.status().and_then(|status| status.problem) {
             add_for_sink(&mut findings, rule, BACKUP_AS_SINK, &format!("the backup has stopped: {problem}"));
         } else if self.backup.is_starting() {

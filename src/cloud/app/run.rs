@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 use crate::api;
 use crate::export::Exports;
 use crate::monitoring::Monitoring;
-use tidegate_alerts::Conditions;
 use crate::replay::Replays;
 use crate::stream::LiveStream;
+use tidegate_alerts::Conditions;
 use tidegate_backup::BackupMonitor;
 use tidegate_cloud_config::{CloudConfig, Pulsar, Sink};
 use tidegate_clusters::ClusterMonitor;
@@ -35,8 +35,8 @@ use tidegate_store::metrics::{CloudMetrics, StoringCollector};
 use tidegate_store::observer::Observers;
 use tidegate_store::partition_consumer::{LaneContext, Purpose};
 use tidegate_store::senders::Senders;
-use tidegate_store::sinks::{self, LaneLock};
 use tidegate_store::sinks::bucket::Uploader;
+use tidegate_store::sinks::{self, LaneLock};
 use tidegate_store::{compaction, lane, retention, standby};
 use tidegate_topics::{Cluster, TopicError, lock_watch};
 
@@ -166,7 +166,7 @@ pub fn start(
     let backup = BackupMonitor::start(tasks, config, &clock);
     let clusters = ClusterMonitor::start(tasks, config, &control, &monitors, &clock)?;
     let conditions = Conditions::new(config, control.clone(), monitors.clone(), backup.clone(), clusters.clone());
-let monitoring = Monitoring::start(tasks, config, &control, &monitors, conditions, &clock);
+    let monitoring = Monitoring::start(tasks, config, &control, &monitors, conditions, &clock);
     let sinks = SinkStarter {
         tasks,
         config,
@@ -187,8 +187,15 @@ let monitoring = Monitoring::start(tasks, config, &control, &monitors, condition
         api::ApiContext {
             monitors: monitors.clone(),
             live,
-            exports: Exports::new(shared_config.clone(), erasures.clone(), monitoring.history(), tasks.stopping().clone()),
-config: shared_config, clock: clock.clone(), monitoring,
+            exports: Exports::new(
+                shared_config.clone(),
+                erasures.clone(),
+                monitoring.history(),
+                tasks.stopping().clone(),
+            ),
+            config: shared_config,
+            clock: clock.clone(),
+            monitoring,
             backup,
             clusters: clusters.clone(),
             metrics: metrics.clone(),

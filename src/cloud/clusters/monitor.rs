@@ -234,11 +234,7 @@ impl Monitored {
                 tokio::join!(listeners, mirrors);
             }
         };
-        tokio::join!(
-            follow,
-            join_all(standbys.iter().map(|standby| self.watch_replication(standby, &sinks))),
-            copy,
-        );
+        tokio::join!(follow, join_all(standbys.iter().map(|standby| self.watch_replication(standby, &sinks))), copy,);
     }
 
     async fn read_terms(&self, index: usize, stop: CancellationToken) {

@@ -76,8 +76,8 @@ pub(crate) fn add_copy(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) 
         return;
     }
     if config.cloud.is_worker() || config.local_files().is_some() {
-return;
-}
+        return;
+    }
     config.sinks.push(Sink::Files(FilesSink {
         name: COPY.into(),
         dir: config.configured_history_dir().join("events"),

@@ -115,8 +115,8 @@ impl Control {
         metrics: &Metrics,
     ) -> Result<Self, SetupError> {
         let is_control = !config.cloud.is_worker();
-let key_file = config.control.controller_key.as_deref().filter(|_| is_control);
-let controller_key = key_file.map(topics::read_controller_key).transpose()?;
+        let key_file = config.control.controller_key.as_deref().filter(|_| is_control);
+        let controller_key = key_file.map(topics::read_controller_key).transpose()?;
         check_policy(config)?;
         let secrets = JoinSecrets::read(config)?.map(Arc::new);
         let inputs = TopicInputs {

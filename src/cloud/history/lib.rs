@@ -135,7 +135,8 @@ impl History {
     }
 
     fn open_database(&self) -> Result<(), HistoryError> {
-        files::create_dir_durable(&self.dir).map_err(|source| HistoryError::Directory { dir: self.dir.clone(), source })?;
+        files::create_dir_durable(&self.dir)
+            .map_err(|source| HistoryError::Directory { dir: self.dir.clone(), source })?;
         let database = Database::open(&self.dir, &self.settings, &self.clock)?;
         *self.lock_database() = Some(database);
         Ok(())

@@ -6,7 +6,6 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
-
 use super::axis::Axis;
 use super::context::FleetContext;
 use super::database::Database;

@@ -3,7 +3,6 @@
 use std::io;
 use std::ops::Range;
 
-
 use super::chart::READ_BYTES_MAX;
 use super::context::FleetContext;
 use super::database::catalog::DeviceRow;

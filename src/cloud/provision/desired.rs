@@ -221,8 +221,8 @@ fn topics(config: &CloudConfig) -> Result<Vec<Topic>, DesiredError> {
     }
     let mut topics: Vec<Topic> = Vec::new();
     for lane in config.all_lanes() {
-let sinks = config.sinks.iter().filter(|sink| config.stores(sink, &lane));
-let of_sinks: Vec<String> = sinks.map(|sink| config.subscription(sink)).collect();
+        let sinks = config.sinks.iter().filter(|sink| config.stores(sink, &lane));
+        let of_sinks: Vec<String> = sinks.map(|sink| config.subscription(sink)).collect();
         if lane.partitions == 0 {
             return Err(DesiredError::Partitions { lane: lane.name.clone() });
         }

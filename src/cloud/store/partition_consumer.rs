@@ -261,8 +261,8 @@ impl PartitionConsumer {
 
     async fn subscribe(&self) -> Result<(Consumer, ConsumerDriver), ConsumeError> {
         let subscribe = match self.lane.purpose {
-            Purpose::Store => failover(&self.lane.pulsar.subscription, &self.lane.consumer_name),
-Purpose::Share(priority) => CommandSubscribe {
+            Purpose::Store => failover(&self.lane.pulsar.subscription, "tidegate"),
+            Purpose::Share(priority) => CommandSubscribe {
                 priority_level: Some(priority),
                 consumer_name: Some(self.lane.consumer_name.clone()),
                 ..failover(&self.lane.pulsar.subscription, "tidegate")

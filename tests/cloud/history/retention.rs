@@ -45,8 +45,8 @@ fn history_export_and_expiry_work_with_only_postgres_and_a_worker() {
     let (database, start_ms) = (Postgres::start(), now_ms());
     let mut site = start_site("retention-rows", "");
     let sink = database.sink() + "keep_for = \"2s\"\n";
-site.replace_sections(&sink);
-site.add_worker(&sink);
+    site.replace_sections(&sink);
+    site.add_worker(&sink);
     site.gateways[0]
         .post_readings([-1000, 100].map(|hours| ("d", start_ms + hours * HOUR_MS, json!({"bar": hours}).to_string())));
     site.wait(0, "/v1/devices", |page| page["total"] == 1);

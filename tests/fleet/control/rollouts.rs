@@ -68,10 +68,8 @@ async fn rollout_completes_although_leader_is_killed_in_every_wave() {
     let mut site = start_site("failover", "");
     let fleet = FakeGateways::start(&site);
     fleet.install(names(10), "plant-7");
-        site.wait_ready(0);
-        site.wait(0, "/v1/gateways?state=present", |gateways| {
-            gateways["items"].as_array().is_some_and(|n| n.len() == 10)
-        });
+    site.wait_ready(0);
+    site.wait(0, "/v1/gateways?state=present", |gateways| gateways["items"].as_array().is_some_and(|n| n.len() == 10));
     let first = site.store(0, &document(1, "max_batch = 5"));
     let waves = [10, 30, 60, 100];
     site.push(0, "one", Some(&first), &json!({ "all": true }), &plan(&waves, 1_000));
@@ -80,11 +78,11 @@ async fn rollout_completes_although_leader_is_killed_in_every_wave() {
         let is_there = |r: &serde_json::Value| r["wave"].as_u64() >= Some(wave as u64) || r["stage"] == "completed";
         site.wait(0, "/v1/rollouts/one", is_there);
         site.clouds[0].kill9();
-site.clouds[0].restart();
-site.wait_leader();
+        site.clouds[0].restart();
+        site.wait_leader();
     }
-        let done = site.wait(0, "/v1/rollouts/one", is("completed"));
-        assert_eq!((&done["members"], &done["failed"], &done["held"]), (&json!(10), &json!(0), &json!(0)), "{done:#}");
+    let done = site.wait(0, "/v1/rollouts/one", is("completed"));
+    assert_eq!((&done["members"], &done["failed"], &done["held"]), (&json!(10), &json!(0), &json!(0)), "{done:#}");
     eventually("all run it", PATIENCE, || fleet.running(Some(1)), |n| *n == 10).await;
     let log = site.get(0, "/v1/rollout-log?limit=1000");
     let lines = log["lines"].as_array().unwrap();

@@ -53,8 +53,8 @@ pub async fn handle(
     changed.receivers.extend(missing_in(&before.receivers, receivers).into_iter().map(|receiver| receiver.name));
     if *tables != *before.tables {
         let new_tables = missing_in(&before.tables.0, &tables.0);
-let outcome = shared.monitoring.with_history(move |history| history.follow_change(version, new_tables)).await;
-add_outcome(&mut changed, outcome);
+        let outcome = shared.monitoring.with_history(move |history| history.follow_change(version, new_tables)).await;
+        add_outcome(&mut changed, outcome);
     }
     changed.warnings.extend(rules::warnings(&shared.monitoring, &after, &missing_in(&before.rules, rules)).await);
     if held.count > 0 {

@@ -4,8 +4,8 @@ use hyper::StatusCode;
 use tokio::sync::Semaphore;
 use warp::reply::Response;
 
-use super::response::{Problem, json};
 use super::ApiContext;
+use super::response::{Problem, json};
 use tidegate_api::List;
 use tidegate_store::forecast::{Forecast, broker};
 
@@ -16,7 +16,7 @@ pub async fn handle(shared: &ApiContext) -> Result<Response, Problem> {
     let history = shared.monitoring.with_history(|described| Ok(described.history.growth()?)).await.ok();
     let turn = TURN.acquire().await;
     let config = shared.config.clone();
-let now_ms = shared.clock.unix_ms();
+    let now_ms = shared.clock.unix_ms();
     // The blocking task holds the turn, because it goes on even if the client has left.
     let predicting = tokio::task::spawn_blocking(move || {
         let _turn = turn;

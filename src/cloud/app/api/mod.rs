@@ -42,7 +42,6 @@ use tidegate_api::status::{Health, HealthStatus, Status};
 use tidegate_audit::AuditAction;
 use tidegate_backup::BackupMonitor;
 use tidegate_cloud_config::{CloudConfig, Http};
-use tidegate_common::sys::clock::Clock;
 use tidegate_clusters::ClusterMonitor;
 use tidegate_common::listen::{BindError, BoundListener, SharedConnection};
 use tidegate_common::observe::limit::Limit;
@@ -51,6 +50,7 @@ use tidegate_common::observe::refusals::{self};
 use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::security::strangers::Strangers;
+use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EPISODES_LANE;
@@ -313,8 +313,8 @@ async fn respond<B: Buf + Send + 'static>(
         return Err(Problem::not_found("this port serves only gateways; use the address of http.listen"));
     }
     if shared.config.cloud.is_worker() {
- routes::require_served_by_worker(path)?;
-}
+        routes::require_served_by_worker(path)?;
+    }
     if let (&(Method::GET | Method::HEAD), Some(file)) = (&request.method, Page::Cloud.respond(path, &request.headers))
     {
         return Ok(file.map(Into::into));
@@ -369,9 +369,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
             shared.control.replica.is_starting()
         }
         ["device-configs" | "operators", ..] => shared.control.replica.is_starting(),
-        ["descriptions" | "erasures" | "export"] | ["alerts", _] => {
-            shared.control.replica.is_starting()
-        }
+        ["descriptions" | "erasures" | "export"] | ["alerts", _] => shared.control.replica.is_starting(),
         _ => false,
     };
     let until = tokio::time::Instant::now() + WAIT_MAX;

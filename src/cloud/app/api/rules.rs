@@ -58,7 +58,7 @@ async fn dry_run(shared: &ApiContext, DryRunRequest { rules }: DryRunRequest) ->
     check_rules(&rules).map_err(RequestError::from)?;
     let tried = judged_by_gateways(&rules);
     let simulated = tried.clone();
-let mut result = shared.monitoring.with_history(move |history| history.dry_run(&simulated)).await?;
+    let mut result = shared.monitoring.with_history(move |history| history.dry_run(&simulated)).await?;
     for rule in rules.iter().filter(|rule| !is_judged_by_gateways(rule)) {
         result.warnings.push(format!("the rule {} was not tried: it is disabled, or not about readings", rule.name));
     }
@@ -84,7 +84,7 @@ async fn count_watched(monitoring: &Monitoring, rules: &[Rule]) -> Result<Vec<Wa
         return Ok(Vec::new());
     }
     let rules = rules.to_vec();
-monitoring.with_history(move |history| history.count_watched(&rules)).await
+    monitoring.with_history(move |history| history.count_watched(&rules)).await
 }
 
 async fn selection_warnings(monitoring: &Monitoring, rules: &[Rule]) -> Vec<String> {

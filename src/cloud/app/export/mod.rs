@@ -101,7 +101,12 @@ impl Plan {
 }
 
 impl Exports {
-    pub fn new(config: Arc<CloudConfig>, erasures: Erasures, history: Option<Arc<History>>, stopping: CancellationToken) -> Self {
+    pub fn new(
+        config: Arc<CloudConfig>,
+        erasures: Erasures,
+        history: Option<Arc<History>>,
+        stopping: CancellationToken,
+    ) -> Self {
         Self { config, erasures, history, stopping, listed: Arc::default() }
     }
 
@@ -125,7 +130,14 @@ impl Exports {
 
         let (chunks, body) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let writer = BodyWriter { chunks, runtime: Handle::current(), stopping: self.stopping.clone() };
-        let job = Job { plan, source, erasures: self.erasures.clone(), history: self.history.clone(), progress: progress.clone(), body: writer };
+        let job = Job {
+            plan,
+            source,
+            erasures: self.erasures.clone(),
+            history: self.history.clone(),
+            progress: progress.clone(),
+            body: writer,
+        };
         tasks::background_thread("export", move || job.run()).map_err(ExportError::Thread)?;
 
         if listed.len() >= LISTED_MAX

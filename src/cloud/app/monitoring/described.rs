@@ -12,10 +12,10 @@ use tidegate_api::rules::{DryRun, Watched};
 use tidegate_common::sys::clock::Clock;
 use tidegate_control::DescriptionsTopic;
 use tidegate_control::state::descriptions::Descriptions;
+use tidegate_history::History;
 use tidegate_history::context::{FleetContext, GatewayContext};
 use tidegate_history::listing::DeviceQuery;
 use tidegate_history::query::Selection;
-use tidegate_history::History;
 use tidegate_readings::rules::Rule;
 use tidegate_readings::series::SeriesTable;
 

@@ -128,8 +128,8 @@ impl MissingEvents {
         }
         let status = self.monitor.status();
         if !status.ready || status.standby {
-return BTreeMap::new();
-}
+            return BTreeMap::new();
+        }
         let now_ms = self.replica.now_ms();
         self.replica.with(|state| {
             streams.retain(|gateway, _| {

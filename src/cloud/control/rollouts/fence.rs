@@ -20,7 +20,10 @@ use tidegate_topics::{Cluster, LeaderElection, LeaderLease, TopicError};
 const TAKEN_S_MAX: i64 = 90;
 
 /// Time after which a process starts without the broker's answer, because it must report a broker that hangs.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(5);
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(15);
+
+/// Number of failed attempts in a row after which a fence that was taken counts as unknown.
+const FAILURES_MAX: u32 = 5;
 
 const TAKEN: &str = "another control process is connected to the broker, or has just lost its machine";
 
@@ -46,7 +49,10 @@ enum FenceState {
     /// The broker cannot decide, for this reason. The process runs meanwhile, but drives no rollout.
     Unknown(String),
     /// `since_ms` is a running time.
-    Taken { since_ms: i64 },
+    Taken {
+        since_ms: i64,
+        failures: u32,
+    },
     Refused,
 }
 
@@ -92,7 +98,7 @@ impl Fence {
         };
         let on_retry = |problem: Option<String>| {
             self.state.send_modify(|state| match problem {
-                Some(reason) => *state = FenceState::Unknown(reason),
+                Some(reason) => state.record_failure(reason),
                 None => state.record_taken(clock.running_ms()),
             });
             if self.check_not_refused().is_err() {
@@ -109,13 +115,21 @@ impl Fence {
 }
 
 impl FenceState {
+    fn record_failure(&mut self, reason: String) {
+        match self {
+            Self::Taken { failures, .. } if *failures < FAILURES_MAX => *failures += 1,
+            _ => *self = Self::Unknown(reason),
+        }
+    }
+
     fn record_taken(&mut self, now_ms: i64) {
         match *self {
-            Self::Taken { since_ms } if now_ms - since_ms >= TAKEN_S_MAX * 1000 => *self = Self::Refused,
-            Self::Taken { .. } | Self::Refused => {}
+            Self::Taken { since_ms, .. } if now_ms - since_ms >= TAKEN_S_MAX * 1000 => *self = Self::Refused,
+            Self::Taken { since_ms, .. } => *self = Self::Taken { since_ms, failures: 0 },
+            Self::Refused => {}
             Self::Passed | Self::Asking | Self::Unknown(_) => {
                 tracing::warn!(limit_s = TAKEN_S_MAX, "{TAKEN}; this one waits for it to go, and otherwise exits");
-                *self = Self::Taken { since_ms: now_ms };
+                *self = Self::Taken { since_ms: now_ms, failures: 0 };
             }
         }
     }

@@ -28,6 +28,7 @@ pub struct KeysTopic {
     /// The generation of tag secrets that this process's files give, or `None` if gateways cannot join.
     generation: Option<Generation>,
     is_join_required: bool,
+    is_worker: bool,
     lane_topics: Vec<String>,
     /// Notified when the topic has been read, or has a new record.
     pub changed: Notify,
@@ -47,6 +48,7 @@ impl KeysTopic {
             senders: Senders::new(config, replica.clock.clone())?,
             generation,
             is_join_required: config.join.required,
+            is_worker: config.cloud.is_worker(),
             lane_topics: config.all_lanes().iter().map(|lane| names::lane_topic(&replica.tenant, &lane.name)).collect(),
             changed: Notify::new(),
             cleanups_due: Notify::new(),
@@ -145,7 +147,13 @@ impl KeysTopic {
 
     fn lacks_generation(&self, members: &Members) -> bool {
         let Some(generation) = &self.generation else { return false };
-        !members.has_generation(generation) && !members.tag_generation().is_empty()
+        // A worker need not have the key for broker tokens.
+        let is_known = if self.is_worker && generation.token_key.is_none() {
+            members.has_join_secret_of(generation)
+        } else {
+            members.has_generation(generation)
+        };
+        !is_known && !members.tag_generation().is_empty()
     }
 
     pub(super) fn apply(&self, entry: &Entry) {

@@ -119,8 +119,7 @@ mod tests {
     #[test]
     fn names_of_the_topics_match_their_sample() {
         let mut topics = names::fleet_topics("t").to_vec();
-        let others =
-            [names::leader_topic, names::terms_topic, names::updates_topic, names::results_topic];
+        let others = [names::leader_topic, names::terms_topic, names::updates_topic, names::results_topic];
         topics.extend(others.map(|name_in| name_in("t")));
         topics.push(names::dead_topic("t", "lane"));
         Sample::named("cloud-topics.txt").check_bytes(topics.join("\n") + "\n");

@@ -2,7 +2,6 @@
 //!
 //! A *halving* halves the time for which a gateway's values are kept, at every resolution.
 
-
 use super::disk::HistoryLimit;
 use super::{DAY_MS, Growth, in_words};
 use tidegate_api::status::{Prediction, PredictionSubject};

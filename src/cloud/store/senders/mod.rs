@@ -191,7 +191,7 @@ impl Senders {
     }
 
     /// Checks the `messages` of one entry of `partition`. After a failure, call [`Self::catch_up`] and check again,
-    /// because the gateway may just have joined through another process.
+    /// because the gateway may just have joined.
     pub fn check<'m>(
         &self,
         partition: &str,

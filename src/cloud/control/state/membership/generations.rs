@@ -51,6 +51,11 @@ impl Members {
         self.generations.contains(generation)
     }
 
+    /// Like [`Self::has_generation`], whatever the key for broker tokens was.
+    pub fn has_join_secret_of(&self, generation: &Generation) -> bool {
+        self.generations.iter().any(|known| known.join_secret == generation.join_secret)
+    }
+
     pub(super) fn begin_generation(&mut self, generation: Generation, cut: Cut) {
         if self.has_generation(&generation) {
             return;
