@@ -41,7 +41,7 @@ impl DescriptionsFile {
         let labels = root.remove(LABELS).map(|section| read_labels(&document, &section)).transpose();
         let problems = labels.as_ref().err().cloned().into_iter().collect();
         let env = Env::empty();
-        let mut reader = ConfigReader::new(&document, &root, &env).with_problems(problems, Vec::new());
+        let mut reader = ConfigReader::new(&document, &root, &env).with_problems(problems);
         let file = Self { tables: series::read_tables(&mut reader), labels: labels.unwrap_or_default() };
         let other = OtherMode { file: "cloud.toml", sections: &crate::shared::CLOUD_SECTIONS, variables: Vec::new() };
         reader.finish(file, &other).map(|(file, _warnings)| file)

@@ -281,17 +281,16 @@ async fn document_that_locks_out_all_active_devices_is_reverted() {
     let shut = format!("[identity]\nmode = \"required\"\ndevices_file = {nobody:?}\n");
     let number = site.push_document(&shut).await;
     let (outcome, reason, detail) = site.outcome(number).await;
-    assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "unhealthy"), "{detail}");
-    assert!(detail.contains("all are rejected: ") && detail.contains("no-credential"), "{detail}");
+    assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "not-applied"), "{detail}");
+    assert!(detail.contains("would lock out working devices (no credential: "), "{detail}");
     let before = device.accepted();
     crate::support::eventually("events again", SOON, || device.accepted(), |n| *n > before).await;
-    // A document that admits the devices is committed, as is any document when no device sends.
+    // A document that admits the devices is committed. One that does not is reverted also while they are silent.
     let good = site.push_document("[http]\nmax_batch = 7\n").await;
     assert_eq!(site.outcome(good).await.0, Outcome::Committed);
     let accepted = device.stop();
-    tokio::time::sleep(Duration::from_secs(12)).await;
     let quiet = site.push_document(&shut).await;
     let (outcome, _, detail) = site.outcome(quiet).await;
-    assert_eq!(outcome, Outcome::Committed, "{detail}");
+    assert_eq!(outcome, Outcome::Reverted, "{detail}");
     site.assert_all_arrived(accepted);
 }

@@ -26,6 +26,8 @@ other keys. The result is signed and rolled out as by \"tidegate config push\", 
   tidegate config set mqtt.listen=0.0.0.0:1883 identity.mode=required --group plant-7
   tidegate config set modbus.freezer.interval=5s --gateway press-7   a key of one [[modbus]]
   tidegate config unset log.level modbus.freezer --gateway press-7   the layers below apply again
+  tidegate config set document.remove=alert.siren --gateway press-7  a table of a layer below, or a local one
+  tidegate config set identity.mode=required document.lock_out=old-meter --gateway press-7
   tidegate config edit --all                                         opens $VISUAL or $EDITOR
 
 A value is TOML, but a string needs no quotes. The layer must have your signature, or that of a key in --trust, so that
@@ -135,6 +137,8 @@ impl<'a> LayerChange<'a> {
         let mut text = LayerText::parse(&current).map_err(CliError::usage)?;
         // The push fills these in anew.
         text.remove_header_keys(&["version", "group", "gateways", "needs"]);
+        // The consent was for the earlier change.
+        text.remove_header_keys(&["lock_out"]);
         if args.options.expires.is_some() {
             text.remove_header_keys(&["expires"]);
         }

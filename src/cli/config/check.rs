@@ -14,7 +14,7 @@ use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 pub(super) const AFTER: &str = "\
 A document is the part of a gateway's configuration (edge.toml) that can be pushed: everything except the gateway's
 identity ([gateway]), what documents may do ([downlink]), its tenant and the log format. A key in the document replaces the
-local value; each array of tables, such as [[lane]], is replaced as a whole. Settings that need a restart, such as
+local value; tables such as [[alert]] merge by name, except for [[lane]]. Settings that need a restart, such as
 [commands] and [tls], must match the local configuration. Other files, and other addresses for a local token or
 password, need downlink.allowed_files or downlink.allowed_servers on the gateway.
 
@@ -56,6 +56,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let local_file = args.config.as_deref();
     let env = service_env(local_file);
     let overlaid = validate(&name, &text, local_file, &env)?;
+    overlaid.check_in_effect().map_err(|errors| invalid_document(&name, &errors))?;
     check_no_restart(local_file, &env, &name, &overlaid)?;
     #[cfg(feature = "cloud")]
     check_policies(args, &name, &overlaid)?;

@@ -15,6 +15,8 @@ pub(super) struct Difference {
     pub text: String,
     /// Whether a key, a table or an item of a list goes away.
     pub has_removals: bool,
+    /// An item of `document.remove` that is known to match no table.
+    pub useless_removal: Option<String>,
 }
 
 impl Difference {
@@ -71,7 +73,7 @@ fn values(settings: &Table) -> BTreeMap<String, SettingValue> {
                 }
             }
             Value::Table(_) => values.extend(values_of_table(section, value)),
-            // An empty array has an effect: it replaces the tables of the local configuration.
+            // `lane = []` has an effect: it replaces the lanes of the local configuration.
             _ => {
                 values.insert(section.clone(), SettingValue::new(section, value));
             }

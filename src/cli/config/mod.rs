@@ -9,6 +9,7 @@ mod history;
 mod layer_text;
 mod preview;
 mod push;
+mod replaced_tables;
 mod rollback;
 mod savings;
 mod show;

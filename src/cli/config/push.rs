@@ -36,6 +36,9 @@ A gateway runs up to three kinds of layers, each from its own push: the fleet's 
 order of their names) and its own (--gateway). A later layer replaces single keys of an earlier one. \"${NAME}\" in a
 string is the gateway's label NAME; list its allowed values in [document.variables].
 
+Tables such as [[alert]] add up across the layers and the local file. An equal name replaces the whole table, and
+remove = [\"alert.siren\"] in [document] removes one. [[lane]] is replaced as a whole.
+
 A push replaces its whole layer; \"tidegate config set\" changes single keys. It shows the difference first, and asks
 before it removes anything. Without a terminal, it then needs --yes. --dry-run stops after the difference. If
 [[summary]] tables change, it also estimates from stored events what they would save per month.
@@ -180,6 +183,11 @@ impl<'o> Push<'o> {
             }
         };
         print_error(if difference.text.is_empty() { "no gateway's settings change\n" } else { &difference.text });
+        if let Some(item) = &difference.useless_removal {
+            return Err(CliError::usage(format!(
+                "document.remove: these gateways have no table {item}; `tidegate config show` lists their tables"
+            )));
+        }
         if self.options.yes || self.options.dry_run { Ok(()) } else { confirm_removals(&difference) }
     }
 

@@ -40,10 +40,10 @@ pub struct Args {
 
 /// One key of a gateway's configuration. The gateway sends the three fields as an array, in this order.
 #[derive(Serialize, Deserialize)]
-struct Setting {
-    key: String,
-    value: String,
-    source: String,
+pub(super) struct Setting {
+    pub key: String,
+    pub value: String,
+    pub source: String,
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {

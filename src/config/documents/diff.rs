@@ -42,6 +42,14 @@ pub fn configurations(old: &EdgeConfig, new: &EdgeConfig) -> Vec<Change> {
     compare(&entries(old), &entries(new), NOT_SET)
 }
 
+/// Returns the differences outside the arrays of tables.
+pub(super) fn sections(old: &EdgeConfig, new: &EdgeConfig) -> Vec<Change> {
+    let keys = |config: &EdgeConfig| -> Vec<Entry> {
+        entries(config).into_iter().filter(|entry| matches!(entry.kind, EntryKind::SectionKey)).collect()
+    };
+    compare(&keys(old), &keys(new), NOT_SET)
+}
+
 /// Returns the differences between two pushed documents, including keys that only one of them sets.
 pub fn documents(old: &OverlaidConfig, new: &OverlaidConfig) -> Vec<Change> {
     compare(&document_entries(old), &document_entries(new), NOT_IN_DOCUMENT)
@@ -100,7 +108,7 @@ impl Entry {
         }
     }
 
-    /// Returns the name that [`OverlaidConfig::sets`] has for this entry. A document sets an array as a whole.
+    /// Returns the name that [`OverlaidConfig::sets`] has for this entry. An array has one name for all its keys.
     fn name_in_sets(&self) -> String {
         match self.kind {
             EntryKind::SectionKey => self.name(),
@@ -400,7 +408,8 @@ mod tests {
 
         let header = Header::default();
         let sets = all.iter().map(Entry::name_in_sets).collect();
-        let input = policy_input(&OverlaidConfig { config, header, sets, warnings: Vec::new() });
+        let input =
+            policy_input(&OverlaidConfig { config, header, sets, warnings: Vec::new(), overridden: Vec::new() });
         for section in compared {
             let is_the_gateways_own = ["gateway", "downlink", "models"].contains(&section);
             assert_eq!(input.get(section).is_none(), is_the_gateways_own, "{section}");

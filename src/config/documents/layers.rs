@@ -1,7 +1,7 @@
 //! Merges the documents that a gateway is assigned into one, and fills in their variables. `[pure]`
 //!
-//! Each document is one [`Layer`]. A later layer replaces single keys of an earlier one, and arrays of tables such as
-//! `[[lane]]` as a whole. The merged document is later laid over the local configuration in the same way.
+//! Each document is one [`Layer`]. A later layer replaces single keys of an earlier one, and `tables` merges their
+//! arrays of tables. The merged document is later laid over the local configuration in the same way.
 //!
 //! A *variable* is written `${NAME}` in a string. It stands for the gateway's *label* of that name, a value that an
 //! operator sets in the cloud.
@@ -9,7 +9,7 @@
 //! The cloud chooses a gateway's documents and labels, but cannot change a signed document. The signer therefore limits
 //! both choices in the `[document]` section: see [`Scope`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 
 use super::overlay;
@@ -18,6 +18,9 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::overlay::{Header, PushedDocument, check_alone};
+use super::tables::{TableArray, WrittenTable};
+use crate::edge::mapping::presets;
+use crate::edge::{EdgeConfig, Series};
 pub use crate::shared::labels::Labels;
 use crate::syntax::names::gateway_name;
 use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
@@ -222,6 +225,10 @@ impl LayerDocument {
         for needed in &header.needs {
             needs.push(Layer::parse(needed).map_err(|e| error("document.needs", e.to_string()))?);
         }
+        if !header.remove.is_empty() {
+            let section = Table::from_iter([("remove".to_owned(), Value::from(header.remove.clone()))]);
+            settings.insert(Header::NAME.to_owned(), section.into());
+        }
         let scope = Scope { layer, gateways: header.gateways.clone(), needs, variables };
         Ok(Self { header, scope, text: text.to_owned(), settings })
     }
@@ -255,12 +262,32 @@ impl LayerDocument {
 
     /// Returns whether `other` differs at most in its version, its comments and its layout.
     pub fn is_equivalent(&self, other: &Self) -> bool {
-        self.scope == other.scope && self.settings == other.settings && self.header.expires == other.header.expires
+        self.scope == other.scope
+            && self.settings == other.settings
+            && self.header.expires == other.header.expires
+            && self.header.lock_out == other.header.lock_out
     }
 
-    /// Returns everything but `[document]`.
+    /// Returns the sections. Of `[document]`, only `remove` is a setting.
     pub fn settings(&self) -> &Table {
         &self.settings
+    }
+
+    /// Returns the tables of all arrays, each with its section.
+    pub fn tables(&self) -> impl Iterator<Item = (&str, &Value)> {
+        self.settings
+            .keys()
+            .flat_map(|section| self.tables_of(section).iter().map(move |table| (section.as_str(), table)))
+    }
+
+    fn tables_of(&self, section: &str) -> &[Value] {
+        self.settings.get(section).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Returns whether this document replaces or removes a `table` of a lower layer.
+    pub fn displaces(&self, section: &str, table: &Value) -> bool {
+        let Some(array) = TableArray::of(section) else { return self.settings.contains_key(section) };
+        array.is_removed(table, &self.header.remove) || array.is_replaced(table, self.tables_of(section))
     }
 
     /// Returns each setting as a key, such as `log.level` or `bridge[1].url`, and its value in TOML.
@@ -292,22 +319,41 @@ impl LayerDocument {
     ///
     /// A result of [`merge`] names those layers in its first lines. Any other document is the source of all its keys.
     pub fn source_of(&self, key: &str) -> Option<String> {
-        // A key has the form `log.level`, `lane alarms.types` or `bridge[1].url`.
-        let section = key.split(['.', ' ', '[']).next().unwrap_or_default();
-        // A single table has one source per key. An array of tables has one source as a whole.
-        let mut marked_key = section;
-        if let Value::Table(table) = self.settings.get(section)? {
-            let (_, name) = key.split_once('.')?;
-            if !table.contains_key(name) {
-                return None;
-            }
-            marked_key = key;
+        // A key has the form `log.level` or `bridge[1].url`. A table of an array has one source for all its keys.
+        let (table, name) = key.split_once('.')?;
+        let is_in_array = table.ends_with(']');
+        if !is_in_array && self.settings.get(table)?.get(name).is_none() {
+            return None;
         }
+        let marked_key = if is_in_array { table } else { key };
         let mut marks = self.text.lines().map_while(|line| line.strip_prefix(SOURCE_MARK)?.split_once(": "));
         match marks.find(|(marked, _)| *marked == marked_key) {
             Some((_, label)) => Some(label.to_owned()),
             None => Some(self.label()),
         }
+    }
+
+    /// Like [`Self::source_of`], for a key that `diff::values` lists for `running`, such as `alert siren.above`.
+    pub fn source_in(&self, running: &EdgeConfig, key: &str) -> Option<String> {
+        let Some((section, rest)) = key.split_once(' ') else { return self.source_of(key) };
+        let (label, name) = rest.rsplit_once('.')?;
+        let Some(array) = TableArray::of(section) else {
+            return self.source_of(&format!("{section}[1].{name}")).filter(|_| self.settings.contains_key(section));
+        };
+        // Tables with the same selector are numbered: `temp`, `temp #2`.
+        let numbered = label.rsplit_once(" #").and_then(|(selector, n)| Some((selector, n.parse::<usize>().ok()?)));
+        let (selector, number) = numbered.unwrap_or((label, 1));
+        let tables = self.tables_of(section);
+        let has_selector = |index: &usize| match tables[*index].text("preset") {
+            Some(preset) => presets::has_topic(preset, tables[*index].text("base_topic"), selector),
+            None => array.selector(&tables[*index]) == selector,
+        };
+        let pushed: Vec<usize> = (0..tables.len()).filter(has_selector).collect();
+        // Only local `[[series]]` tables come before the pushed ones.
+        let all_series = running.series.iter().filter(|table| section == Series::NAME && table.series == selector);
+        let local_before = all_series.count().saturating_sub(pushed.len());
+        let index = pushed.get(number.checked_sub(local_before + 1)?)?;
+        self.source_of(&format!("{section}[{}].{name}", index + 1))
     }
 }
 
@@ -370,9 +416,7 @@ pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Re
     if layers.len() > LAYERS_MAX || !layers.is_sorted_by(|a, b| a < b) {
         return Err(MergeError::Layers);
     }
-    let mut merged = Table::new();
-    // The layer that has set each key last.
-    let mut sources = BTreeMap::new();
+    let mut merged = MergedLayers::default();
     for document in documents {
         let out_of_scope = |cause| MergeError::Scope { document: document.label(), cause };
         document.scope.check(gateway, &layers, labels).map_err(out_of_scope)?;
@@ -380,43 +424,102 @@ pub fn merge(documents: &[&LayerDocument], gateway: &str, labels: &Labels) -> Re
             // There is nothing to merge or fill in. With the original text, errors name the operator's own lines.
             return Ok(document.text.clone());
         }
-        for (section, value) in &document.settings {
+        merged.remove_tables(&document.header.remove);
+        for (section, value) in document.settings.iter().filter(|(section, _)| *section != Header::NAME) {
             let mut filled = value.clone();
             substitute(&mut filled, labels).map_err(out_of_scope)?;
-            for key in merge_section(&mut merged, section, filled) {
-                sources.insert(key, document.label());
-            }
+            merged.add_section(section, filled, &document.label());
         }
     }
-    let mut text = String::new();
-    for (key, label) in sources {
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "{SOURCE_MARK}{}: {label}", key.escape_default());
-    }
-    let version = documents.iter().filter_map(|document| document.header.version).max().unwrap_or(1);
-    Ok(format!("{text}{merged}\n[{}]\nversion = {version}\n", Header::NAME))
+    let newest = documents.iter().map(|document| &document.header).max_by_key(|header| header.version);
+    Ok(merged.into_text(newest.unwrap_or(&Header::default())))
 }
 
-/// Lays `value` over the `section` of `merged`. Returns the keys that it has set.
-fn merge_section(merged: &mut Table, section: &str, value: Value) -> Vec<String> {
-    match (merged.entry(section).or_insert_with(|| Table::new().into()), value) {
-        // A single table is merged key by key.
-        (Value::Table(below), Value::Table(above)) => {
-            let mut keys = Vec::new();
-            for key in above.keys() {
-                if let Some(alternative) = overlay::alternative_to(section, key) {
-                    below.remove(alternative);
+/// The result of the layers so far.
+#[derive(Default)]
+struct MergedLayers {
+    sections: Table,
+    /// The layer that has set each key of `sections` last.
+    sources: BTreeMap<String, String>,
+    arrays: BTreeMap<String, Vec<LayerTable>>,
+    /// The items of each `document.remove`, which apply to the local file too.
+    remove: BTreeSet<String>,
+}
+
+/// A table of an array, and the layer that it is from.
+struct LayerTable {
+    table: Value,
+    source: String,
+}
+
+impl WrittenTable for LayerTable {
+    fn text(&self, key: &str) -> Option<&str> {
+        self.table.text(key)
+    }
+}
+
+impl MergedLayers {
+    fn remove_tables(&mut self, remove: &[String]) {
+        self.remove.extend(remove.iter().cloned());
+        self.arrays.retain(|section, tables| {
+            let Some(array) = TableArray::of(section) else { return true };
+            tables.retain(|table| !array.is_removed(table, remove));
+            !tables.is_empty()
+        });
+    }
+
+    fn add_section(&mut self, section: &str, value: Value, source: &str) {
+        match value {
+            Value::Array(tables) => {
+                let mut tables: Vec<_> =
+                    tables.into_iter().map(|table| LayerTable { table, source: source.to_owned() }).collect();
+                if let (Some(array), Some(lower)) = (TableArray::of(section), self.arrays.remove(section)) {
+                    tables = array.merge(lower, tables);
                 }
-                keys.push(format!("{section}.{key}"));
+                self.arrays.insert(section.to_owned(), tables);
             }
-            below.extend(above);
-            keys
+            Value::Table(higher) => {
+                let lower = self.sections.get_mut(section);
+                let mut table = lower.and_then(Value::as_table_mut).map(std::mem::take).unwrap_or_default();
+                for key in higher.keys() {
+                    if let Some(alternative) = overlay::alternative_to(section, key) {
+                        table.remove(alternative);
+                    }
+                    self.sources.insert(format!("{section}.{key}"), source.to_owned());
+                }
+                table.extend(higher);
+                self.sections.insert(section.to_owned(), table.into());
+            }
+            // The check of the result reports it.
+            invalid => {
+                self.sections.insert(section.to_owned(), invalid);
+            }
         }
-        // An array of tables is replaced as a whole, and counts as one key.
-        (below, above) => {
-            *below = above;
-            vec![section.to_owned()]
+    }
+
+    /// Only the `newest` layer may lock devices out, so that one consent does not cover all later changes.
+    fn into_text(self, newest: &Header) -> String {
+        let Self { mut sections, mut sources, arrays, remove } = self;
+        for (section, tables) in arrays {
+            let mut values = Vec::new();
+            for LayerTable { table, source } in tables {
+                values.push(table);
+                sources.insert(format!("{section}[{}]", values.len()), source);
+            }
+            sections.insert(section, Value::Array(values));
         }
+        // Writing to a string cannot fail.
+        let mut text = String::new();
+        for (key, label) in sources {
+            let _ = writeln!(text, "{SOURCE_MARK}{}: {label}", key.escape_default());
+        }
+        let _ = writeln!(text, "{sections}\n[{}]\nversion = {}", Header::NAME, newest.version.unwrap_or(1));
+        for (key, items) in [("remove", Vec::from_iter(remove)), ("lock_out", newest.lock_out.clone())] {
+            if !items.is_empty() {
+                let _ = writeln!(text, "{key} = {}", Value::from(items));
+            }
+        }
+        text
     }
 }
 
@@ -486,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn later_layers_replace_keys_and_whole_arrays() {
+    fn later_layers_replace_keys_and_all_lanes() {
         let all = merged(&[FLEET, GROUP, GATEWAY], "press-7", &[]).unwrap();
         let line = |(key, value): (String, SettingValue)| format!("{key} = {value} ({})", all.source_of(&key).unwrap());
         assert_eq!(

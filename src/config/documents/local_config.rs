@@ -67,7 +67,7 @@ impl LocalConfig {
         let root = self.source.document.parse().unwrap_or_default();
         let is_in_file = root.get(section).is_some_and(|value| match value.get_ref().as_table() {
             Some(table) => table.contains_key(name),
-            // An array of tables comes from the file as a whole.
+            // No variable sets a key in an array of tables.
             None => true,
         });
         let is_joined_name = key == "gateway.id" && self.source.joined().is_some();

@@ -2,6 +2,7 @@
 //!
 //! `layers` merges a gateway's documents into one. `overlay` lays that one over the `local_config`, within the limits
 //! of `confinement`. `diff` shows how two results differ, and `changes` decides whether the difference needs a restart.
+//! Both merges leave arrays to `tables`.
 
 pub(crate) mod changes;
 mod confinement;
@@ -9,3 +10,4 @@ pub mod diff;
 pub mod layers;
 pub(crate) mod local_config;
 pub mod overlay;
+pub mod tables;

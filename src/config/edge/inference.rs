@@ -65,8 +65,10 @@ pub(crate) fn check(all: &[Inference], reader: &mut ConfigReader<'_>) {
             reader.error(KeyPath::in_table::<Inference>(index, "model"), text);
         }
         if let Some(earlier) = all[..index].iter().find(|earlier| matches(&earlier.device, &inference.device)) {
-            let text =
-                format!("can never match: the model {:?} takes all of its devices; move this table up", earlier.model);
+            let text = format!(
+                "can never match: the model {:?} takes all of its devices; move this table up, or remove it",
+                earlier.model
+            );
             reader.error(KeyPath::in_table::<Inference>(index, "device"), text);
         }
     }

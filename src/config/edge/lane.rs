@@ -137,7 +137,7 @@ pub(super) fn check(lanes: &[Lane], mappings: &[Mapping], reader: &mut ConfigRea
         }
         if lane.priority == 1 && lane.linger.is_some_and(|linger| !linger.is_zero()) {
             let text = "has no effect, because a lane with priority 1 never waits; remove it or change the priority";
-            reader.warn(KeyPath::in_table::<Lane>(index, "linger"), text);
+            reader.report_no_effect(KeyPath::in_table::<Lane>(index, "linger"), text);
         }
     }
     if covering_lane(lanes, "*").is_none() {

@@ -91,6 +91,15 @@ impl Listener {
     }
 }
 
+impl EdgeConfig {
+    /// Returns the protocol of the listener that accepts connections to `address`.
+    pub fn protocol_at(&self, address: SocketAddr) -> Option<Protocol> {
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let accepts = |listener: &Listener| listener.includes(&Listener { address, ..*listener });
+        self.listeners().into_iter().find(accepts).map(|listener| listener.protocol)
+    }
+}
+
 /// Returns the listeners that the keys name, in file order.
 pub(super) fn listeners(config: &EdgeConfig) -> Vec<Listener> {
     let EdgeConfig { http, mqtt, .. } = config;

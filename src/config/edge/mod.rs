@@ -109,6 +109,8 @@ pub struct EdgeConfig {
     pub joined: Option<Joined>,
     /// The loopback addresses of the local configuration that stay open beside those of a pushed document.
     pub kept_listeners: Vec<Listener>,
+    /// The `document.lock_out` of a pushed document, for its trial.
+    pub lock_out: Vec<String>,
 }
 
 impl Default for EdgeConfig {
@@ -137,6 +139,7 @@ impl Default for EdgeConfig {
             log: Log::default(),
             joined: None,
             kept_listeners: Vec::new(),
+            lock_out: Vec::new(),
         }
     }
 }
@@ -168,6 +171,7 @@ impl EdgeConfig {
             log: reader.section(),
             joined: joined.cloned(),
             kept_listeners: Vec::new(),
+            lock_out: Vec::new(),
         }
     }
 
@@ -271,7 +275,7 @@ impl EdgeConfig {
 
 /// Returns whether a gateway's local configuration might resolve a `problem` of a document.
 ///
-/// A document replaces arrays of tables as a whole, so their errors do not depend on the local file. The exception is
+/// A table of an array takes no key from the local file, which therefore cannot resolve its errors. The exception is
 /// the lane that a mapping names: a document without lanes uses the local ones.
 fn depends_on_local_configuration(reader: &ConfigReader<'_>, problem: &Problem) -> bool {
     match problem.key.split_once('.') {

@@ -583,7 +583,7 @@ pub(crate) fn check(devices: &[Modbus], reader: &mut ConfigReader<'_>) {
             );
         }
         if !device.on_change && device.values.iter().any(|value| value.deadband.is_some()) {
-            reader.warn(key("values"), "has a deadband, which has no effect; set on_change = true");
+            reader.report_no_effect(key("values"), "has a deadband, which has no effect; set on_change = true");
         }
         if device.unit == 0 && !matches!(device.url, Endpoint::Tcp(_)) {
             reader.error(key("unit"), "is 0, the broadcast address of RTU, which no device answers; write 1 to 247");
@@ -591,7 +591,7 @@ pub(crate) fn check(devices: &[Modbus], reader: &mut ConfigReader<'_>) {
         let has_conflicting_serial = |other: &&Modbus| other.url == device.url && other.serial != device.serial;
         if !matches!(device.url, Endpoint::Serial(_)) {
             if reader.is_set(key("serial")) {
-                reader.warn(key("serial"), "has no effect without a serial port; remove it");
+                reader.report_no_effect(key("serial"), "has no effect without a serial port; remove it");
             }
         } else if let Some(Modbus { name, .. }) = devices[..index].iter().find(has_conflicting_serial) {
             reader.error(key("url"), format!("is also the port of {name:?}; give both the same value for serial"));

@@ -108,6 +108,10 @@ impl Document {
         }
     }
 
+    pub(crate) fn pushed_name(&self) -> Option<&str> {
+        self.pushed.as_ref()?.name.as_deref()
+    }
+
     /// Returns whether a byte offset is in the pushed document.
     pub(crate) fn is_pushed(&self, offset: usize) -> bool {
         offset >= self.pushed_start()

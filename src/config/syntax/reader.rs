@@ -144,10 +144,9 @@ impl<'d> ConfigReader<'d> {
         Self { files, ..self }
     }
 
-    /// Replaces the reader's errors and warnings with those from an earlier validation step. Later problems are added
-    /// to them, so that all are reported together.
-    pub(crate) fn with_problems(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
-        Self { problems, warnings, ..self }
+    /// Starts with the errors of an earlier validation step, so that all are reported together.
+    pub(crate) fn with_problems(self, problems: Vec<Problem>) -> Self {
+        Self { problems, ..self }
     }
 
     pub(crate) fn with_fallbacks(self, fallbacks: Fallbacks) -> Self {
@@ -280,6 +279,15 @@ impl<'d> ConfigReader<'d> {
     pub fn warn(&mut self, path: KeyPath, text: impl Into<String>) {
         let location = self.location_of(path);
         self.warnings.push(Warning(Problem { location, key: path.to_string(), text: text.into() }));
+    }
+
+    /// Reports a key that its own table makes useless. A pushed one is an error, and a local one prevents no start.
+    pub(crate) fn report_no_effect(&mut self, path: KeyPath, text: &str) {
+        if self.document.pushed_name().is_some_and(|name| self.location_of(path).is_in(name)) {
+            self.error(path, text);
+        } else {
+            self.warn(path, text);
+        }
     }
 
     /// Reports the section `name` with `text`, if the file has it. This is for a section that has moved.

@@ -29,7 +29,8 @@ fn pushed_profile_sets_only_the_keys_that_nobody_has_set() {
 fn lane_lingers_by_its_own_key_or_the_uplinks_but_never_with_priority_1() {
     let lanes = "[[lane]]\nname = \"a\"\ntypes = [\"a\"]\npriority = 1\nlinger = \"5s\"\n\
                  [[lane]]\nname = \"b\"\ntypes = [\"b\"]\nlinger = \"0s\"\n[[lane]]\nname = \"c\"\n";
-    let (config, warnings) = overlaid("[uplink]\nprofile = \"metered\"\n", lanes, Env::empty());
+    let (config, warnings) = overlaid(lanes, "[uplink]\nprofile = \"metered\"\n", Env::empty());
+    assert!(overlay::check_alone(PushedDocument { name: "pushed", text: lanes }).is_err());
     let lingers: Vec<u64> = config.lanes.iter().map(|lane| config.uplink.linger_of(lane).as_secs()).collect();
     assert_eq!(lingers, [0, 0, 60]);
     assert!(warnings.len() == 1 && warnings[0].contains("lane.linger: has no effect"), "{warnings:?}");

@@ -40,9 +40,10 @@ mod revocation;
 pub mod secrets;
 pub mod subject_warnings;
 mod user_name;
+mod working_devices;
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -60,10 +61,13 @@ use tidegate_common::observe::limit::Limit;
 use tidegate_common::security::login_throttle;
 use tidegate_mqtt::broker;
 use tidegate_mqtt::permissions::Permissions;
+pub use working_devices::{AcceptedAction, Lockouts};
 
 #[derive(Clone, Copy)]
 pub struct PresentedCredentials<'a> {
     pub peer: IpAddr,
+    /// The gateway's end of the connection.
+    pub local_address: Option<SocketAddr>,
     /// The DER-encoded leaf of a client certificate that TLS has verified.
     pub certificate: Option<&'a [u8]>,
     /// The user name. It must be the device's name for a password login, and can be any value for a token login.
@@ -204,6 +208,9 @@ pub struct Identity(Arc<Inner>);
 struct Inner {
     name: Arc<str>,
     peer: IpAddr,
+    local_address: Option<SocketAddr>,
+    /// The kind of credential, such as "token".
+    credential: &'static str,
     /// The text by which an anonymous client counts as a sender.
     address: OnceLock<String>,
     permissions: Arc<Permissions>,
@@ -226,6 +233,11 @@ impl Identity {
     /// Returns the device's name, which is empty for an anonymous client in open mode.
     pub fn name(&self) -> &str {
         &self.0.name
+    }
+
+    /// Returns the device's name, or `other` for a client that has none.
+    pub fn name_or<'a>(&'a self, other: &'a str) -> &'a str {
+        if self.0.name.is_empty() { other } else { self.name() }
     }
 
     /// Returns `true` if the client presented no valid credential. The local token counts as a credential, although it

@@ -80,6 +80,20 @@ pub(super) fn read(config: &Identity, file_guard: &DevicesFileGuard) -> Result<A
     Ok(AuthSnapshot { directory, keys, policy: Arc::new(IdentityPolicy::new(config)) })
 }
 
+/// Returns the devices and the policy that `config` would give, without the JWT keys. Changes nothing.
+pub(super) fn preview(
+    running: &AuthSnapshot,
+    config: &Identity,
+    file_guard: &DevicesFileGuard,
+) -> Result<AuthSnapshot, IdentityError> {
+    let mut directory = running.directory.clone();
+    if config.devices_file != running.policy.config.devices_file {
+        let loaded = config.devices_file.as_deref().map(|path| DevicesFileGuard::default().load(path)).transpose()?;
+        directory = Directory::default().next(file_guard.lists.merge(loaded).unwrap_or_default()).0;
+    }
+    Ok(AuthSnapshot { directory, keys: None, policy: Arc::new(IdentityPolicy::new(config)) })
+}
+
 fn read_keys(config: &Identity) -> Result<Option<Keys>, KeyError> {
     config.jwt_key_file.as_deref().map(|path| Keys::load(path, config)).transpose()
 }
@@ -114,6 +128,9 @@ impl Authenticator {
         let devices_changed = devices && self.load_devices(&state, &mut files.devices);
         let keys_changed = keys && self.load_keys(&state, &mut files.keys);
         self.0.revoke_stale(ChangedFiles { devices: devices_changed, keys: keys_changed });
+        if let Some(working_devices) = &self.0.working_devices {
+            working_devices.save_if_due();
+        }
     }
 
     /// Reloads the devices file. Returns `true` if a new version took effect.

@@ -59,8 +59,8 @@ fn default_push_to_two_gateways_soaks_only_twice() {
     }
     site.server.wait_until("/v1/rollouts/two", |rollout| rollout["stage"] == "completed");
 
-    // The tables of a gateway's own layer would replace those of the fleet.
-    let own_layer = site.file("own.toml", "[[mapping]]\ntopic = \"b/#\"\n");
+    // A gateway's own layer would remove a table of the fleet.
+    let own_layer = site.file("own.toml", "[[mapping]]\ntopic = \"b/#\"\n[document]\nremove = \"mapping.a/#\"\n");
     site.fails(&format!("config push {own_layer} --gateway gw-0"), 64, "- mapping.a/#.topic = \"a/#\"  (removed)");
     let difference = "fleet layer: changed for 2 gateways\n  + log.level = \"warn\"\nstored";
     site.fails("config set log.level=warn --all", 0, difference);

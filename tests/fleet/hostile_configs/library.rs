@@ -379,7 +379,8 @@ fn doors() -> Vec<Entry> {
         document(
             "refuses-every-device",
             |p| format!("[identity]\nmode = \"required\"\ndevices_file = {:?}\n", p.file("nobody.toml")),
-            SHUT,
+            // A kill may also come before the working devices are saved.
+            Becomes::Tried(&["not-applied", "unhealthy", "committed"]),
         ),
         document(
             "refuses-every-topic",

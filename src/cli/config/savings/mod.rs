@@ -38,7 +38,14 @@ pub(super) fn describe(
     let mut assigned = |gateway| -> Result<Layers, CliError> {
         layers_of(gateway).into_iter().map(|(layer, sha256)| Ok((layer, documents.get(sha256)?.clone()))).collect()
     };
-    let tables = |layers: &Layers| layers.values().rev().find_map(|layer| layer.settings().get("summary").cloned());
+    let tables = |layers: &Layers| {
+        let mut tables: Vec<toml::Value> = Vec::new();
+        for layer in layers.values() {
+            tables.retain(|table| !layer.displaces("summary", table));
+            tables.extend(layer.tables().filter(|(section, _)| *section == "summary").map(|(_, table)| table.clone()));
+        }
+        tables
+    };
     let mut changed = Vec::new();
     for gateway in gateways {
         let mut layers = assigned(gateway)?;

@@ -210,7 +210,7 @@ mod tests {
         assert_eq!(
             policy_input(&document),
             serde_json::json!({
-                "document": { "version": 3, "needs": [], "gateways": [] },
+                "document": { "version": 3, "needs": [], "gateways": [], "remove": [], "lock_out": [] },
                 "http": { "max_body": 8_388_608, "body_timeout": 90.0 },
                 "uplink": { "pulsar": ["pulsar://a:6650"], "token": "(secret)" },
                 "mqtt": { "max_connections": 7 },

@@ -1,7 +1,7 @@
 //! Overlays a pushed document on the local configuration and restricts which keys it may set. `[pure]`
 //!
-//! Each key in the document replaces the local value. Each array of tables, such as `[[lane]]`, is
-//! replaced as a whole. All other keys keep the values from the local file and environment.
+//! Each key in the document replaces the local value, and `tables` merges the arrays of tables. All other keys keep the
+//! values from the local file and environment.
 //!
 //! A document must never cut the gateway off from further configuration. A [`Rule`] per section therefore protects the
 //! gateway's identity, trusted keys and data directory, and an uplink without addresses is rejected. `confinement`
@@ -10,20 +10,21 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::confinement;
+use super::{confinement, diff};
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::{DeArray, DeTable, DeValue};
 
 use super::confinement::Violation;
 use super::layers::{LAYERS_MAX, VARIABLES};
+use super::tables::TableArray;
 use crate::edge::{EdgeConfig, IdentityMode, listeners};
 use crate::load::EdgeSource;
 use crate::syntax::document::Document;
 use crate::syntax::env::Env;
-use crate::syntax::problem::{ConfigErrors, Problem, Warning};
-use crate::syntax::reader::{ConfigReader, FileChecks, OtherMode, UNLESS_RESOLVED, bare};
+use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
+use crate::syntax::reader::{ConfigReader, FileChecks, KeyPath, OtherMode, UNLESS_RESOLVED, bare};
 use crate::syntax::table::{Section, key, section, variable};
-use crate::syntax::value_types::{Count, Instant, List, Optional, Text};
+use crate::syntax::value_types::{Count, Instant, List, OneOrList, Optional, Text};
 use tidegate_common::event::time::Timestamp;
 
 /// Maximum size of a configuration pushed from the cloud. After base64 encoding, it must fit into one 1 MiB Pulsar
@@ -36,6 +37,9 @@ pub const VERSION_MAX: u64 = (1 << 53) - 1;
 
 /// Maximum number of gateways that share one document as their own layer. More belong in a group.
 const GATEWAYS_MAX: usize = 1024;
+
+/// Maximum number of items in `document.remove` and in `document.lock_out`.
+const NAMES_MAX: usize = 1024;
 
 section! {
     /// `[document]`: metadata of a pushed document. `tidegate config sign` appends this section.
@@ -50,6 +54,10 @@ section! {
         gateways: Vec<String> = Vec::new(), key(List(Text(64), GATEWAYS_MAX)).example("[\"press-7\"]");
         /// The layers without which a gateway rejects this document: "fleet" or "group:NAME".
         needs: Vec<String> = Vec::new(), key(List(Text(128), LAYERS_MAX)).example("[\"fleet\"]");
+        /// The tables of lower layers and of the local file that no longer apply: "SECTION.NAME", or "SECTION" for all.
+        remove: Vec<String> = Vec::new(), key(OneOrList(List(Text(1024), NAMES_MAX))).example("[\"alert.siren\"]");
+        /// The working devices that this change may lock out. `*` matches any characters.
+        lock_out: Vec<String> = Vec::new(), key(OneOrList(List(Text(256), NAMES_MAX))).example("[\"old-meter\"]");
     }
 }
 
@@ -111,6 +119,8 @@ pub struct OverlaidConfig {
     pub sets: BTreeSet<String>,
     /// Problems that do not prevent the configuration from being used.
     pub warnings: Vec<Warning>,
+    /// The warnings about pushed keys that have another value in effect.
+    pub(super) overridden: Vec<Problem>,
 }
 
 /// The TOML text of a pushed document and the name used for it in error messages.
@@ -122,6 +132,12 @@ pub struct PushedDocument<'t> {
 }
 
 impl OverlaidConfig {
+    /// Fails if a pushed key is not in effect. A new document must pass this check. A committed one need not, or a
+    /// variable that is set later would take all its other keys away.
+    pub fn check_in_effect(&self) -> Result<(), ConfigErrors> {
+        if self.overridden.is_empty() { Ok(()) } else { Err(ConfigErrors::new(self.overridden.clone())) }
+    }
+
     /// Loads `path` and overlays the pushed `document`. The result is validated like a local file, and the document may
     /// not set local-only keys.
     pub fn load(path: &Path, document: PushedDocument<'_>, env: &Env) -> Result<Self, ConfigErrors> {
@@ -146,7 +162,11 @@ impl Header {
         // Environment variables must not override signed metadata.
         let env = Env::empty();
         let mut reader = ConfigReader::new(&document, &root, &env);
-        let header = reader.section();
+        let header: Self = reader.section();
+        for item in header.remove.iter().filter(|item| TableArray::of_removal(item).is_none()) {
+            let text = format!("{item:?} names no table that can be removed; write one such as \"alert.siren\"");
+            reader.error(KeyPath::of::<Self>("remove"), text);
+        }
         // `root` has only this section, so none can belong in another file.
         let nothing_else = OtherMode { file: "", sections: &[], variables: Vec::new() };
         reader.finish(header, &nothing_else).map(|(header, _)| header)
@@ -177,18 +197,22 @@ pub(crate) fn read(
         return Err(ConfigErrors::in_file(document.name, "", text));
     }
     source.document = source.document.with_overlay(document.name, document.text.to_owned());
-    let MergedTables { root, sets, mut problems, warnings, .. } = merge(&source.document, env)?;
-    let header = Header::of(document.name, document.text).unwrap_or_else(|errors| {
-        problems.extend_from_slice(errors.problems());
-        Header::default()
-    });
+    let (header, problems) = match Header::of(document.name, document.text) {
+        Ok(header) => (header, Vec::new()),
+        Err(errors) => (Header::default(), errors.problems().to_vec()),
+    };
+    let MergedTables { root, sets, problems, .. } = merge(&source.document, &header.remove, problems)?;
 
     // Read the local configuration alone and with the document, to compare the files and servers that they name.
     let local_root = source.document.parse().map_err(ConfigErrors::new)?;
     let mut local_reader = source.reader(&local_root, env);
     let local = EdgeConfig::read_keys(&mut local_reader, source.joined());
-    let mut reader = source.reader(&root, env).with_problems(problems, warnings);
+    let mut reader = source.reader(&root, env).with_problems(problems);
     let mut config = EdgeConfig::read_keys(&mut reader, source.joined());
+    config.lock_out.clone_from(&header.lock_out);
+    let written = EdgeConfig::read_keys(&mut ConfigReader::new(&source.document, &root, &Env::empty()), None);
+    let changes = diff::sections(&written, &config).into_iter().filter(|change| sets.contains(&change.key));
+    let overridden: Vec<Problem> = changes.map(|change| overridden_key(document.name, change, env)).collect();
     let is_opened_by_variable =
         env.get(&variable("identity", "mode")).is_some() && config.identity.mode == Some(IdentityMode::Open);
     let has_pushed_mode = sets.contains("identity.mode") && !is_opened_by_variable;
@@ -206,31 +230,52 @@ pub(crate) fn read(
 
     // After a violation, open no file: the error about a forbidden one would tell the cloud whether it exists.
     let reader = reader.with_file_checks(if has_violations { FileChecks::Remote } else { file_checks });
-    let (config, warnings) = config.validate(reader, env)?;
-    Ok(OverlaidConfig { config, header, sets, warnings })
+    let (config, mut warnings) = config.validate(reader, env)?;
+    warnings.extend(overridden.iter().cloned().map(Warning));
+    Ok(OverlaidConfig { config, header, sets, warnings, overridden })
+}
+
+/// Explains a `change` from the value in the document `name` to the one in effect.
+fn overridden_key(name: &str, change: diff::Change, env: &Env) -> Problem {
+    let variable = change.key.split_once('.').map(|(section, key)| variable(section, key));
+    let text = match variable.filter(|variable| env.get(variable).is_some()) {
+        Some(variable) => format!(
+            "has no effect, because {variable} sets it to {} on this gateway; remove the variable or the key, or set \
+             that value in the gateway's own layer",
+            change.new
+        ),
+        None => "has no effect, because this gateway has got the value by joining; remove the key".to_owned(),
+    };
+    Problem { location: SourceLocation::File(name.to_owned()), key: change.key, text }
 }
 
 /// The TOML of the local file, while the keys of a pushed document are laid over it.
 struct MergedTables<'d> {
     /// The texts of the local file and the pushed document, to find the line of a problem.
     document: &'d Document,
-    env: &'d Env,
     root: DeTable<'d>,
     /// See [`OverlaidConfig::sets`].
     sets: BTreeSet<String>,
     problems: Vec<Problem>,
-    warnings: Vec<Warning>,
 }
 
 /// The name of a section or key, with its position in the text.
 type Name<'d> = Spanned<toml::de::DeString<'d>>;
 
 /// Lays the pushed part of `document` over its local part. Keys that may not be pushed become problems.
-fn merge<'d>(document: &'d Document, env: &'d Env) -> Result<MergedTables<'d>, ConfigErrors> {
-    let root = document.parse().map_err(ConfigErrors::new)?;
+fn merge<'d>(
+    document: &'d Document,
+    remove: &[String],
+    problems: Vec<Problem>,
+) -> Result<MergedTables<'d>, ConfigErrors> {
+    let mut root = document.parse().map_err(ConfigErrors::new)?;
+    for (section, value) in root.iter_mut() {
+        if let (Some(array), DeValue::Array(tables)) = (TableArray::of(section.get_ref()), value.get_mut()) {
+            *tables = tables.iter().filter(|table| !array.is_removed(*table, remove)).cloned().collect();
+        }
+    }
     let pushed = document.parse_pushed().map_err(ConfigErrors::new)?.unwrap_or_default();
-    let mut merged =
-        MergedTables { document, env, root, sets: BTreeSet::new(), problems: Vec::new(), warnings: Vec::new() };
+    let mut merged = MergedTables { document, root, sets: BTreeSet::new(), problems };
     if let Some((name, _)) = merged.root.remove_entry(Header::NAME) {
         merged.reject(&name, Header::NAME.to_owned(), "belongs in a pushed document; remove it from this file");
     }
@@ -265,8 +310,8 @@ impl<'d> MergedTables<'d> {
                 self.add_keys(&section, rule, pushed, &mut table);
                 DeValue::Table(table)
             }
-            // Arrays of tables are replaced as a whole. Unknown sections and wrong types are passed on too, and the
-            // reader reports them with their location.
+            (_, DeValue::Array(pushed)) => DeValue::Array(self.add_tables(&name, pushed)),
+            // Unknown sections and wrong types are passed on, and the reader reports them with their location.
             (_, pushed) => {
                 self.root.remove(section.as_str());
                 self.sets.insert(section);
@@ -274,6 +319,22 @@ impl<'d> MergedTables<'d> {
             }
         };
         self.root.insert(name, Spanned::new(span, merged));
+    }
+
+    /// Takes the local tables of the array `name`, and returns them merged with the `pushed` ones.
+    fn add_tables(&mut self, name: &Name<'d>, pushed: DeArray<'d>) -> DeArray<'d> {
+        let section: &str = name.get_ref();
+        self.sets.insert(section.to_owned());
+        let local = match self.root.remove(section).map(Spanned::into_inner) {
+            Some(DeValue::Array(tables)) => tables.to_vec(),
+            _ => Vec::new(),
+        };
+        let Some(array) = TableArray::of(section) else { return pushed };
+        if pushed.is_empty() {
+            let text = format!("has no effect, because tables add up; write remove = [{section:?}] in [document]");
+            self.reject(name, section.to_owned(), &text);
+        }
+        array.merge(local, pushed.to_vec()).into_iter().collect()
     }
 
     /// Copies the keys of `pushed` that `rule` allows into `table`.
@@ -289,12 +350,6 @@ impl<'d> MergedTables<'d> {
                 let text = "is empty: the gateway could never be reached again; name at least one address";
                 self.reject(&value, shown_key, text);
                 continue;
-            }
-            let variable = variable(section, key);
-            if self.env.get(&variable).is_some() {
-                let text = format!("has no effect here: {variable} is set on this gateway and overrides it");
-                let location = self.document.location(value.span().start);
-                self.warnings.push(Warning(Problem { location, key: shown_key, text }));
             }
             if let Some(alternative) = alternative_to(section, key) {
                 table.remove(alternative);

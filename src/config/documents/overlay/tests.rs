@@ -186,13 +186,43 @@ fn environment_variable_overrides_pushed_document_with_warning() {
     let env = Env::of([("TIDEGATE_UPLINK_BATCH_BYTES", "2MiB"), ("TIDEGATE_DOCUMENT_VERSION", "99")]);
     let overlaid = over_in("[uplink]\nbatch_bytes = \"3MiB\"\n[document]\nversion = 1", &env).unwrap();
     assert_eq!((overlaid.config.uplink.batch_bytes, overlaid.header.version), (2 << 20, Some(1)));
-    let warnings: Vec<String> = overlaid.warnings.iter().map(ToString::to_string).collect();
-    assert!(
-        warnings.iter().any(|w| w
-            == "pushed.toml:2:15: uplink.batch_bytes: has no effect here: TIDEGATE_UPLINK_BATCH_BYTES is set on \
-                this gateway and overrides it"),
-        "{warnings:?}"
-    );
+    let refusal = overlaid.check_in_effect().unwrap_err().messages().remove(0);
+    assert!(refusal.contains("has no effect, because TIDEGATE_UPLINK_BATCH_BYTES sets it to \"2MiB\""), "{refusal}");
+    assert!(overlaid.warnings.iter().any(|warning| warning.to_string() == refusal));
+    assert!(over_in("uplink.batch_bytes = \"2048KiB\"", &env).unwrap().check_in_effect().is_ok());
+}
+
+#[test]
+fn tables_merge_alike_with_a_lower_layer_and_with_the_local_file() {
+    use crate::layers::{self, Labels, LayerDocument};
+
+    let lower = "alert = [{ name = 'a', when = 'silent', topic = 't' }, { name = 'b', when = 'silent' },\n\
+                 { name = 'c', when = 'silent' }]\n\
+                 mapping = [{ topic = 'low/#' }]\nseries = [{ unit = 'low' }]\n\
+                 summary = [{ device = 'pump-1' }, { device = '*' }]\n";
+    let higher = "alert = [{ name = 'a', when = 'alarm' }]\n\
+                  mapping = [{ topic = 'high/#' }]\nseries = [{ unit = 'high' }]\nsummary = [{ device = 'pump-*' }]\n\
+                  [document]\ngroup = 'north'\nremove = 'alert.b'\n";
+    let over = |local: &str, text: &str| {
+        let source = EdgeSource::new(Document::new("edge.toml", local.to_owned()));
+        read(source, PushedDocument { name: "p", text }, &Env::empty(), FileChecks::Remote).map(|read| read.config)
+    };
+    let merged = |texts: [&str; 2]| {
+        let documents = texts.map(|text| LayerDocument::parse("p", text).unwrap());
+        layers::merge(&documents.each_ref(), "press-7", &Labels::new()).unwrap()
+    };
+    let config = over(lower, higher).unwrap();
+    assert_eq!(over("", &merged([lower, higher])).unwrap(), config);
+    assert_eq!(over(lower, &merged(["", higher])).unwrap(), config);
+    assert!(config.alerts.iter().map(|alert| alert.name.as_str()).eq(["a", "c"]));
+    assert_eq!(config.alerts[0].topic, None);
+    assert!(config.mappings.iter().map(|mapping| mapping.topic.as_str()).eq(["high/#", "low/#"]));
+    assert!(config.series.iter().filter_map(|table| table.unit.as_deref()).eq(["low", "high"]));
+    assert!(config.summaries.iter().map(|table| table.device.as_str()).eq(["pump-*", "*"]));
+    assert!(over(lower, "document.remove = 'alert'").unwrap().alerts.is_empty());
+    for useless in ["alert = []", "document.remove = 'alerts.a'", "document.remove = 'lane.a'"] {
+        assert!(over(lower, useless).is_err(), "{useless}");
+    }
 }
 
 /// Paths in a document refer to the gateway's file system, so only the gateway checks them.

@@ -22,6 +22,7 @@ use super::quota_table::QuotaTable;
 use super::reload::{self, IdentityError};
 use super::secrets::{self, NoRandomness};
 use super::user_name::EMBEDDED_BYTES_MIN;
+use super::working_devices::WorkingDevices;
 use super::{ClientLabel, ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials, certificate};
 use tidegate_commands::Topics;
 use tidegate_common::observe::limit::Limit;
@@ -75,6 +76,7 @@ pub(super) struct AuthenticatorInner {
     /// Notified when new identity files or a new policy take effect.
     pub(super) changes: watch::Sender<()>,
     pub(super) audit: AuditLog,
+    pub(super) working_devices: Option<WorkingDevices>,
 }
 
 /// A snapshot of the devices file, the JWT keys and the `[identity]` policy.
@@ -200,6 +202,7 @@ impl Authenticator {
         audit: AuditLog,
     ) -> Result<Self, NoRandomness> {
         let topics = Arc::new(Topics::new(config));
+        let working_devices = WorkingDevices::open(config);
         let config = &config.identity;
         let logins = LoginGuard::new(config, counters.passwords_hashed.clone())?;
         Ok(Self(Arc::new(AuthenticatorInner {
@@ -219,6 +222,7 @@ impl Authenticator {
             token_identities: Mutex::default(),
             changes: watch::Sender::default(),
             audit,
+            working_devices,
         })))
     }
 
@@ -283,7 +287,6 @@ impl Authenticator {
                 Ok(who) => who,
                 Err(no) => break (state, Err(no)),
             };
-            let credential = who.credential();
             let identity = self.identity(&state, who, &presented);
             // If the files changed meanwhile, check again. After `ROUNDS_MAX` attempts, revoke the identity so that the
             // client reconnects.
@@ -292,13 +295,13 @@ impl Authenticator {
                 if !is_current && !identity.name().is_empty() {
                     identity.0.revocation.revoke();
                 }
-                break (state, Ok((credential, identity)));
+                break (state, Ok(identity));
             }
             rounds += 1;
         };
         match result {
-            Ok((credential, identity)) => {
-                self.0.counters.admitted(credential);
+            Ok(identity) => {
+                self.0.counters.admitted(identity.0.credential);
                 Ok(identity)
             }
             Err(LoginDenied { denied, device }) => {
@@ -492,6 +495,8 @@ impl Authenticator {
         let mut inner = Inner {
             name: Arc::from(""),
             peer: presented.peer,
+            local_address: presented.local_address,
+            credential: who.credential(),
             address: std::sync::OnceLock::new(),
             permissions: open_rights(),
             topics: shared.topics.clone(),

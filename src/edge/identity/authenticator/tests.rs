@@ -48,7 +48,15 @@ fn gate(devices: Vec<Device>) -> Authenticator {
 
 fn shown<'a>(user: &'a str, password: &'a str) -> PresentedCredentials<'a> {
     let (peer, secret) = ([10, 0, 0, 1].into(), Some(password.as_bytes()));
-    PresentedCredentials { peer, certificate: None, user: Some(user), secret, bearer: None, foreign_page: false }
+    PresentedCredentials {
+        peer,
+        local_address: None,
+        certificate: None,
+        user: Some(user),
+        secret,
+        bearer: None,
+        foreign_page: false,
+    }
 }
 
 /// Replaces the devices file and revokes the devices that changed.

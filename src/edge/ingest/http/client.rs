@@ -21,6 +21,7 @@ pub struct ClientAuth {
     authenticator: Authenticator,
     http: Settings,
     peer: IpAddr,
+    local_address: Option<SocketAddr>,
     is_encrypted: bool,
     certificate: Option<CertificateDer<'static>>,
     /// The last authentication result. The lock is uncontended, because a connection handles one request at a time.
@@ -38,7 +39,20 @@ impl ClientAuth {
     /// Creates the state for a new connection without TLS.
     pub fn new(peer: SocketAddr, authenticator: Authenticator, http: Settings) -> Self {
         let peer = peer.ip().to_canonical();
-        Self { authenticator, http, peer, is_encrypted: false, certificate: None, cached: Mutex::default() }
+        Self {
+            authenticator,
+            http,
+            peer,
+            local_address: None,
+            is_encrypted: false,
+            certificate: None,
+            cached: Mutex::default(),
+        }
+    }
+
+    /// Sets the gateway's end of the connection.
+    pub fn connected_to(self, local_address: Option<SocketAddr>) -> Self {
+        Self { local_address, ..self }
     }
 
     /// Marks the connection as encrypted. `certificate` is the client certificate that TLS has verified.
@@ -137,6 +151,7 @@ impl ClientAuth {
         let credential = Credential::parse(authorization);
         let presented = PresentedCredentials {
             peer: self.peer,
+            local_address: self.local_address,
             certificate: self.certificate.as_deref().filter(|_| authorization.is_none()),
             user: credential.user(),
             secret: credential.secret(),

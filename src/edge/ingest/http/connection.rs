@@ -72,18 +72,23 @@ impl Server {
         tls: Option<ServerTls>,
     ) -> impl Future<Output = ()> + Send + 'static {
         match tls {
-            None => future::Either::Left(self.serve(Stream::Left(stream), self.client(peer), peer)),
+            None => {
+                let client = self.client(&stream, peer);
+                future::Either::Left(self.serve(Stream::Left(stream), client, peer))
+            }
             // Boxed, so that the TLS state does not enlarge the future of a plain connection.
             Some(tls) => future::Either::Right(Box::pin(self.clone().serve_tls(stream, peer, tls))),
         }
     }
 
-    fn client(&self, peer: SocketAddr) -> ClientAuth {
+    fn client(&self, stream: &TcpStream, peer: SocketAddr) -> ClientAuth {
         ClientAuth::new(peer, self.shared.gateway.authenticator.clone(), self.shared.gateway.http.clone())
+            .connected_to(stream.local_addr().ok())
     }
 
     async fn serve_tls(self, stream: TcpStream, peer: SocketAddr, tls: ServerTls) {
         let stopping = self.shared.stopping.child_token();
+        let client = self.client(&stream, peer);
         let accepted = tokio::select! {
             accepted = tls.accept(stream, self.shared.gateway.http.current().header_timeout) => accepted,
             () = stopping.cancelled() => return,
@@ -91,7 +96,7 @@ impl Server {
         match accepted {
             Ok((stream, certificate)) => {
                 let stream = Stream::Right(Box::new(stream));
-                self.serve(stream, self.client(peer).over_tls(certificate), peer).await;
+                self.serve(stream, client.over_tls(certificate), peer).await;
             }
             Err(reason) => {
                 self.shared.counters.tls_failed.inc();

@@ -27,7 +27,7 @@ use tidegate_decode::permits::{DENSE_BYTE_COST, INLINE_COST_MAX};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_decode::request::{self, Context, Decoded, Format, InfluxOptions, Input, ItemPositions};
 use tidegate_decode::url;
-use tidegate_identity::{DeniedAction, Identity};
+use tidegate_identity::{AcceptedAction, DeniedAction, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter, PendingAppend};
 
@@ -171,6 +171,11 @@ pub(super) async fn submit_events(
     events.iter().for_each(|event| activity.record(event.key()));
     let data_bytes: usize = events.iter().map(|e| e.data.len()).sum();
     admit(shared, identity, events.len(), data_bytes)?;
+    for event in &events {
+        let has_subject = event.subject.is_some();
+        let action = AcceptedAction::Post { events: events.len(), data_bytes: data_bytes as u64, has_subject };
+        shared.gateway.authenticator.record_accepted(identity, event.key(), action);
+    }
     if events.len() > 1 {
         let attributes: usize = events.iter().map(|e| record::encoded_len(e) + EVENT_BYTES).sum::<usize>() - data_bytes;
         lease.grow(attributes).map_err(memory_full)?;

@@ -22,7 +22,7 @@ use tidegate_decode::mapping::{self, FallbackId, Mapper, MappingError, MessageVi
 use tidegate_decode::payload::sparkplug::Sparkplug;
 use tidegate_decode::payload::{self, Decoders, MessageContext};
 use tidegate_decode::permits::{DecodePermits, off_runtime};
-use tidegate_identity::{Authenticator, Identity};
+use tidegate_identity::{AcceptedAction, Authenticator, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{Authority as _, EventId, StoreFailure};
 use tidegate_mqtt::packet::{Properties, QoS, ReasonCode, Version};
@@ -267,6 +267,14 @@ impl MessageOrigin {
         Self { user_hash, ..self }
     }
 
+    /// Remembers that a client has published on `topic`. `subject` is that of the event, if the message gives one.
+    fn record_accepted(&self, topic: &str, subject: Option<&str>) {
+        if let SubjectRule::Authorize(authenticator, identity, _) = &self.subject_rule {
+            let device = subject.unwrap_or_else(|| identity.name_or(topic));
+            authenticator.record_accepted(identity, device, AcceptedAction::Publish(topic));
+        }
+    }
+
     /// Prefixes a `subject` from `topic` or its payload with the sender's name if the sender may not use that subject.
     ///
     /// This keeps the event and its order, without mixing it with another device's events. Returns the replaced
@@ -492,7 +500,10 @@ impl ForwardingRules {
         describing: Option<&Properties>,
     ) -> Result<Option<MessageEvents<'_>>, ForwardError> {
         let sender = Sender { device: &origin.device, client: &origin.client, user_hash: &origin.user_hash };
-        let Route::Upstream(mut route) = self.mapper.route(&message.topic, sender) else { return Ok(None) };
+        let Route::Upstream(mut route) = self.mapper.route(&message.topic, sender) else {
+            origin.record_accepted(&message.topic, None);
+            return Ok(None);
+        };
         let claimed = if route.verify_subject { origin.confine(&mut route.subject, &message.topic) } else { None };
         let (topic, encoded) = message.topic.split_at(message.topic.len() - route.property_bytes);
         let in_topic = mapping::TopicProperties::parse(encoded);
@@ -536,6 +547,7 @@ impl ForwardingRules {
         if names.is_none() {
             self.device_activity.record(event.key());
         }
+        origin.record_accepted(&message.topic, Some(event.key()));
         let writer = self.lanes.choose(lane, &event.ty);
         let bytes_max = writer.record_bytes_max();
         attach_properties(&mut event, message.properties.as_deref(), in_topic.as_ref(), view, bytes_max);

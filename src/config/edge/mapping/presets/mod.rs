@@ -129,6 +129,12 @@ pub(crate) fn in_matching_order(mappings: Vec<Mapping>) -> Vec<Mapping> {
     ordered
 }
 
+/// Returns whether the preset `name` has a mapping for `topic`.
+pub(crate) fn has_topic(name: &str, base_topic: Option<&str>, topic: &str) -> bool {
+    let mappings = FILES.iter().find(|(known, _)| *known == name).and_then(|&(name, _)| read(name, base_topic));
+    mappings.is_some_and(|mappings| mappings.iter().any(|mapping| mapping.topic == topic))
+}
+
 /// Returns the mappings of the preset `name`, below `base_topic` or else its own default.
 fn read(name: &'static str, base_topic: Option<&str>) -> Option<Vec<Mapping>> {
     let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;

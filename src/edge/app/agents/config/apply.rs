@@ -1,12 +1,14 @@
 //! The config agent's changes to the running gateway: for a trial, after a reload, and after joining.
 
 use super::control_link::settings_of;
+use super::device_access::{DeviceAccess, WorkingDevicesError, check_working_devices};
 use super::fallback_link::{self, FallbackError, FallbackSearch};
 use super::gateway::Reconfigurable;
 use super::probe::HealthCheck;
 use super::storage::{LoadError, LoadedConfig};
 use super::trial_driver::describe;
 use super::{ConfigAgent, RunningConfig};
+use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_config::{Changes, EdgeConfig, LocalConfig};
 use tidegate_downlink::link::Settings;
 use tidegate_downlink::trial::{ConfigSource, Input};
@@ -18,6 +20,8 @@ use tidegate_uplink::{AddressAllowlist, LinkUser};
 enum ApplyError<E> {
     #[error(transparent)]
     Load(LoadError),
+    #[error(transparent)]
+    Devices(BlockingError<WorkingDevicesError>),
     #[error("{0}")]
     Gateway(E),
 }
@@ -49,7 +53,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let loaded = self.storage.load(self.local.current(), self.running.source).await;
         let LoadedConfig { config, warnings } = loaded.map_err(ApplyError::Load)?;
         let is_on_trial = self.running.is_on_trial();
-        let may_lock_out = is_on_trial && !self.changes_only_logging(&config).await;
+        let access = if is_on_trial { self.check_access(&config).await.map_err(ApplyError::Devices)? } else { None };
         for warning in warnings {
             tracing::warn!("{warning}");
         }
@@ -64,8 +68,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if !is_on_trial {
             self.mark_receipts().await;
             self.save_verified_addresses().await;
-        } else if may_lock_out && self.activity.was_busy(&self.edge.device_access()) {
-            self.running.proof.mark_device_access(&self.edge);
+        } else if self.activity.is_empty() || self.activity.was_busy(&self.edge.device_access()) {
+            self.running.proof.expect_events(access);
         }
         Ok(())
     }
@@ -101,11 +105,18 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Some(loaded.ok()?.config)
     }
 
-    /// Returns whether `config` equals the committed configuration outside `[log]`.
-    async fn changes_only_logging(&self, config: &EdgeConfig) -> bool {
-        let Some(mut committed) = self.load_committed().await else { return false };
-        committed.log = config.log.clone();
-        committed == *config
+    /// Fails if `config` would lock out working devices. Returns the counts to watch during its trial, if any.
+    async fn check_access(
+        &self,
+        config: &EdgeConfig,
+    ) -> Result<Option<DeviceAccess>, BlockingError<WorkingDevicesError>> {
+        if let Some(authenticator) = self.edge.authenticator() {
+            let running = self.edge.desired_config().clone();
+            let new = config.clone();
+            run_blocking(move || check_working_devices(&authenticator, &running, &new)).await?;
+        }
+        let committed = self.load_committed().await;
+        Ok(self.edge.device_access().for_change(committed.as_ref().unwrap_or(self.local.config()), config))
     }
 
     /// Notes the lanes' receipts so far. Only later ones prove that the running configuration delivers events.

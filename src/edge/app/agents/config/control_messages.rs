@@ -12,7 +12,7 @@ use tidegate_downlink::agent::expiry_now;
 use tidegate_downlink::agent::inbox::{InboxOutcome, InboxRequest};
 use tidegate_downlink::agent::store::PendingModels;
 use tidegate_downlink::link::LinkEvent;
-use tidegate_downlink::trial::{AssignmentNumber, Input, OfferedConfig};
+use tidegate_downlink::trial::{AssignmentNumber, ConfigSource, Input, OfferedConfig};
 use tidegate_fleet::artifact::{Action, DesiredState, GatewayRequest, ModelAssignment, Rejection, Sha256Digest};
 use tidegate_fleet::report::MODELS_NOT_STORED;
 use tidegate_pulsar::wire::Address;
@@ -163,6 +163,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             self.reader.postpone(message);
             return;
         }
+        if self.storage.is_ignored() {
+            let detail = "the gateway runs with --ignore-pushed; restart it without that option";
+            self.reject(&message.bytes, "ignored", detail);
+        }
         if !self.reader.is_open() || !self.storage.is_open() {
             return;
         }
@@ -224,9 +228,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
             let local = self.local.current().clone();
             let running_uplink = self.edge.desired_config().uplink.clone();
+            let committed = self.trial.record().committed.source;
+            let is_committed = matches!(committed, ConfigSource::Slot { digest: known, .. } if known == digest);
             let check = move || -> Result<String, DocumentError<G::Error>> {
                 let text = merged.map_err(DocumentError::Layers)?;
-                document_check::check::<G>(&local, &text, &running_uplink)?;
+                document_check::check::<G>(&local, &text, &running_uplink, is_committed)?;
                 Ok(text)
             };
             match run_blocking(check).await {

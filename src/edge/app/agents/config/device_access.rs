@@ -1,10 +1,12 @@
-//! Checks that devices can still send events during a trial. A configuration that locks out all devices fails, even if
-//! it reaches Pulsar.
+//! Checks that a trial locks out no devices.
 //!
-//! The check runs if device events were accepted shortly before the switch, or if that is unknown because the process
+//! Before a configuration is applied, `check_working_devices` judges it by what each device has done earlier. That
+//! cannot foresee a quota or another program, so [`DeviceAccess`] also watches the trial itself.
+//!
+//! It watches if device events were accepted shortly before the switch, or if that is unknown because the process
 //! restarted during the trial. One accepted event passes the check, unless it may have arrived before the switch and
-//! waited for the disk. If no event is accepted, rejections decide: any rejection fails the trial, and none means that
-//! the devices are idle. A site without devices skips the check, and so does a change to `[log]` alone.
+//! waited for the disk. If no event is accepted, rejections decide: any rejection that the change can explain fails the
+//! trial, and none means that the devices are idle.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,7 +14,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use tidegate_identity::QUOTA;
+use tidegate_config::EdgeConfig;
+use tidegate_identity::{Authenticator, IdentityError, Lockouts, QUOTA};
+
+/// Space for the names of locked-out devices in a report, whose detail is short.
+const NAMES_BYTES_MAX: usize = 400;
 
 /// Interval for polling the count of accepted events.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,6 +50,49 @@ pub struct AccessCounts {
 #[error("devices sent events before the change, but now all are rejected: {}", list_rejections(.0))]
 pub struct LockoutError(BTreeMap<&'static str, u64>);
 
+/// The reason why a configuration is not tried on the gateway's devices.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WorkingDevicesError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(
+        "it would lock out working devices ({}); let them connect the new way first, or name them in document.lock_out",
+        list_lockouts(.0)
+    )]
+    LockedOut(Lockouts),
+}
+
+/// Fails if `new` locks out a device that works with `running`. Blocks on disk I/O.
+pub(super) fn check_working_devices(
+    authenticator: &Authenticator,
+    running: &EdgeConfig,
+    new: &EdgeConfig,
+) -> Result<(), WorkingDevicesError> {
+    let lockouts = authenticator.lockouts(running, new)?;
+    for (reason, devices) in &lockouts {
+        tracing::warn!(%reason, ?devices, "the new configuration would lock out working devices");
+    }
+    if lockouts.is_empty() { Ok(()) } else { Err(WorkingDevicesError::LockedOut(lockouts)) }
+}
+
+fn list_lockouts(lockouts: &Lockouts) -> String {
+    let mut text = String::new();
+    let mut omitted = 0;
+    for (reason, devices) in lockouts {
+        let mut lead = if text.is_empty() { format!("{reason}: ") } else { format!("; {reason}: ") };
+        for device in devices {
+            if text.len() + lead.len() + device.len() > NAMES_BYTES_MAX {
+                omitted += 1;
+                continue;
+            }
+            text += &lead;
+            text += device;
+            lead = ", ".to_owned();
+        }
+    }
+    if omitted == 0 { text } else { format!("{text}, and {omitted} more in the gateway's log") }
+}
+
 /// A source of the gateway's current [`AccessCounts`]. Cheap to clone.
 #[derive(Clone)]
 pub struct DeviceAccess(Arc<dyn Fn() -> AccessCounts + Send + Sync>);
@@ -51,6 +100,30 @@ pub struct DeviceAccess(Arc<dyn Fn() -> AccessCounts + Send + Sync>);
 impl DeviceAccess {
     pub fn new(count: impl Fn() -> AccessCounts + Send + Sync + 'static) -> Self {
         Self(Arc::new(count))
+    }
+
+    /// Leaves out the rejections that the change from `old` to `new` cannot explain, with which a stranger could fail
+    /// every trial. Returns `None` if it can explain none, or if the operator expects some.
+    pub(super) fn for_change(self, old: &EdgeConfig, new: &EdgeConfig) -> Option<Self> {
+        let changes_access = old.identity != new.identity || old.http != new.http || old.mqtt != new.mqtt;
+        if !changes_access || !new.lock_out.is_empty() {
+            return None;
+        }
+        let changes_logins =
+            old.identity.mode != new.identity.mode || old.identity.devices_file != new.identity.devices_file;
+        let changes_hosts = old.http.allowed_hosts != new.http.allowed_hosts;
+        Some(Self::new(move || {
+            let mut counts = self.count();
+            counts.rejected.retain(|reason, _| match *reason {
+                "no-credential" | "bad-credential" | "credential-not-taken" | "disabled" | "locked-out" => {
+                    changes_logins
+                }
+                "unknown-host" => changes_hosts,
+                "too-many-logins" | "other-site" => false,
+                _ => true,
+            });
+            counts
+        }))
     }
 
     pub(super) fn count(&self) -> AccessCounts {
@@ -123,6 +196,11 @@ impl ActivitySamples {
         self.0.push_back(Sample { at: Instant::now(), accepted: access.count().accepted });
     }
 
+    /// Returns whether the process has just started, so that earlier activity is unknown.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns whether an event was accepted since the oldest sample.
     pub fn was_busy(&self, access: &DeviceAccess) -> bool {
         self.0.front().is_some_and(|oldest| access.count().accepted > oldest.accepted)
@@ -159,6 +237,16 @@ mod tests {
         assert!(check().await.is_err());
         arriving.store(1, Ordering::Relaxed);
         assert_eq!(check().await, Ok(()));
+    }
+
+    #[test]
+    fn denied_stranger_fails_no_trial_of_a_quota() {
+        let access =
+            DeviceAccess::new(|| AccessCounts { accepted: 7, rejected: [("no-credential", 8), (QUOTA, 1)].into() });
+        let old = EdgeConfig::default();
+        let mut new = old.clone();
+        new.identity.max_events_per_second = 5;
+        assert_eq!(access.for_change(&old, &new).unwrap().count().rejected, BTreeMap::from([(QUOTA, 1)]));
     }
 
     #[test]

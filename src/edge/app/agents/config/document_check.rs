@@ -13,7 +13,7 @@ pub(super) enum DocumentError<E> {
     Layers(BoxError),
     #[error(transparent)]
     Invalid(store::LoadError),
-    #[error("the document cannot go on trial, because these keys need a restart: {}", keys.join("; "))]
+    #[error("the document cannot go on trial, because these keys need a restart: {}; set them in the local file", keys.join("; "))]
     NeedsRestart { keys: Vec<String> },
     #[error(transparent)]
     ClusterRenamed(ClusterRenamedError),
@@ -33,12 +33,19 @@ pub(super) struct ClusterRenamedError {
 
 /// Checks that the document `text` is valid on top of `local`, and needs no restart. It may refer only to files that
 /// exist and that `local` allows. Blocks while it reads them.
+///
+/// Each key must take effect, unless the document `is_committed` and only comes again, as with a new model.
 pub(super) fn check<G: Reconfigurable>(
     local: &LocalConfig,
     text: &str,
     running: &Uplink,
+    is_committed: bool,
 ) -> Result<(), DocumentError<G::Error>> {
-    let config = store::overlay(local, text.as_bytes()).map_err(DocumentError::Invalid)?.config;
+    let overlaid = store::overlay(local, text.as_bytes()).map_err(DocumentError::Invalid)?;
+    if !is_committed {
+        overlaid.check_in_effect().map_err(store::LoadError::Invalid).map_err(DocumentError::Invalid)?;
+    }
+    let config = overlaid.config;
     let changes = Changes::between(local.config(), &config);
     if !changes.needs_restart.is_empty() {
         let keys = changes.needs_restart.iter().map(ToString::to_string).collect();

@@ -75,6 +75,7 @@ use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{Action, AssignmentNumber, ConfigSource, Input, Stage};
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::report::ReportBody;
+use tidegate_identity::Authenticator;
 
 /// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
 const RESULTS_MAX: usize = 32;
@@ -249,8 +250,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 () = wait_until(self.reporter.next_presence()) => self.report_presence().await,
             }
         }
+        let authenticator = self.edge.authenticator();
+        let saving =
+            tokio::task::spawn_blocking(move || authenticator.iter().for_each(Authenticator::save_working_devices));
         let header = self.report_header();
         self.reporter.send_leaving(&header, self.edge.progress()).await;
+        let _ = saving.await;
         Ok(())
     }
 
@@ -259,10 +264,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let generation = self.running.generation;
         if self.running.is_on_trial() {
             // The gateway has started with the committed configuration, so the candidate must still be applied.
-            let applied = self.apply(generation, self.running.source).await;
-            // It is unknown whether devices were active before the restart.
-            self.running.proof.mark_device_access(&self.edge);
-            return applied;
+            return self.apply(generation, self.running.source).await;
         }
         self.mark_receipts().await;
         self.connect(generation);

@@ -16,7 +16,7 @@
 //!   contain the assignment on trial or a newer one. Any Pulsar cluster may accept a connection, but only the one that
 //!   the cloud writes to has the assignment (`control_messages`). This check comes first, because the wrong cluster
 //!   would accept events too, and they would end up there (`running_edge`).
-//! - *Ingest.* If devices sent events before, they must not all be rejected now (`device_access`).
+//! - *Ingest.* Devices that worked before must not be locked out (`device_access`).
 //!
 //! A document must also do what it says: each bridge that it adds or changes must connect, each such Modbus device
 //! must give a value, and each such model must load and score the events that it gets.
@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::device_access::{AccessCounts, LockoutError};
+use super::device_access::{AccessCounts, DeviceAccess, LockoutError};
 use super::gateway::{FeatureCheck, FeatureError, PROBE_TYPE, ProbeRequest, Reconfigurable};
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::sys::event_ids;
@@ -45,7 +45,8 @@ pub(super) struct Proof<G: Reconfigurable> {
     receipt_marks: Option<G::ReceiptMarks>,
     /// The accepted events and rejected requests so far at the start of the trial. `None` skips the check for a
     /// lockout.
-    access_baseline: Option<AccessCounts>,
+    access_baseline: Option<(DeviceAccess, AccessCounts)>,
+    expects_events: bool,
     cancel_all: CancellationToken,
     cancel_probe: CancellationToken,
     tasks: Tasks,
@@ -76,7 +77,15 @@ impl<G: Reconfigurable> Proof<G> {
     pub fn new(tasks: Tasks, results: mpsc::Sender<Input>) -> Self {
         let cancel_all = CancellationToken::new();
         let cancel_probe = cancel_all.child_token();
-        Self { receipt_marks: None, access_baseline: None, cancel_all, cancel_probe, tasks, results }
+        Self {
+            receipt_marks: None,
+            access_baseline: None,
+            expects_events: false,
+            cancel_all,
+            cancel_probe,
+            tasks,
+            results,
+        }
     }
 
     /// Returns an empty proof for the next configuration.
@@ -93,9 +102,10 @@ impl<G: Reconfigurable> Proof<G> {
         self.receipt_marks = Some(edge.receipt_marks(committed));
     }
 
-    /// Takes the baseline against which a health check looks for locked-out devices.
-    pub fn mark_device_access(&mut self, edge: &G) {
-        self.access_baseline = Some(edge.device_access().count());
+    /// Notes that devices were busy. A health check looks for a lockout in what `access` counts from now on.
+    pub fn expect_events(&mut self, access: Option<DeviceAccess>) {
+        self.expects_events = true;
+        self.access_baseline = access.map(|access| (access.clone(), access.count()));
     }
 
     /// Checks in the background that events reach Pulsar, and cancels the previous such check.
@@ -116,11 +126,10 @@ impl<G: Reconfigurable> Proof<G> {
         let HealthCheck { number, features, time_left } = check;
         // A failure must be reported before the trial times out.
         let within = time_left.map(|left| left * 3 / 4);
-        let features = watch_features(features, within.unwrap_or_default(), self.access_baseline.is_some());
+        let features = watch_features(features, within.unwrap_or_default(), self.expects_events);
         let baseline = self.access_baseline.clone();
-        let device_access = edge.device_access();
         let access = async move {
-            let (Some(baseline), Some(within)) = (baseline, within) else { return Ok(()) };
+            let (Some((device_access, baseline)), Some(within)) = (baseline, within) else { return Ok(()) };
             device_access.check(baseline, within).await
         };
         let command = edge.health(local);

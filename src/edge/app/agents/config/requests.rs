@@ -366,7 +366,7 @@ async fn effective_configuration(
     let mut rows = Vec::new();
     for (key, value) in diff::values(running) {
         let local_origin = local.current().source_of(&key);
-        let origin = match document.as_ref().and_then(|document| document.source_of(&key)) {
+        let origin = match document.as_ref().and_then(|document| document.source_in(running, &key)) {
             // A document overrides the local file, but no environment variable.
             Some(layer) if local_origin != "variable" => layer,
             _ => local_origin.to_owned(),

@@ -119,10 +119,11 @@ async fn handshake(
     stream: TcpStream,
     peer: SocketAddr,
 ) -> Result<Box<Connection>, OpenError> {
+    let local_address = stream.local_addr().ok();
     let mut pending = open_transport(&shared, kind, stream, peer).await?;
     let mut connect = first_packet(&shared, &mut pending, peer.ip().to_canonical()).await?;
     let version = connect.version;
-    let (identity, guard) = match authenticate(&shared, &pending, &mut connect, peer).await {
+    let (identity, guard) = match authenticate(&shared, &pending, &mut connect, peer, local_address).await {
         Ok(known) => known,
         Err(denied) => {
             send_refusal(&mut pending.stream, refused(reason_of(&denied)), version).await;
@@ -328,9 +329,11 @@ async fn authenticate(
     pending: &PendingConnection,
     connect: &mut Connect,
     peer: SocketAddr,
+    local_address: Option<SocketAddr>,
 ) -> Result<(Identity, ConnectionGuard), Denied> {
     let presented = PresentedCredentials {
         peer: peer.ip(),
+        local_address,
         // Ignore the certificate for cross-site requests, because a browser presents it on behalf of any page.
         certificate: pending.certificate.as_deref().filter(|_| pending.foreign_page.is_none()),
         user: connect.user_name.as_deref(),

@@ -246,6 +246,11 @@ impl Connection {
                 pause = Some(wait.time.min(PAUSE_MAX));
                 break;
             }
+            if let Packet::Subscribe(subscribe) = &packet {
+                for options in &subscribe.filters {
+                    self.shared.authenticator.record_subscription(&self.identity, &options.filter);
+                }
+            }
             let exceeded = over_quota.map(|(wait, _)| wait);
             work.metered.push_back(MeteredPacket { packet, exceeded });
         }
