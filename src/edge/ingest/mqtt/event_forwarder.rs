@@ -553,10 +553,9 @@ impl ForwardingRules {
         attach_properties(&mut event, message.properties.as_deref(), in_topic.as_ref(), view, bytes_max);
         let is_bridged = matches!(origin.subject_rule, SubjectRule::Trust);
         let is_will = matches!(origin.subject_rule, SubjectRule::Will(_));
-        let sender = origin.sender();
         let context = MessageContext {
             message,
-            sender,
+            sender: origin.sender(),
             is_bridged,
             is_will,
             confine,
