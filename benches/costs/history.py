@@ -92,6 +92,7 @@ def rate(cloud, gateway, before):
     events = post(gateway, ((n % 100, time.time()) for n in range(int(os.environ.get("EVENTS", 2_000_000)))))
     wait_stored(cloud.http, events)
     wait_history(cloud.http)
+    cloud.leave_only_broker()
 
     def measure(program, **sections):
         begun = time.monotonic()
@@ -114,35 +115,39 @@ def history_seconds(process):
 
 
 def cpu(cloud, gateway, before):
-    """Compares history's processor time per reading, while both programs follow the same events."""
-    clouds = [consumer(program, cloud) for program in (before, TIDEGATE)]
-    rows, total = [], 0
+    """Compares history's processor time per reading. The programs follow the same kinds of events, in turn."""
+    total, now = 0, int(time.time())
 
-    def measure(name, send):
-        nonlocal total
-        begun = [history_seconds(process) for _, process in clouds]
-        events = send()
-        total += events
-        for port, _ in clouds:
+    def live(first):
+        for _ in range(10):
+            post(gateway, ((device, time.time()) for device in range(first + 100, first + 600)))
+            time.sleep(1)
+        return 10 * 500
+
+    def costs(program, first):
+        """Yields the name and the cost of each load. The devices from the number `first` on are new."""
+        port, process = consumer(program, cloud)
+
+        def measure(send):
+            nonlocal total
+            begun, events = history_seconds(process), send()
+            total += events
             wait_stored(port, total)
             wait_history(port)
-        old, new = ((history_seconds(process) - at) / events / len(SERIES) * 1e6 for (_, process), at in zip(clouds, begun))
-        rows.append([name, f"{old:.2f}", f"{new:.2f}", f"{new / old:.2f}"])
+            return (history_seconds(process) - begun) / events / len(SERIES) * 1e6
 
-    def live(seconds):
-        for _ in range(seconds):
-            post(gateway, ((device, time.time()) for device in range(100, 600)))
-            time.sleep(1)
-        return seconds * 500
-
-    for port, _ in clouds:
-        wait(port, "/v1/status", lambda status: status["is_keeper"])
+        wait_stored(port, total)
         wait_history(port)
-    now = int(time.time())
-    for days in (3, 2, 1):
-        times = range(now - days * 24 * HOUR, now - (days - 1) * 24 * HOUR, 60)
-        measure("a day's backlog of 100 devices", lambda: post(gateway, ((d, at) for at in times for d in range(100))))
-        measure("500 devices, one event a second", lambda: live(10))
+        for days in (3, 2, 1):
+            times = range(now - days * 24 * HOUR, now - (days - 1) * 24 * HOUR, 60)
+            backlog = ((first + d, at) for at in times for d in range(100))
+            yield "a day's backlog of 100 devices", measure(lambda: post(gateway, backlog))
+            yield "500 devices, one event a second", measure(lambda: live(first))
+        process.terminate()
+        process.wait()
+
+    pairs = zip(list(costs(before, 0)), list(costs(TIDEGATE, 1000)))
+    rows = [[name, f"{old:.2f}", f"{new:.2f}", f"{new / old:.2f}"] for (name, old), (_, new) in pairs]
     table(["Events", "µs per reading before", "now", "ratio"], rows)
 
 
@@ -150,7 +155,6 @@ def memory(cloud, gateway):
     events, rows = 0, []
     for devices in (1000, 10_000, 100_000, 300_000):
         events += post(gateway, ((d, time.time() - ago) for ago in (HOUR, 0) for d in range(devices)))
-        wait_stored(cloud.http, events)
         port, process = consumer(TIDEGATE, cloud)
         wait_stored(port, events)
         wait_history(port)

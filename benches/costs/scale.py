@@ -111,20 +111,24 @@ def commit_cost(cloud, before):
     def written(process):
         return int(read(f"/proc/{process.pid}/io").split("wchar:")[1].split()[0])
 
-    consumers = [consumer(program, cloud, history=NO_HISTORY) for program in (before, TIDEGATE)]
-    for known in (1, 100_000):
-        for gateway in range(1, known):
-            send(gateway, 1)
-        costs = []
+    def mean_cost(program):
+        nonlocal sent
+        (port, process), costs = consumer(program, cloud, history=NO_HISTORY), []
         for _ in range(11):
-            begun, sent = [written(process) for _, process in consumers], sent + 1
+            begun, sent = written(process), sent + 1
             send(0, sent)
             events.flush()
             time.sleep(2)  # the answers to polling would count too
-            costs.append([written(process) - at for (_, process), at in zip(consumers, begun)])
-            for port, _ in consumers:
-                wait(port, "/v1/audit?gateway=gw-0", lambda audit: audit["totals"]["delivered"] == sent)
-        rows.append([known, *(round(statistics.mean(cost)) for cost in zip(*costs[1:]))])
+            costs.append(written(process) - begun)
+            wait(port, "/v1/audit?gateway=gw-0", lambda audit: audit["totals"]["delivered"] == sent)
+        process.terminate()
+        process.wait()
+        return round(statistics.mean(costs[1:]))
+
+    for known in (1, 100_000):
+        for gateway in range(1, known):
+            send(gateway, 1)
+        rows.append([known, mean_cost(before), mean_cost(TIDEGATE)])
     table(["Known streams", "Bytes written per commit before", "now"], rows)
 
 
@@ -136,7 +140,7 @@ def memory(cloud):
     events, log = producer(cloud, "telemetry/telemetry-partition-0", batching_enabled=True), producer(cloud, "rollouts/config")
     resident = lambda process, kind: int(read(f"/proc/{process.pid}/status").split(kind)[1].split()[0]) // 1000
     (port, process), known, rows = consumer(TIDEGATE, cloud, history=NO_HISTORY), 0, []
-    # Neither process is the leader, because the embedded broker cannot hold that many inboxes.
+    # The process has no controller key, because the embedded broker cannot hold that many inboxes.
 
     def append(**what):
         log.send(json.dumps({"at_ms": 1, "by": {"operator": {"name": "bench"}}, "what": what}).encode())

@@ -99,9 +99,12 @@ class Store:
         if self.log:
             self.log.close()
 
-    def start(self):
+    def start(self, has_own_broker=True):
         self.close_log()
-        _, self.process = rig.consumer(self.program, broker, self.port, history={"enabled": self.has_history})
+        sections = {"history": {"enabled": self.has_history}}
+        if has_own_broker:
+            sections |= {"pulsar": {"service": "embedded"}, "broker": {"listen": f"127.0.0.1:{next(rig.ports)}"}}
+        _, self.process = rig.consumer(self.program, broker, self.port, **sections)
 
     def stop(self):
         self.process.terminate()
@@ -326,11 +329,12 @@ def backlog():
     rig.wait_stored(broker.http, events)
     until(lambda: Store.is_quiet(broker), 900)
     say(f"{events} events are in the broker")
+    broker.leave_only_broker()
 
     def store_all(program):
         """Returns the seconds until all events are stored, until all are converted, and of the processor."""
         store, begun = Store(program, False), time.monotonic()
-        store.start()
+        store.start(has_own_broker=False)
         stored = rig.wait_stored(store.port, events)
         while not store.is_converted():
             time.sleep(0.02)

@@ -61,7 +61,7 @@ CLOUD = [
     ("Bytes stored", "Raw size of the lines or rows, and bytes written to the disk or database.", "Bps", 8, [(rate("tidegate_cloud_raw_bytes_total", "lane, sink"), "raw {{lane}} ({{sink}})"), (rate("tidegate_cloud_compressed_bytes_total", "lane, sink"), "written {{lane}} ({{sink}})")]),
     "Gateways",
     ("Gateways", "Gateways that are online (present) or offline (away).", "short", 8, [("max by (state) (tidegate_cloud_gateways{$select})", "{{state}}")]),
-    ("Rollouts", "Active and paused rollouts, the leader, and inbox writes waiting for a retry.", "short", 8, [("max(tidegate_cloud_rollouts_active{$select})", "active"), ("max(tidegate_cloud_rollouts_paused{$select})", "paused"), ("tidegate_cloud_leader{$select}", "leader {{instance}}"), ("max(tidegate_cloud_inboxes_waiting{$select})", "inboxes waiting")]),
+    ("Rollouts", "Active and paused rollouts, and inbox writes waiting for a retry.", "short", 8, [("max(tidegate_cloud_rollouts_active{$select})", "active"), ("max(tidegate_cloud_rollouts_paused{$select})", "paused"), ("max(tidegate_cloud_inboxes_waiting{$select})", "inboxes waiting")]),
     ("Dropped reports", "Gateway reports dropped, by reason. See docs/reference/security.md.", "short", 8, [(rate("tidegate_cloud_reports_dropped_total", "reason"), "{{reason}}")]),
     ("Assignments", "Assignments written to gateway inboxes, by result.", "short", 8, [(rate("tidegate_cloud_assignments_total", "result"), "{{result}}")]),
 ]

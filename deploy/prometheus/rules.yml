@@ -1,7 +1,7 @@
 # Alerts for Tidegate. docs/reference/observability.md explains how to respond to each one. scripts/checks/observability.sh checks every
 # metric name against running processes. Only the cloud needs to be scraped, with the job name tidegate-cloud.
 groups:
-  # Gateways report to the cloud, and every cloud process exports their reports.
+  # Gateways report to the cloud, and the control process exports their reports.
   - name: tidegate-gateways
     rules:
       - alert: TidegateGatewayOffline
@@ -112,7 +112,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "More events of lane {{ $labels.lane }} are missing from {{ $labels.sink }} than a day ago"
-          description: GET /v1/audit shows the affected gateways. A new sink, or a second process that writes files to a separate directory, also triggers this alert.
+          description: GET /v1/audit shows the affected gateways. A new sink also triggers this alert.
       - alert: TidegateCloudSinkFailing
         expr: increase(tidegate_cloud_sink_failures_total[10m]) > 0
         labels: {severity: critical}
@@ -144,7 +144,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} dead-lettered events of lane {{ $labels.lane }} that failed the check of their sender"
           description: A gateway may be stolen, or a sender has not joined. "tidegate audit" lists the names and reasons.
-      # Every cloud process exports the metrics below. They are aggregated so that each alert fires only once.
+      # The metrics below are aggregated, so that an alert stays the same when its pod is replaced.
       - alert: TidegateTopicLocked
         expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_locked_topics) > 0
         labels: {severity: critical}

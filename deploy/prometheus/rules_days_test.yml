@@ -31,7 +31,7 @@ tests:
           - exp_labels: {severity: critical, lane: telemetry, sink: files}
             exp_annotations:
               summary: More events of lane telemetry are missing from files than a day ago
-              description: GET /v1/audit shows the affected gateways. A new sink, or a second process that writes files to a separate directory, also triggers this alert.
+              description: GET /v1/audit shows the affected gateways. A new sink also triggers this alert.
       - {alertname: TidegateCloudMissing, eval_time: 26h, exp_alerts: []}
       - {alertname: TidegateCloudMissing, eval_time: 50h, exp_alerts: []}
       - {alertname: TidegateCloudMissing, eval_time: 72h30m, exp_alerts: []}

@@ -183,7 +183,7 @@ tests:
               summary: A client has locked gateways out of 2 topics or partitions
               description: A gateway's token was probably stolen. Run tidegate doctor on the server, and revoke that gateway.
       - {alertname: TidegateTopicLocked, eval_time: 30m, exp_alerts: []}
-  - name: gateway metrics from two processes, one of which is the leader
+  - name: gateway metrics from two instances
     interval: 1m
     input_series:
       - {series: 'tidegate_cloud_reports_dropped_total{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", reason="forged"}', values: "0x5 1x60"}

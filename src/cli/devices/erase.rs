@@ -175,7 +175,7 @@ fn wait(cloud: &CloudClient, erasure: &Erasure, timeout: Duration) -> Result<(),
     let started = Instant::now();
     let mut shown = Vec::new();
     loop {
-        // The cloud may be restarting, and another process may not have read the erasure yet.
+        // The cloud may be restarting.
         let list = cloud.get::<ErasureList>(&format!("/v1/erasures?id={id}"));
         if let Some(ErasureView { mut progress, .. }) = list.ok().and_then(|mut list| list.items.pop()) {
             progress.extend(progress_of_backup(cloud, erasure));

@@ -233,7 +233,7 @@ fn save(out: Option<&Path>, write: impl FnOnce(&mut dyn Write) -> io::Result<()>
     saved.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
-/// Returns `None` if a load balancer has chosen another process.
+/// Returns `None` if the cloud no longer knows the export.
 fn progress(cloud: &CloudClient, location: &str) -> Option<Progress> {
     cloud.find(location).ok().flatten()
 }

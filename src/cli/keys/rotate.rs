@@ -33,8 +33,8 @@ Run it on the server. It shows what it will sign, asks, and can be repeated afte
   tidegate keys rotate artifact --key root-1.key --new-key anna-2.key
   tidegate keys rotate 0123456789abcdef --revoke-only
 
-If the key was stolen, read the list, and leave out with --skip what you do not know. With several cloud processes, copy
-bundle.json and cloud/ to the others afterward, and restart them.";
+If the key was stolen, read the list, and leave out with --skip what you do not know. If you have workers, copy
+bundle.json to them afterward.";
 
 /// The rows of the bundle that a rotation changes, besides that of the key's role.
 const REVOKED_ROW: &str = "revoked keys";
@@ -169,7 +169,9 @@ impl Rotation<'_> {
 
     fn replace_controller_key(&mut self) -> Result<String, CliError> {
         let file = self.signer.config.control.controller_key.clone();
-        let file = file.ok_or_else(|| CliError::usage("control.controller_key is not set; run this on the leader"))?;
+        let file = file.ok_or_else(|| {
+            CliError::usage("control.controller_key is not set; run this where the control process runs")
+        })?;
         let key = NewKey::generate()?;
         let new = self.signer.draft(&Changes { controller: Some(key.public().clone()), ..Changes::default() })?;
         let plan = "This replaces the controller key. The cloud then sends every gateway its assignment again.\n";

@@ -34,7 +34,7 @@ section! {
         certificate_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/mqtt.pem\"");
         /// PEM file with the private key for `certificate_file`.
         key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/mqtt.key\"");
-        /// Directory for the checkpoint. Several cloud processes must use the same one.
+        /// Directory for the checkpoint.
         dir: PathBuf = Cloud::default().checkpoint_dir(NAME),
             key(FilePath).default_note("`sink-NAME` in `cloud.data_dir`").example("\"/srv/mqtt-checkpoint\"");
     }

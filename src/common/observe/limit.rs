@@ -122,7 +122,7 @@ limits! {
     MqttWills, Edge, "mqtt-wills", "wills that wait for the disk",
         "use smaller wills, or a faster disk";
     ApiConnections, Cloud, "api-connections", "connections to the API, in total or from one address",
-        "close idle connections, or run another cloud process";
+        "close idle connections";
     ApiRequests, Cloud, "http.max_requests", "requests per second from one address",
         "send fewer requests, or raise http.max_requests";
     ApiWrongTokens, Cloud, "api-wrong-tokens", "wrong tokens from one address",

@@ -98,7 +98,7 @@ const showTroubles = (found) =>
 async function status() {
   /** @type {Status} */
   const answer = await ask("/v1/status");
-  // Alerts may come from another process, and the rest of the page does not wait for that.
+  // The rest of the page does not wait for the alerts.
   const asked = ask("/v1/alerts").catch((error) => error);
   answer.alerts = await Promise.race([
     asked,

@@ -85,7 +85,7 @@ fn stage_details(rollout: &RolloutView) -> Vec<String> {
         && phase == Phase::Running
     {
         let until = Timestamp::from_unix_ms(i64::try_from(until_ms).unwrap_or(i64::MAX));
-        lines.push(format!("soaking until {until} (by the clock of the cloud's leader)"));
+        lines.push(format!("soaking until {until} (by the cloud's clock)"));
     }
     if rollout.retired.all {
         lines.push("closed: gateways that join later do not receive it".to_owned());

@@ -24,8 +24,7 @@ const EXIT_INTERRUPTED: u8 = 130;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maximum time that `--wait` tolerates an unreachable cloud API. It is long enough for a standby cloud process to take
-/// over.
+/// Maximum time that `--wait` tolerates an unreachable cloud API. It is long enough for a restart.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum number of unfinished gateways that the progress output lists by name.

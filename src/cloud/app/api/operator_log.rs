@@ -1,6 +1,6 @@
 //! Records who requested which change, when, and with what result.
 //!
-//! The operator log is a Pulsar topic that every cloud process reads. The API responds to a change only after writing
+//! The operator log is a Pulsar topic. The API responds to a change only after writing
 //! its entry.
 
 use std::collections::VecDeque;

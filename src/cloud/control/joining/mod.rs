@@ -188,7 +188,7 @@ impl Joining {
             Err(_) => Client::Stranger(from),
         };
         self.charge(client)?;
-        // Another process may just have created the token, or revoked the key.
+        // The reader of the keys may be behind, as after a lost connection.
         self.keys.catch_up().await.map_err(unavailable)?;
         let reply = match admit() {
             Ok(None) => self.reply(secrets, &request, receipt.as_ref(), false).await?,

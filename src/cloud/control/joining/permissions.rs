@@ -1,8 +1,8 @@
 //! Makes the broker follow the keys topic: grants and withdraws permissions, and deletes the topics of removed
 //! gateways.
 //!
-//! The keys topic lists each withdrawal until it is done, so any process finishes one after a crash or an outage.
-//! Another process may grant a role while this one withdraws it. Every process therefore also looks for roles that
+//! The keys topic lists each withdrawal until it is done, so it is finished after a crash or an outage.
+//! A join may grant a role while a revocation withdraws it. The control process therefore also looks for roles that
 //! should have no permissions, at its start and after each revocation. It also grants those that a restored broker
 //! lacks.
 

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::document_checks::{DocumentChecks, LayerUpdate};
 use crate::state::reports::sanitize;
@@ -20,12 +19,6 @@ pub const NAMED_MAX: usize = MEMBERS_MAX;
 
 /// Maximum number of gateways named in the message about gateways that are busy with another rollout.
 const BUSY_SHOWN: usize = 5;
-
-/// Poll interval while waiting to see a change made by another cloud process.
-///
-/// Changes normally arrive within milliseconds, unless the Pulsar connection is down.
-const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const WAIT_POLLS_MAX: u32 = 30;
 
 #[derive(Default)]
 struct ResolvedGateways {
@@ -57,7 +50,7 @@ impl RolloutRequests {
         let id = RolloutId::from(request.id.as_str());
         let is_finished = self.progress(&id).is_some_and(|progress| !progress.stage.is_active());
         let selected = if is_finished { ResolvedGateways::default() } else { self.resolve_gateways(request)? };
-        let request = &self.with_layer_of_document(request).await?;
+        let request = &self.with_layer_of_document(request)?;
         let ResolvedGateways { gateways, warnings } =
             self.replica.with(|state| spare_ahead(state, request, selected))?;
         if request.model.is_none() {
@@ -83,10 +76,11 @@ impl RolloutRequests {
     }
 
     /// Returns `request` with the layer that its document states. Fails if that document is not stored.
-    async fn with_layer_of_document(&self, request: &RolloutRequest) -> Result<RolloutRequest, RequestError> {
+    fn with_layer_of_document(&self, request: &RolloutRequest) -> Result<RolloutRequest, RequestError> {
         let mut completed = request.clone();
         if let Some(sha256) = request.document {
-            if !self.wait_for(|state| state.documents.get(sha256).is_some()).await {
+            self.replica.require_read(Topic::Documents)?;
+            if self.replica.with(|state| state.documents.get(sha256).is_none()) {
                 let text = format!("there is no document {sha256}; upload it first (POST /v1/documents)");
                 return Err(RequestError::NotFound(text));
             }
@@ -180,7 +174,6 @@ impl RolloutRequests {
     ) -> Result<(), RequestError> {
         self.replica.require_read(Topic::Log)?;
         let rollout = RolloutId::from(id);
-        self.wait_for(|state| state.rollouts.progress(&rollout).is_some()).await;
         let Some(before) = self.progress(&rollout) else { return Err(EventRejection::Unknown(rollout).into()) };
         let event = event_of_action(rollout.clone(), action, request, &before)?;
         if is_repetition(&event, &before) {
@@ -215,18 +208,6 @@ impl RolloutRequests {
 
     fn progress(&self, rollout: &RolloutId) -> Option<Progress> {
         self.replica.with(|state| state.rollouts.progress(rollout))
-    }
-
-    /// Waits briefly for `condition` to hold. An operator's previous request may have gone to another cloud process and
-    /// not have reached this one yet.
-    async fn wait_for(&self, condition: impl Fn(&ControlState) -> bool) -> bool {
-        for _ in 0..WAIT_POLLS_MAX {
-            if self.replica.with(&condition) {
-                return true;
-            }
-            tokio::time::sleep(WAIT_POLL_INTERVAL).await;
-        }
-        self.replica.with(condition)
     }
 }
 

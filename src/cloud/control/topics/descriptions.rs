@@ -124,8 +124,6 @@ impl DescriptionsTopic {
         }
         match current.effect_of(change, &origin) {
             Ok(Some(_)) => {}
-            // The caller has read a newer version from another process, so only the topic's order can decide.
-            Ok(None) | Err(DescriptionsError::Outdated { .. }) if change.version > Some(current.version) => {}
             Ok(None) => return Ok(current),
             Err(error) => return Err(error.into()),
         }

@@ -8,8 +8,8 @@
 //!       ├─ revoke ──► Revoked
 //!       └─ remove ──► Free
 //! ```
-//! Only cloud processes write the topic, and its order decides. A writer calls [`Members::check`] first, and the fold
-//! checks each record again. Two processes can therefore neither register a name twice nor overuse a token, and a
+//! Only the cloud writes the topic, and its order decides. A writer calls [`Members::check`] first, and the fold
+//! checks each record again. Two requests can therefore neither register a name twice nor overuse a token, and a
 //! refused record changes nothing.
 //!
 //! - A *cut* is the end of all lanes at one moment. A secret that ends at a cut stays valid for the events before it.

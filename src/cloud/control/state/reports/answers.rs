@@ -1,4 +1,4 @@
-//! Keeps the newest answers of gateways until operators fetch them. Every process reads them from the reports. `[pure]`
+//! Keeps the newest answers of gateways until operators fetch them. `[pure]`
 //!
 //! An *answer* is a gateway's reply to a request, such as one for its logs. It arrives in parts, numbered from 0.
 

@@ -6,7 +6,7 @@
 //!    │ Approved, Paused, Resumed, Aborted      │ Advanced, Completed, Aborted, Absent         │ reports
 //!    ▼                                         ▼ Reported ◄───────────────────────────────────┘
 //! ═══╧═════════════════════════════════════════╧═══ one log, `rollouts/config`: its order decides ═════►
-//!                      │ read back by every process
+//!                      │ read back
 //!                      ▼
 //!            Rollouts::apply ──► state ──► assignment(gateway): number, target ──► inbox
 //!                                  └─────► decide(now): what the controller appends next
