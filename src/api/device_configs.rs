@@ -34,6 +34,8 @@ pub struct UnsetConfigRequest {
 pub struct ChangedConfigs {
     /// Number of devices that had another configuration before.
     pub changed: usize,
+    /// The gateways that do not get the change, because they have configurations that this cloud does not know.
+    pub ahead: Vec<String>,
 }
 
 /// One gateway in the response of `GET /v1/device-configs`.

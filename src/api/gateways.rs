@@ -10,6 +10,7 @@ use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::{Health, Problem};
+use tidegate_fleet::parts::Part;
 use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome};
 
 /// One gateway in the response of `/v1/gateways`.
@@ -54,10 +55,9 @@ pub struct GatewayView {
     /// The gateway's clock minus the cloud's, in milliseconds. Null if its clock is not set, or if this process has
     /// not seen the last heartbeat arrive.
     pub clock_offset_ms: Option<i64>,
-    /// Whether the gateway has not confirmed the newest device lists yet.
-    pub lacks_device_lists: bool,
-    /// The owners of the gateway's device lists that this cloud does not know. It replaces them only in a new epoch.
-    pub unknown_device_lists: Vec<String>,
+    /// The state of its alert rules, its devices' configurations and each device list, by the name of the part.
+    #[cfg_attr(feature = "testing", schemars(with = "BTreeMap<String, PartState>"))]
+    pub parts: BTreeMap<Part, PartState>,
     /// Whether the gateway last reported another trust bundle than the cloud has.
     pub lacks_trust_bundle: bool,
     /// The configuration that the gateway has adopted permanently, as opposed to one that it is still testing.
@@ -84,7 +84,7 @@ pub struct GatewayView {
     pub key_conflict: Option<KeyConflictView>,
     /// Sequence number of the last configuration assignment that the gateway accepted, if the gateway reports it.
     pub accepted: Option<AssignmentNumber>,
-    /// Whether the gateway reports an assignment or a device list that this cloud does not know, as after a restore.
+    /// Whether the gateway reports an assignment or a part that this cloud does not know, as after a restore.
     pub ahead: bool,
     /// Whether a gateway that is ahead rejects this cloud's changes until a new epoch begins.
     pub needs_epoch: bool,
@@ -188,4 +188,15 @@ pub struct RejectionView {
     pub reason: String,
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub at: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum PartState {
+    Current,
+    /// The gateway has not confirmed the newest content.
+    Behind,
+    /// The gateway has changes that this cloud does not know. They are replaced only in a new epoch.
+    Ahead,
 }

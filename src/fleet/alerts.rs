@@ -1,24 +1,11 @@
-//! What a gateway reports about its alert rules and its episodes. `[pure]`
+//! What a gateway reports about its episodes. `[pure]`
 
 use serde::{Deserialize, Serialize};
 
-use tidegate_readings::rules::{Episode, RuleSet};
+use tidegate_readings::rules::Episode;
 
 /// Maximum size of the open episodes in one heartbeat, as JSON. It fits about 50.
 const EPISODES_BYTES_MAX: usize = 12 * 1024;
-
-/// Names the fleet's rules that a gateway has. The cloud chooses it, and the gateway only repeats it. The default
-/// stands for a gateway that has never had any.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
-pub struct RulesVersion {
-    /// The version of the fleet's rules, tables and labels from which the gateway's were made.
-    pub version: u64,
-    /// When the fleet's were last changed, in Unix milliseconds. A restored cloud uses versions a second time.
-    pub changed_ms: i64,
-    /// The [`digest`] of the gateway's rules.
-    pub digest: u32,
-}
 
 /// The part of a heartbeat that lets the cloud's view of a gateway's alerts heal.
 ///
@@ -27,8 +14,6 @@ pub struct RulesVersion {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct AlertStatus {
-    #[serde(skip_serializing_if = "is_default")]
-    pub rules: RulesVersion,
     /// The episodes that fire, the most urgent first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub open: Vec<Episode>,
@@ -62,16 +47,6 @@ impl AlertStatus {
     pub fn bytes(&self) -> usize {
         self.open.iter().map(json_bytes).sum()
     }
-}
-
-/// Returns four bytes of a hash of `rules`, or 0 if there are none.
-pub fn digest(rules: &RuleSet) -> u32 {
-    if *rules == RuleSet::default() {
-        return 0;
-    }
-    // Serializing strings and numbers cannot fail.
-    let [a, b, c, d, ..] = *blake3::hash(&serde_json::to_vec(rules).unwrap_or_default()).as_bytes();
-    u32::from_be_bytes([a, b, c, d]).max(1)
 }
 
 fn json_bytes(episode: &Episode) -> usize {

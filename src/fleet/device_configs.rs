@@ -1,15 +1,15 @@
 //! The configurations that the center has set for the devices of one gateway, and the gateway's report on them.
 //! `[pure]`
 //!
-//! The cloud sends a gateway its whole *set* whenever the heartbeat names another one. Both then know the devices, so
-//! the heartbeat needs only one bit for each, in the order of their names.
+//! The cloud sends a gateway its whole *set* as one part. Both then know the devices, so the heartbeat
+//! needs only one bit for each, in the order of their names.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::artifact::json;
 use crate::artifact::request::ANSWER_BYTES_MAX;
-use crate::artifact::{Sha256Digest, json};
 use crate::names::{NameError, check_content_type, check_device};
 
 /// Maximum number of devices in one gateway's set. Their bits take up to 512 bytes of a heartbeat.
@@ -37,30 +37,17 @@ pub struct ConfigGroup {
     pub devices: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ConfigSet {
-    pub version: SetVersion,
     pub groups: Vec<ConfigGroup>,
-    /// Proves to a restored cloud that it has made this set for this gateway.
-    pub seal: Sha256Digest,
 }
 
-/// The name of a set. The cloud chooses it, and the gateway only repeats it. The default stands for no set.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "DeviceConfigsVersion"))]
-pub struct SetVersion {
-    /// When the fleet's device configurations were last changed before the set was made, in Unix milliseconds.
-    pub changed_ms: i64,
-    /// Four bytes of a hash of the devices and their configurations, or 0 if there are none.
-    pub digest: u32,
-}
-
-/// The part of a heartbeat that says how far the set has come.
+/// A heartbeat's report on the devices of the set that the gateway's stamp names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "DeviceConfigsStatus"))]
 #[serde(default)]
 pub struct SetStatus {
-    pub version: SetVersion,
     /// The devices that have not fetched their configuration.
     #[serde(skip_serializing_if = "DeviceBits::is_empty")]
     #[cfg_attr(feature = "testing", schemars(with = "String"))]

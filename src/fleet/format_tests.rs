@@ -4,8 +4,8 @@ use serde::de::DeserializeOwned;
 
 use crate::artifact::assignment::configuration_digest;
 use crate::artifact::{
-    Action, Assignment, BundleChain, Command, DeviceList, Envelope, Fingerprint, GatewayRequest, InboxMessage,
-    PayloadKind, SecretKey, Sha256Digest, TrustBundle, TrustStore,
+    Assignment, BundleChain, Command, DeviceList, Envelope, Fingerprint, GatewayRequest, InboxMessage, PayloadKind,
+    SecretKey, Sha256Digest, TrustBundle, TrustStore,
 };
 use crate::chunks::{self, ChunkSizes};
 use crate::delta::PackLayout;
@@ -13,6 +13,7 @@ use crate::hash::Hash;
 use crate::join::{Greeting, JoinReply, JoinRequest, JoinToken, SharedSecret, TokenKind};
 use crate::manifest::{Manifest, SignedManifest};
 use crate::pack::{self, Body, PackHeaderReader};
+use crate::parts;
 use crate::raw::RawRange;
 use crate::reason::ConfigFailureReason;
 use crate::release::Release;
@@ -46,6 +47,7 @@ fn instructions_keep_their_formats_and_refuse_unknown_fields() {
     Sample::named("command.json").check_json::<Command>(Unknown::Refused);
     Sample::named("device-list.json").check_json::<DeviceList>(Unknown::Refused);
     Sample::named("request.json").check_json::<GatewayRequest>(Unknown::Refused);
+    Sample::named("rules.json").check_json::<rules::RuleSet>(Unknown::Refused);
     Sample::named("manifest.json").check_json::<Manifest>(Unknown::Refused);
 }
 
@@ -144,7 +146,6 @@ fn model_pack_keeps_its_format() {
 #[test]
 fn names_and_digests_never_change() {
     let assignment: Assignment = first("assignment.json");
-    let Action::AlertRules { rules, .. } = first::<GatewayRequest>("request.json").action else { panic!("no rules") };
     let secret = SharedSecret::new([7; 32]);
     let lines = [
         format!("key ID: {}", key(4).public().id()),
@@ -157,8 +158,7 @@ fn names_and_digests_never_change() {
         format!("reasons: {:?}", ConfigFailureReason::ALL.map(ConfigFailureReason::code)),
         format!("bundle: {}", first::<TrustBundle>("trust-bundle.json").full_version()),
         format!("configuration: {}", configuration_digest(&[Sha256Digest::of(b"")], &assignment.labels).unwrap()),
-        format!("device list: {}", first::<DeviceList>("device-list.json").list_version().digest),
-        format!("rules: {}", crate::alerts::digest(&rules)),
+        format!("part: {:?}", parts::Body::of(&[1]).unwrap().digest()),
         format!("derived secret: {}", secret.derive("label").digest()),
     ];
     Sample::named("names.txt").check_bytes(lines.join("\n") + "\n");

@@ -1,12 +1,10 @@
 //! What a gateway knows about its own condition. Its status page and its heartbeats show the same problems. `[pure]`
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::alerts::AlertStatus;
-use crate::artifact::device_list::{ListOwner, ListVersion};
 use crate::device_configs::SetStatus;
+use crate::parts::{self, Stamps};
 use crate::raw::RawStatus;
 use tidegate_common::sys::text::shorten;
 
@@ -18,9 +16,6 @@ const TEXT_BYTES_MAX: usize = 600;
 
 /// Maximum length of the version of a trust bundle: two numbers of 16 digits and a short digest.
 const VERSION_BYTES_MAX: usize = 48;
-
-/// Maximum number of device lists of one gateway.
-pub const DEVICE_LISTS_MAX: usize = 65;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
@@ -98,10 +93,10 @@ pub struct Health {
     /// Whether clients without a credential are admitted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_open: bool,
-    /// The version of each device list in effect.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "testing", schemars(with = "BTreeMap<String, ListVersion>"))]
-    pub device_lists: BTreeMap<ListOwner, ListVersion>,
+    /// The stamp of each part. A heartbeat leaves this out while it has not changed. The cloud shows the last one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "testing", schemars(with = "Option<std::collections::BTreeMap<String, parts::Stamp>>"))]
+    pub parts: Option<Stamps>,
     /// The version of the trust bundle in effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bundle: Option<String>,
@@ -138,7 +133,7 @@ impl Health {
         if let Some(version) = &mut self.bundle {
             bound(version, VERSION_BYTES_MAX);
         }
-        self.device_lists = self.device_lists.into_iter().take(DEVICE_LISTS_MAX).collect();
+        self.parts = self.parts.map(parts::bounded);
         self.alerts = self.alerts.map(AlertStatus::bounded);
         self.device_configs = self.device_configs.map(SetStatus::bounded);
         self
@@ -151,7 +146,6 @@ impl Health {
             + 128 * (2 + self.problems.len())
             + self.alerts.as_ref().map_or(0, AlertStatus::bytes)
             + self.device_configs.as_ref().map_or(0, SetStatus::bytes)
-            + 192 * self.device_lists.len()
     }
 }
 

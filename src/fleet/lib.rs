@@ -17,6 +17,7 @@ pub mod manifest;
 pub mod model_layout;
 pub mod names;
 pub mod pack;
+pub mod parts;
 pub mod plan;
 pub mod raw;
 pub mod reason;

@@ -68,7 +68,7 @@ fn rules_follow_groups_labels_and_tables_and_leave_local_rules_alone() {
     wait_firing(&mut store, &["warm freezer"]);
     assert!(center.run("alerts remove warm", 64).contains("local rule"));
 
-    let action = json!({ "alert-rules": { "version": { "version": 9, "changed_ms": 9, "digest": 9 }, "rules": {} } });
+    let action = json!({ "set": { "part": "rules", "stamp": {} } });
     let path = "/v1/gateways/store/requests";
     assert_eq!(center.request(&center.server.token(), "POST", path, &json!({ "action": action })).0, 422);
 }
@@ -103,7 +103,7 @@ fn removed_device_of_an_open_gateway_is_no_longer_watched() {
 }
 
 #[test]
-fn restored_server_holds_its_older_rules_back_until_an_operator_applies_them() {
+fn restored_server_holds_its_older_rules_back_until_a_new_epoch() {
     let copy =
         |from: &Path, to: &Path| assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
     let mut center = Center::start();
@@ -142,7 +142,9 @@ fn restored_server_holds_its_older_rules_back_until_an_operator_applies_them() {
     center.server.wait_until("/v1/alerts", |alerts| door_alert(alerts).is_some_and(is_stale));
     store.start_again();
 
-    assert!(center.run(&format!("alerts apply {file}"), 0).contains("replaces rules on store"));
+    assert!(center.run(&format!("alerts apply {file}"), 0).contains("changes do not reach store"));
+    assert!(center.run("config show --gateway store --part rules", 0).contains("name = \"door\""));
+    center.run("keys rotate controller --yes", 0);
     wait_firing(&mut store, &["warm freezer"]);
     center.server.wait_until("/v1/alerts", |alerts| alerts["items"].is_array() && door_alert(alerts).is_none());
     center.server.wait_until("/v1/gateways/store", |gateway| gateway["present"] == true && !is_blocked(gateway));

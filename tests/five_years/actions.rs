@@ -84,7 +84,7 @@ impl Scenario {
         }
         scenario.wait_until(|world, _| {
             let gateways: Value = world.get("/v1/gateways")?;
-            let has_rules = |view: &&Value| view["health"]["alerts"]["rules"]["digest"].as_u64() > Some(0);
+            let has_rules = |view: &&Value| view["parts"]["rules"] == "current";
             let ready = gateways["items"].as_array().unwrap().iter().filter(has_rules).count();
             require(ready == world.machines.len(), || format!("a gateway lacks the rules: {gateways}"))
         });

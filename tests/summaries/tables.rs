@@ -18,9 +18,7 @@ fn pushed_table_sums_up_readings_with_the_fleets_markers_while_alerts_see_each()
     let document = center.file("summary.toml", &table("15min"));
     center.run(&format!("config push {document} --gateway site --yes"), 0);
     gateway.wait_status("to apply the table", |status| status["summaries"]["tables"][0].is_object());
-    center
-        .server
-        .wait_until("/v1/gateways/site", |view| view["health"]["alerts"]["rules"]["digest"].as_u64() > Some(0));
+    center.server.wait_until("/v1/gateways/site", |view| view["parts"]["rules"] == "current");
 
     let start_ms = (Clock::system().unix_ms() / HOUR_MS - 2) * HOUR_MS;
     let at = |minute: i64, device, data| event(device, start_ms + minute * 60_000, &data);

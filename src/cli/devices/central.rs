@@ -10,14 +10,15 @@ use crate::shared::cloud_client::{CloudAddressArgs, CloudArgs, CloudClient, enco
 use crate::shared::error::CliError;
 use crate::shared::server_files::ARTIFACT_KEY;
 use tidegate_api::documents::StoredDeviceList;
-use tidegate_api::gateways::GatewayView;
+use tidegate_api::gateways::{GatewayView, PartState};
 use tidegate_api::members::Standing;
 use tidegate_api::requests::{GatewayActionRequest, SentCommand};
 use tidegate_api::status::Status;
 use tidegate_config::gateway_name;
-use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
+use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::artifact::{Action, DeviceList, Envelope, PayloadKind, PublicKey, TrustStore};
 use tidegate_fleet::assignment_number::NEW_EPOCH;
+use tidegate_fleet::parts::Part;
 
 /// Time for which `--wait` waits for the gateways that are online.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -81,8 +82,12 @@ impl CentralList {
 
     /// Returns all lists that this list's gateways have.
     pub fn related(&self) -> Result<Vec<Self>, CliError> {
-        let heartbeats = self.gateways()?.into_iter().filter_map(|gateway| gateway.health);
-        let owners: BTreeSet<ListOwner> = heartbeats.flat_map(|health| health.device_lists.into_keys()).collect();
+        let mut owners = BTreeSet::new();
+        for part in self.gateways()?.into_iter().flat_map(|gateway| gateway.parts.into_keys()) {
+            if let Part::DeviceList(owner) = part {
+                owners.insert(owner);
+            }
+        }
         Ok(owners.into_iter().map(|owner| Self { owner, ..self.clone() }).collect())
     }
 
@@ -107,7 +112,7 @@ impl CentralList {
         let old = self.fetch()?.map(verify).transpose()?.unwrap_or_else(|| DeviceList::empty(self.owner.clone()));
         let epoch = self.cloud.get::<Status>("/v1/status")?.control.bundle_epoch;
         let is_replaced = |gateway: &GatewayView| {
-            self.is_unknown_on(gateway) && self.version_on(gateway).is_some_and(|has| has.epoch < epoch)
+            self.is_unknown_on(gateway) && self.epoch_on(gateway).is_some_and(|has| has < epoch)
         };
         let replaced = names(&self.gateways()?, is_replaced);
         let list = DeviceList { devices: change(&old.devices)?, ..old.next(epoch) };
@@ -133,12 +138,11 @@ impl CentralList {
 
     /// Says which gateways do not have the newest list yet, after waiting for them if that is wanted.
     pub fn report_delivery(&self) -> Result<(), CliError> {
-        let Some(list) = self.fetch()?.as_ref().and_then(unverified) else { return Ok(()) };
-        let version = list.list_version();
-        // A later change that the cloud knows includes this one.
-        let has_it = |has: ListVersion| has.number() >= version.number();
+        if self.fetch()?.is_none() {
+            return Ok(());
+        }
         let is_late = |gateway: &GatewayView| {
-            gateway.present && !self.is_unknown_on(gateway) && !self.version_on(gateway).is_some_and(has_it)
+            gateway.present && gateway.parts.get(&self.part()).is_none_or(|state| *state == PartState::Behind)
         };
         let started = Instant::now();
         let mut is_announced = false;
@@ -196,12 +200,16 @@ impl CentralList {
         }
     }
 
-    fn version_on(&self, gateway: &GatewayView) -> Option<ListVersion> {
-        gateway.health.as_ref()?.device_lists.get(&self.owner).copied()
+    fn part(&self) -> Part {
+        Part::DeviceList(self.owner.clone())
+    }
+
+    fn epoch_on(&self, gateway: &GatewayView) -> Option<u64> {
+        Some(gateway.health.as_ref()?.parts.as_ref()?.get(&self.part())?.epoch)
     }
 
     fn is_unknown_on(&self, gateway: &GatewayView) -> bool {
-        gateway.unknown_device_lists.contains(&self.owner.to_string())
+        gateway.parts.get(&self.part()) == Some(&PartState::Ahead)
     }
 }
 

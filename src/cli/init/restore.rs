@@ -210,8 +210,8 @@ fn summary(backup: &OpenBackup, config: &CloudConfig, place: &Place, has_service
     }
     out += "Gateways return by themselves, and send the events since then. \"tidegate audit\" shows how far they are.\n\n\
             The backup cannot know:\n  \
-            - changes that it had not copied yet. Revoke gateways and erase data again; documents and device lists \
-            that a gateway still runs show in \"tidegate gateways list\"\n  \
+            - changes that it had not copied yet. Revoke gateways and erase data again; documents, rules and devices \
+            that a gateway still has show in \"tidegate gateways list\"\n  \
             - later events of other producers, and of machines that never return. The audit names those machines\n  \
             - commands that waited for offline gateways, and the last state of those gateways\n\
             It does not have:\n  \

@@ -174,7 +174,8 @@ impl Rotation<'_> {
         })?;
         let key = NewKey::generate()?;
         let new = self.signer.draft(&Changes { controller: Some(key.public().clone()), ..Changes::default() })?;
-        let plan = "This replaces the controller key. The cloud then sends every gateway its assignment again.\n";
+        let plan = "This replaces the controller key. The cloud then sends every gateway its assignment again. \
+            A gateway that is ahead loses the documents, alert rules and configurations that this cloud lacks.\n";
         self.signer.confirm(plan, &["controller keys", REVOKED_ROW], &new)?;
         // The cloud reads this file when it finds the new bundle.
         replace(&file, key.pem().as_bytes(), 0o600)?;

@@ -1,7 +1,7 @@
 //! Describes a gateway's reported state in words. `[pure]`
 
 use super::text::lasted;
-use tidegate_api::gateways::{GatewayView, ModelsView, RunningView};
+use tidegate_api::gateways::{GatewayView, ModelsView, PartState, RunningView};
 use tidegate_api::members::Standing;
 use tidegate_config::layers::Labels;
 use tidegate_fleet::artifact::model::ModelName;
@@ -31,8 +31,12 @@ pub fn state(gateway: &GatewayView) -> String {
     if gateway.lacks_trust_bundle {
         parts.push("lacks the newest trust bundle".to_owned());
     }
-    if gateway.lacks_device_lists {
-        parts.push("lacks the newest device list".to_owned());
+    for (part, state) in &gateway.parts {
+        match state {
+            PartState::Current => {}
+            PartState::Behind => parts.push(format!("lacks the newest {part}")),
+            PartState::Ahead => parts.push(format!("is ahead in {part}")),
+        }
     }
     if gateway.needs_epoch {
         parts.push(format!("has changes that this cloud does not know (after a restore, {NEW_EPOCH})"));

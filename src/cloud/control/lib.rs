@@ -17,7 +17,7 @@
 //! | `topics` | Reads and writes the topics, saves snapshots, and follows the trust bundle. |
 //! | `joining` | Gives gateways and operators their names, credentials and permissions, and takes them away. |
 //! | `rollouts` | Accepts documents and rollouts, and runs the rollouts. |
-//! | `requests` | Sends gateways commands, requests, alert rules, trust bundles, and what concerns their devices. |
+//! | `requests` | Sends gateways commands, requests, trust bundles, and the parts of their state. |
 //! | `models` | Publishes models, and assigns them. |
 //! | `views` | Builds the API's responses and the gauges. |
 //!
@@ -54,12 +54,11 @@ use self::joining::restores::UnheardGateways;
 use self::joining::tokens::JoinTokens;
 use self::joining::{JoinSecrets, Joining, tag_secrets};
 use self::models::Models;
-use self::requests::alert_rules::RuleSender;
 use self::requests::bundles::BundleSender;
 use self::requests::commands::GatewayRequests;
-use self::requests::device_configs::ConfigSender;
 use self::requests::device_lists::DeviceLists;
 use self::requests::missing_events::MissingEvents;
+use self::requests::parts::PartSender;
 use self::rollouts::controller::Controller;
 use self::rollouts::document_checks::{self, DocumentChecks};
 pub use self::rollouts::fence::{Fence, FencedError};
@@ -132,15 +131,14 @@ impl Control {
         let approvals = Arc::new(KeyApprovals::new(&topics, permissions.clone()));
         let checks = Arc::new(DocumentChecks::new(&topics, config, is_granting));
         let requests = Arc::new(GatewayRequests::new(&topics, inboxes.clone()));
-        let device_lists = Arc::new(DeviceLists::new(&topics, requests.clone()));
+        let device_lists = Arc::new(DeviceLists::new(&topics));
         let sender = Sender::new(&topics, inboxes, metrics);
 
         let stop = tasks.stopping();
         follow_topics(tasks, &topics);
         if topics.trust.controller_key().is_some() {
             tasks.spawn_contained("controller", Controller::new(&topics, config).run(fence.leases(), stop.clone()));
-            tasks.spawn_contained("control device lists", device_lists.clone().run(stop.clone()));
-            start_senders(tasks, &topics, &requests, secrets.clone(), &lanes);
+            start_senders(tasks, &topics, &requests, &lanes);
             let snapshots = topics::save_log_snapshots(topics.replica.clone(), config.pulsar.clone(), tasks.clone());
             tasks.spawn_contained("control log snapshots", snapshots);
             tasks.spawn_contained("control sender", sender.run(stop.clone()));
@@ -197,20 +195,10 @@ impl Control {
     }
 }
 
-/// Starts the tasks that send gateways their alert rules and their devices' configurations, and ask for missing events.
-fn start_senders(
-    tasks: &Tasks,
-    topics: &ControlTopics,
-    requests: &Arc<GatewayRequests>,
-    secrets: Option<Arc<JoinSecrets>>,
-    lanes: &[LaneMonitor],
-) {
+/// Starts the tasks that send gateways their parts, and ask for missing events.
+fn start_senders(tasks: &Tasks, topics: &ControlTopics, requests: &Arc<GatewayRequests>, lanes: &[LaneMonitor]) {
     let stop = tasks.stopping();
-    tasks.spawn_contained("control alert rules", RuleSender::new(topics, requests.clone()).run(stop.clone()));
-    if let Some(secrets) = secrets {
-        let sender = ConfigSender::new(topics, requests.clone(), secrets);
-        tasks.spawn_contained("control device configurations", sender.run(stop.clone()));
-    }
+    tasks.spawn_contained("control parts", PartSender::new(topics, requests.clone()).run(stop.clone()));
     for monitor in lanes {
         let missing = MissingEvents::new(topics, requests.clone(), monitor.clone());
         tasks.spawn_contained("control missing events", missing.run(stop.clone()));

@@ -10,16 +10,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::command::{Config, Millis};
 use super::core::CommandQueue;
 use super::{CommandError, Inner};
 use tidegate_common::sys::state_file::StateFormat;
-use tidegate_fleet::device_configs::{ConfigGroup, ConfigSet, Content, SetStatus, SetVersion};
+use tidegate_fleet::device_configs::{ConfigGroup, ConfigSet, Content, SetStatus};
+use tidegate_fleet::parts::Stamp;
 
 const FILE: &str = "device-configs";
-const FORMAT: StateFormat = StateFormat::new("device-configs", 1, 1 << 20);
+const FORMAT: StateFormat = StateFormat::new("device-configs", 2, 1 << 20);
 
 /// Time after which a set or a configuration that could not be stored is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -32,9 +34,15 @@ pub struct FleetConfigs(pub(super) Arc<Inner>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FleetConfigsChange {
-    /// A set from the cloud was stored, or was ignored. The cloud waits for the version in either case.
+    /// A set from the cloud was stored.
     Set,
     Fetched,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StampedConfigs {
+    pub stamp: Stamp,
+    pub set: ConfigSet,
 }
 
 pub(super) struct FleetState {
@@ -46,9 +54,9 @@ pub(super) struct FleetState {
 }
 
 struct Sets {
-    current: Option<Arc<ConfigSet>>,
+    current: Option<Arc<StampedConfigs>>,
     /// The newest set from the cloud, until it is stored.
-    next: Option<Arc<ConfigSet>>,
+    next: Option<Arc<StampedConfigs>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +91,7 @@ impl FleetState {
 
     fn has(&self, device: &str) -> bool {
         let current = self.lock().current.clone();
-        current.iter().flat_map(|set| &set.groups).flat_map(|group| &group.devices).any(|name| name == device)
+        current.iter().flat_map(|stored| &stored.set.groups).flat_map(|group| &group.devices).any(|name| name == device)
     }
 
     fn lock(&self) -> MutexGuard<'_, Sets> {
@@ -92,26 +100,18 @@ impl FleetState {
 }
 
 impl FleetConfigs {
-    pub fn current(&self) -> Option<Arc<ConfigSet>> {
+    pub fn current(&self) -> Option<Arc<StampedConfigs>> {
         self.0.fleet.lock().current.clone()
     }
 
-    /// Has `set` stored in the background, unless the gateway has another version than `replaces`.
-    pub fn replace(&self, replaces: SetVersion, set: ConfigSet) {
-        let fleet = &self.0.fleet;
-        let mut sets = fleet.lock();
-        if sets.current.as_ref().map(|current| current.version).unwrap_or_default() == replaces {
-            sets.next = Some(Arc::new(set));
-            fleet.received.notify_one();
-        } else {
-            fleet.stored.notify_one();
-        }
+    /// Has `set` stored in the background.
+    pub fn replace(&self, stamp: Stamp, set: ConfigSet) {
+        self.0.fleet.lock().next = Some(Arc::new(StampedConfigs { stamp, set }));
+        self.0.fleet.received.notify_one();
     }
 
-    /// Returns `None` if the center has never set a configuration.
-    pub fn status(&self) -> Option<SetStatus> {
-        let set = self.current()?;
-        let mut status = SetStatus { version: set.version, ..SetStatus::default() };
+    pub fn status(&self, set: &ConfigSet) -> SetStatus {
+        let mut status = SetStatus::default();
         let core = self.0.lock();
         for (index, (device, content)) in set.by_device().into_iter().enumerate() {
             if !is_stored(&core, device, content) {
@@ -120,7 +120,7 @@ impl FleetConfigs {
                 status.unfetched.insert(index);
             }
         }
-        Some(status)
+        status
     }
 
     /// Completes when [`Self::status`] may have changed. Cancel safe.
@@ -139,7 +139,7 @@ impl FleetConfigs {
                 tracing::warn!(%error, "cannot store the devices' configurations from the center; retrying");
             }
             let received = self.0.fleet.received.notified();
-            if result.is_ok() && self.status().is_none_or(|status| status.refused.is_empty()) {
+            if result.is_ok() && self.current().is_none_or(|stored| self.status(&stored.set).refused.is_empty()) {
                 received.await;
             } else {
                 let _ = tokio::time::timeout(RETRY_DELAY, received).await;
@@ -154,18 +154,18 @@ impl FleetConfigs {
         let next = fleet.lock().next.clone();
         let Some(next) = next else {
             if let Some(current) = &current {
-                self.configure(&current.groups).await?;
+                self.configure(&current.set.groups).await?;
             }
             return Ok(());
         };
         // After a crash, only the old file can tell which configurations must go.
         if let Some(current) = &current {
-            self.remove_others(current, &next).await?;
+            self.remove_others(&current.set, &next.set).await?;
         }
         let file = fleet.file.clone();
         let saved = next.clone();
         tokio::task::spawn_blocking(move || FORMAT.write_private(&file, &saved)).await.map_err(io::Error::other)??;
-        let configured = self.configure(&next.groups).await;
+        let configured = self.configure(&next.set.groups).await;
         let mut sets = fleet.lock();
         sets.next.take_if(|newest| Arc::ptr_eq(newest, &next));
         sets.current = Some(next);
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn device_configs_file_keeps_its_format() {
         Sample::named("device-configs.json")
-            .except(&["Content refuses unknown fields"])
-            .check_state_file::<ConfigSet>(FORMAT, Unknown::Ignored);
+            .except(&["ConfigSet refuses unknown fields", "Content refuses unknown fields"])
+            .check_state_file::<StampedConfigs>(FORMAT, Unknown::Ignored);
     }
 }

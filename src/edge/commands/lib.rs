@@ -54,7 +54,7 @@ use tidegate_storage::journal::{
 use tidegate_storage::persisted::{self, ChangeOutcome, PersistentState};
 
 pub use core::{AddResult, CommandRejection, CommandState, Counts};
-pub use fleet_configs::{FleetConfigs, FleetConfigsChange};
+pub use fleet_configs::{FleetConfigs, FleetConfigsChange, StampedConfigs};
 pub use metrics::Transport;
 pub use mqtt_mirror::{Publisher, Retained};
 pub use topics::{TopicOwner, Topics};

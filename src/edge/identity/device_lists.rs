@@ -13,51 +13,39 @@ use serde::{Deserialize, Serialize};
 use super::devices_file::{self, Device};
 use super::devices_file_guard::LoadedDevices;
 use tidegate_common::sys::state_file::StateFormat;
+use tidegate_fleet::artifact::device_list::{DeviceList, ListOwner};
+use tidegate_fleet::parts::{Part, Stamp, Stamps};
 
 /// The file in `gateway.data_dir`. It holds a JSON object with one [`StoredList`] per owner.
 const FILE: &str = "device-lists";
-const FORMAT: StateFormat = StateFormat::new("device-lists", 1, 32 << 20);
+const FORMAT: StateFormat = StateFormat::new("device-lists", 2, 32 << 20);
 
 #[derive(Debug, Default)]
 pub struct DeviceLists {
     path: Option<PathBuf>,
-    /// By owner, which is `group:NAME` or `gateway:NAME`.
-    lists: Mutex<BTreeMap<String, StoredList>>,
+    lists: Mutex<BTreeMap<ListOwner, StoredList>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredList {
-    #[serde(flatten)]
-    id: ListId,
-    /// In the format of the devices file.
-    devices: String,
-    applies: bool,
+    stamp: Stamp,
+    list: DeviceList,
 }
 
-/// A list whose signature the caller has verified.
-pub struct NewList {
-    pub owner: String,
-    pub id: ListId,
-    pub devices: String,
-}
-
-/// A list is newer if its epoch is higher, or else its version. The digest is only reported.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ListId {
-    pub epoch: u64,
-    pub version: u64,
-    pub digest: u32,
+impl StoredList {
+    fn applies(&self) -> bool {
+        self.stamp.digest.is_some()
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceListError {
-    #[error("the device list of {owner} is not for this gateway")]
-    OtherOwner { owner: String },
+    #[error("the device list is signed for {owner}")]
+    OtherOwner { owner: ListOwner },
     #[error(transparent)]
     Devices(#[from] devices_file::DevicesError),
     #[error("device list {version} of {owner} is not newer than the accepted list {accepted}")]
-    NotNewer { version: u64, owner: String, accepted: u64 },
+    NotNewer { version: u64, owner: ListOwner, accepted: u64 },
     #[error("cannot write {}: {source}", path.display())]
     Write { path: PathBuf, source: std::io::Error },
 }
@@ -70,40 +58,37 @@ impl DeviceLists {
         Self { path: Some(path), lists: Mutex::new(stored.unwrap_or_default()) }
     }
 
-    /// Returns the version of each list that applies.
-    pub fn versions(&self) -> Vec<(String, ListId)> {
-        self.lock().iter().filter(|(_, list)| list.applies).map(|(owner, list)| (owner.clone(), list.id)).collect()
+    pub fn stamps(&self) -> Stamps {
+        self.lock().iter().map(|(owner, stored)| (Part::DeviceList(owner.clone()), stored.stamp.clone())).collect()
     }
 
-    /// Makes the lists of `owners` the ones that apply, and stores `new`. Returns whether anything changed. Blocks on
-    /// disk I/O.
-    pub fn update(&self, owners: &[String], new: Option<NewList>) -> Result<bool, DeviceListError> {
-        let before = self.lock().clone();
-        let mut lists = before.clone();
-        if let Some(NewList { owner, id, devices }) = new {
-            if !owners.contains(&owner) {
-                return Err(DeviceListError::OtherOwner { owner });
+    /// Returns the list of `owner`, if it applies.
+    pub fn get(&self, owner: &ListOwner) -> Option<DeviceList> {
+        self.lock().get(owner).filter(|stored| stored.applies()).map(|stored| stored.list.clone())
+    }
+
+    /// Stores `new`. Without one, `stamp` has no digest, and the list of `owner` no longer applies. Blocks on disk I/O.
+    pub(crate) fn set(&self, owner: ListOwner, stamp: Stamp, new: Option<DeviceList>) -> Result<(), DeviceListError> {
+        let mut lists = self.lock().clone();
+        let old = lists.remove(&owner).map(|stored| stored.list);
+        if let Some(new) = &new {
+            if new.owner != owner {
+                return Err(DeviceListError::OtherOwner { owner: new.owner.clone() });
             }
-            devices_file::parse(&owner, &devices)?;
-            if let Some(old) = lists.get(&owner)
-                && (id.epoch, id.version) <= (old.id.epoch, old.id.version)
-                && (id, &devices) != (old.id, &old.devices)
-            {
-                return Err(DeviceListError::NotNewer { version: id.version, owner, accepted: old.id.version });
+            devices_file::parse(&owner.to_string(), &new.devices)?;
+            if let Some(old) = old.as_ref().filter(|old| new.number() <= old.number() && new != *old) {
+                return Err(DeviceListError::NotNewer { version: new.version, owner, accepted: old.version });
             }
-            lists.insert(owner, StoredList { id, devices, applies: true });
         }
-        lists.iter_mut().for_each(|(owner, list)| list.applies = owners.contains(owner));
-        if lists == before {
-            return Ok(false);
-        }
+        let Some(list) = new.or(old) else { return Ok(()) };
+        lists.insert(owner, StoredList { stamp, list });
         if let Some(path) = &self.path {
             FORMAT
                 .write_private(path, &lists)
                 .map_err(|source| DeviceListError::Write { path: path.clone(), source })?;
         }
         *self.lock() = lists;
-        Ok(true)
+        Ok(())
     }
 
     /// Adds the listed devices to those of the `local` file. Returns `None` if there is neither.
@@ -117,15 +102,15 @@ impl DeviceLists {
             devices.into_iter().map(|device| (device.name.clone(), device)).collect();
         // A later list wins: those of groups, the gateway's own, and then those that only block.
         let mut ordered: Vec<_> = lists.iter().collect();
-        ordered.sort_by_key(|(owner, list)| (!list.applies, owner.starts_with("gateway:")));
-        for (owner, list) in ordered {
-            for device in devices_file::parse(owner, &list.devices).unwrap_or_default() {
+        ordered.sort_by_key(|(_, stored)| !stored.applies());
+        for (owner, stored) in ordered {
+            for device in devices_file::parse(&owner.to_string(), &stored.list.devices).unwrap_or_default() {
                 let disabled = device.disabled || all.get(&device.name).is_some_and(|below| below.disabled);
                 match all.get_mut(&device.name) {
-                    Some(kept) if !list.applies => kept.disabled = disabled,
+                    Some(kept) if !stored.applies() => kept.disabled = disabled,
                     _ => {
                         removed.remove(device.name.as_str());
-                        all.insert(device.name.clone(), Device { disabled: disabled || !list.applies, ..device });
+                        all.insert(device.name.clone(), Device { disabled: disabled || !stored.applies(), ..device });
                     }
                 }
             }
@@ -133,7 +118,7 @@ impl DeviceLists {
         Some(LoadedDevices { devices: all.into_values().collect(), removed })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StoredList>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ListOwner, StoredList>> {
         self.lists.lock()
     }
 }
@@ -142,11 +127,20 @@ impl DeviceLists {
 mod tests {
     use super::*;
     use tidegate_common::formats::{Sample, Unknown};
+    use tidegate_fleet::artifact::Fingerprint;
 
-    fn list(owner: &str, version: u64, devices: &[(&str, bool)]) -> Option<NewList> {
+    fn list(owner: &str, version: u64, devices: &[(&str, bool)]) -> DeviceList {
         let entry = |(name, disabled): &(&str, bool)| format!("[[device]]\nname = \"{name}\"\ndisabled = {disabled}\n");
-        let id = ListId { version, ..ListId::default() };
-        Some(NewList { owner: owner.into(), id, devices: devices.iter().map(entry).collect() })
+        let owner = ListOwner::try_from(owner.to_owned()).unwrap();
+        DeviceList { owner, epoch: 0, version, devices: devices.iter().map(entry).collect() }
+    }
+
+    fn set(lists: &DeviceLists, list: DeviceList) -> Result<(), DeviceListError> {
+        lists.set(list.owner.clone(), Stamp { digest: Some(Fingerprint::of(b"")), ..Stamp::default() }, Some(list))
+    }
+
+    fn group() -> ListOwner {
+        ListOwner::Group("a".into())
     }
 
     fn admitted(lists: &DeviceLists) -> Vec<String> {
@@ -157,47 +151,47 @@ mod tests {
 
     #[test]
     fn an_older_list_is_refused_even_after_a_restart_and_a_change_of_groups() {
-        let (dir, owners) = (tempfile::tempdir().unwrap(), ["group:a".to_owned()]);
+        let dir = tempfile::tempdir().unwrap();
         let lists = DeviceLists::open(dir.path());
-        assert!(lists.update(&owners, list("group:a", 2, &[("pump", true)])).unwrap());
-        assert!(lists.update(&[], None).unwrap());
+        set(&lists, list("group:a", 2, &[("pump", true)])).unwrap();
+        lists.set(group(), Stamp::default(), None).unwrap();
         let lists = DeviceLists::open(dir.path());
         for version in [1, 2] {
-            assert!(
-                lists
-                    .update(&owners, list("group:a", version, &[("pump", false)]))
-                    .unwrap_err()
-                    .to_string()
-                    .contains("not newer")
-            );
+            let refusal = set(&lists, list("group:a", version, &[("pump", false)])).unwrap_err();
+            assert!(refusal.to_string().contains("not newer"));
         }
-        assert!(lists.update(&owners, list("group:a", 2, &[("pump", true)])).unwrap());
-        assert_eq!(lists.versions(), [("group:a".to_owned(), ListId { version: 2, ..ListId::default() })]);
+        assert!(lists.set(group(), Stamp::default(), Some(list("group:b", 3, &[]))).is_err());
+        set(&lists, list("group:a", 2, &[("pump", true)])).unwrap();
+        assert_eq!(lists.get(&group()).unwrap().version, 2);
     }
 
     #[test]
     fn list_of_a_new_epoch_replaces_any_version_for_good() {
-        let (lists, owners) = (DeviceLists::default(), ["group:a".to_owned()]);
+        let lists = DeviceLists::default();
         let stolen = || list("group:a", (1 << 53) - 1, &[("thief", false)]);
-        lists.update(&owners, stolen()).unwrap();
-        let id = ListId { epoch: 7, version: 1, digest: 0 };
-        lists.update(&owners, list("group:a", 1, &[]).map(|list| NewList { id, ..list })).unwrap();
-        assert!(lists.update(&owners, stolen()).is_err());
+        set(&lists, stolen()).unwrap();
+        set(&lists, DeviceList { epoch: 7, ..list("group:a", 1, &[]) }).unwrap();
+        assert!(set(&lists, stolen()).is_err());
         assert_eq!(admitted(&lists), ["blocked", "local"]);
     }
 
     #[test]
     fn leaving_a_group_ends_its_credentials_and_keeps_its_blocks() {
-        let (lists, owners) = (DeviceLists::default(), ["group:a".to_owned(), "gateway:n".to_owned()]);
-        lists.update(&owners, list("group:a", 1, &[("pump", false), ("blocked", true)])).unwrap();
-        lists.update(&owners, list("gateway:n", 1, &[("own", false), ("blocked", false)])).unwrap();
+        let lists = DeviceLists::default();
+        set(&lists, list("group:a", 1, &[("pump", false), ("blocked", true)])).unwrap();
+        set(&lists, list("gateway:n", 1, &[("own", false), ("blocked", false)])).unwrap();
         assert_eq!(admitted(&lists), ["local", "own", "pump"]);
-        lists.update(&owners[1..], None).unwrap();
+        lists.set(group(), Stamp::default(), None).unwrap();
         assert_eq!(admitted(&lists), ["local", "own"]);
     }
 
     #[test]
     fn device_lists_file_keeps_its_format() {
-        Sample::named("device-lists.json").check_state_file::<BTreeMap<String, StoredList>>(FORMAT, Unknown::Ignored);
+        Sample::named("device-lists.json").except(&["DeviceList refuses unknown fields"]).check_state_file::<BTreeMap<
+            ListOwner,
+            StoredList,
+        >>(
+            FORMAT, Unknown::Ignored
+        );
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::authenticator::{AuthSnapshot, Authenticator, ChangedFiles};
-use super::device_lists::{ListId, NewList};
+use super::device_lists::{DeviceListError, DeviceLists};
 use super::devices_file::DevicesError;
 use super::devices_file_guard::{DevicesFileGuard, LoadedDevices};
 use super::directory::{DeviceEntry, Directory};
@@ -17,6 +17,8 @@ use super::secrets::NoRandomness;
 use tidegate_common::sys::file_watch::{self, FileWatcher, ReloadTrigger};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Identity;
+use tidegate_fleet::artifact::device_list::{DeviceList, ListOwner};
+use tidegate_fleet::parts::Stamp;
 
 /// Maximum number of removed device names in one log line.
 const LOGGED_NAMES_MAX: usize = 10;
@@ -146,22 +148,21 @@ impl Authenticator {
         guard.lists.merge(loaded).is_some_and(|loaded| self.swap_devices(snapshot, loaded))
     }
 
-    /// Returns the version of each device list from the center that applies.
-    pub fn device_lists(&self) -> Vec<(String, ListId)> {
-        self.0.devices_file_guard.lists.versions()
+    pub fn device_lists(&self) -> &DeviceLists {
+        &self.0.devices_file_guard.lists
     }
 
-    /// Updates the device lists from the center, and disconnects the devices that they block. Blocks on disk I/O.
-    pub fn set_device_lists(
+    /// Stores a verified list from the center, or ends it, and disconnects the devices that are blocked now. Blocks on
+    /// disk I/O.
+    pub fn set_device_list(
         &self,
-        owners: &[String],
-        new: Option<NewList>,
-    ) -> Result<(), super::device_lists::DeviceListError> {
+        owner: ListOwner,
+        stamp: Stamp,
+        new: Option<DeviceList>,
+    ) -> Result<(), DeviceListError> {
         let guard = &self.0.devices_file_guard;
         let _loading = guard.loading.lock();
-        if !guard.lists.update(owners, new)? {
-            return Ok(());
-        }
+        guard.lists.set(owner, stamp, new)?;
         let state = self.state();
         let local = match state.policy.config.devices_file.as_deref().map(|path| guard.load(path)).transpose() {
             Ok(local) => local,

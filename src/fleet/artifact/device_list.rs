@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Envelope, PayloadKind, Rejection, Sha256Digest, TrustStore, VerifiedPayload};
+use super::{Envelope, PayloadKind, Rejection, TrustStore, VerifiedPayload};
 use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_config::overlay::VERSION_MAX;
 
@@ -72,23 +72,6 @@ pub struct DeviceList {
     pub devices: String,
 }
 
-/// What a gateway reports about a device list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
-pub struct ListVersion {
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub epoch: u64,
-    pub version: u64,
-    /// The first four bytes of the SHA-256 of the devices. A restored cloud uses versions a second time.
-    pub digest: u32,
-}
-
-impl ListVersion {
-    pub fn number(self) -> AssignmentNumber {
-        AssignmentNumber::new(self.epoch, self.version)
-    }
-}
-
 impl DeviceList {
     /// Returns a list without devices and with version 0, for an owner that has no list yet.
     pub fn empty(owner: ListOwner) -> Self {
@@ -102,16 +85,15 @@ impl DeviceList {
         Self { epoch, version, ..self }
     }
 
-    pub fn list_version(&self) -> ListVersion {
-        let [a, b, c, d, ..] = Sha256Digest::of(self.devices.as_bytes()).bytes();
-        ListVersion { epoch: self.epoch, version: self.version, digest: u32::from_be_bytes([a, b, c, d]) }
+    pub fn number(&self) -> AssignmentNumber {
+        AssignmentNumber::new(self.epoch, self.version)
     }
 
     /// Verifies a list that is to replace another. Its epoch must have begun, or a thief could use up the next one.
     pub fn verify(envelope: Envelope, trust: &TrustStore) -> Result<Self, Rejection> {
         let list = Self::of(&trust.verify(envelope, PayloadKind::DeviceList)?)?;
         if list.epoch > trust.epoch() {
-            let number = AssignmentNumber::new(list.epoch, list.version);
+            let number = list.number();
             return Err(Rejection::EpochUnknown { what: PayloadKind::DeviceList, number, epoch: trust.epoch() });
         }
         Ok(list)

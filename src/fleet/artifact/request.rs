@@ -6,15 +6,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::device_list::ListOwner;
 use super::{Envelope, PayloadKind, Rejection, VerifiedPayload, json};
-use crate::alerts::RulesVersion;
-use crate::device_configs::{ConfigError, ConfigSet, SetVersion};
 use crate::names::{check_device, check_id, check_text};
+use crate::parts::{Part, Set};
 use tidegate_common::event::Timestamp;
 use tidegate_config::modbus::Span;
 use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
-use tidegate_readings::rules::{RULES_MAX, Rule, RuleError, RuleSet};
 
 /// Maximum size of an answer before compression, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 512 * 1024;
@@ -31,6 +28,7 @@ pub const MODBUS_COUNT_MAX: u16 = 1000;
 /// Maximum number of ranges in one [`Action::Resend`].
 pub const RANGES_MAX: usize = 256;
 
+const PART_NAME_BYTES_MAX: usize = 256;
 const MODBUS_DEVICE_BYTES_MAX: usize = 512;
 /// No rule watches a device with a longer name.
 const WATCHED_NAME_BYTES_MAX: usize = 256;
@@ -86,18 +84,14 @@ pub enum Action {
         #[cfg_attr(feature = "testing", schemars(with = "serde_json::Value"))]
         span: Span,
     },
-    /// Says which device lists apply, and carries the envelope of at most one. Answered by the next heartbeat.
+    /// Replaces a part of the gateway's state. Answered by the next heartbeat.
     #[cfg_attr(feature = "testing", schemars(skip))]
-    DeviceLists { owners: Vec<ListOwner>, list: Option<String> },
-    /// Replaces the fleet's alert rules on the gateway. Answered by the next heartbeat.
-    #[cfg_attr(feature = "testing", schemars(skip))]
-    AlertRules { version: RulesVersion, rules: RuleSet },
-    /// Replaces the devices' configurations from the center, if the gateway has the version `replaces`. So a cloud
-    /// never replaces what it has not seen. Answered by the next heartbeat.
-    #[cfg_attr(feature = "testing", schemars(skip))]
-    SetDeviceConfigs { replaces: SetVersion, set: ConfigSet },
-    /// Answered with the JSON of the devices' configurations from the center, or with `null`.
-    DeviceConfigs,
+    Set(Set),
+    /// Answered with the JSON of a part: `rules`, `device-configs`, or `device-list:OWNER` without its signature.
+    Get {
+        #[cfg_attr(feature = "testing", schemars(with = "String"))]
+        part: Part,
+    },
     /// Closes the episodes of a device that was removed. Answered with nothing.
     ForgetDevice { device: String },
     /// Answered with the JSON of a `RawRange`: the raw events whose windows overlap a range of Unix milliseconds.
@@ -132,16 +126,10 @@ pub enum ActionError {
     ModbusCount { count: u16 },
     #[error("the device is not a name or URL")]
     ModbusDevice,
-    #[error("the request has {count} rules, the limit is {RULES_MAX}")]
-    RuleCount { count: usize },
     #[error("the request has {count} ranges, the limit is {RANGES_MAX}")]
     RangeCount { count: usize },
     #[error("the range of time is empty; let it end after its start")]
     EmptyRange,
-    #[error("a rule's {} {}", .0.key(), .0)]
-    Rule(#[from] RuleError),
-    #[error(transparent)]
-    DeviceConfig(#[from] ConfigError),
 }
 
 impl Action {
@@ -157,9 +145,8 @@ impl Action {
             Self::CommandState { device, id, .. } => format!("result of command {id} for {device}"),
             Self::CancelCommand { device, id } => format!("command cancel {device} {id}"),
             Self::ModbusRead { device, span, .. } => format!("modbus read {device}: {span}"),
-            Self::DeviceLists { .. } => "device lists".to_owned(),
-            Self::AlertRules { .. } => "alert rules".to_owned(),
-            Self::SetDeviceConfigs { .. } | Self::DeviceConfigs => "device configurations".to_owned(),
+            Self::Set(set) => format!("set {}", set.part),
+            Self::Get { part } => format!("config show --part {part}"),
             Self::ForgetDevice { device } => format!("devices remove {device}"),
             Self::MeasureRaw { .. } => "size of raw events".to_owned(),
             Self::FetchRaw { from_ms, to_ms } => {
@@ -187,11 +174,9 @@ impl Action {
             {
                 Err(ActionError::ModbusDevice)
             }
-            Self::AlertRules { rules, .. } if rules.rules.len() > RULES_MAX => {
-                Err(ActionError::RuleCount { count: rules.rules.len() })
+            Self::Set(Set { part, .. }) | Self::Get { part } => {
+                Ok(check_text("the name of the part", &part.to_string(), PART_NAME_BYTES_MAX)?)
             }
-            Self::AlertRules { rules, .. } => Ok(rules.rules.iter().try_for_each(Rule::check)?),
-            Self::SetDeviceConfigs { set, .. } => Ok(set.check()?),
             Self::MeasureRaw { from_ms, to_ms } | Self::FetchRaw { from_ms, to_ms } if from_ms >= to_ms => {
                 Err(ActionError::EmptyRange)
             }

@@ -23,9 +23,9 @@ fn devices_are_added_and_blocked_from_the_center() {
     site.wait_gateway("gw-1", |gateway| gateway["present"] == false);
     site.fails("devices disable pump --gateway gw-1 --wait", 0, "offline");
     site.gateways[1].start_again();
-    site.wait_gateway("gw-1", |gateway| gateway["health"]["device_lists"]["gateway:gw-1"]["version"] == 1);
+    site.wait_gateway("gw-1", |gateway| gateway["parts"]["device-list:gateway:gw-1"] == "current");
     site.add(Gateway::builder(), "--group plant", "");
-    site.wait_gateway("gw-2", |gateway| gateway["health"]["device_lists"]["group:plant"]["version"] == 1);
+    site.wait_gateway("gw-2", |gateway| gateway["parts"]["device-list:group:plant"] == "current");
     assert_eq!(statuses(&site), [202, 401, 202]);
     let listed = site.ok("devices list --gateway gw-1");
     assert!(listed.contains("enabled") && listed.contains("disabled"), "{listed}");

@@ -78,7 +78,7 @@ fn replacement_gateway_gets_devices_documents_and_models_after_the_artifact_key_
     site.wait_gateway("gw-0", |gateway| {
         gateway["committed"]["sha256"].is_string()
             && gateway["models"]["present"][0]["version"] == 1
-            && !gateway["health"]["device_lists"]["group:plant"].is_null()
+            && gateway["parts"]["device-list:group:plant"] == "current"
     });
     let url = site.gateways[0].url();
     assert_eq!([Some(&*token), None].map(|token| post(&url, "pump", token, "{}")), [Some(202), Some(401)]);

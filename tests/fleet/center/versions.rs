@@ -10,6 +10,7 @@ use super::{Site, post};
 use tidegate_config::overlay::VERSION_MAX;
 
 const NEW_EPOCH: &str = "tidegate keys rotate controller";
+const LIST: &str = "device-list:group:plant";
 const REQUIRED: &str = "[identity]\nmode = \"required\"\n";
 
 impl Site {
@@ -32,23 +33,24 @@ fn gateway_that_reports_the_last_list_version_affects_only_itself() {
     let token = site.ok("devices add pump --group plant --wait");
     site.gateways[1].stop();
     let file = site.gateways[1].data_dir().join("device-lists");
-    let format = tidegate_common::sys::state_file::StateFormat::new("device-lists", 1, 1 << 20);
+    let format = tidegate_common::sys::state_file::StateFormat::new("device-lists", 2, 1 << 20);
     let mut lists: Value = format.read(&file).unwrap().unwrap();
-    lists["group:plant"]["version"] = json!(VERSION_MAX - 1);
+    lists["group:plant"]["list"]["version"] = json!(VERSION_MAX - 1);
+    lists["group:plant"]["stamp"]["records"] = json!([1]);
+    lists["group:plant"]["stamp"]["digest"] = json!("0".repeat(32));
     format.write(&file, &lists).unwrap();
     site.gateways[1].start_again();
-    site.wait_gateway("gw-1", |gateway| {
-        gateway["health"]["device_lists"].to_string().contains(&(VERSION_MAX - 1).to_string())
-    });
+    site.wait_gateway("gw-1", |gateway| gateway["parts"][LIST] == "ahead");
 
     site.fails("devices disable pump --group plant", 0, "does not reach gw-1,");
     site.fails("devices enable pump --group plant --wait", 75, NEW_EPOCH);
     assert_eq!(site.status_of_pump(0, &token), 202);
     site.fails("devices remove pump --group plant --wait", 75, NEW_EPOCH);
     assert_eq!(site.status_of_pump(0, &token), 403);
-    site.wait_gateway("gw-0", |gateway| {
-        gateway["ahead"] == false && gateway["health"]["device_lists"]["group:plant"]["version"] == 4
-    });
+    site.wait_gateway("gw-0", |gateway| gateway["ahead"] == false && gateway["parts"][LIST] == "current");
+
+    assert!(site.ok(&format!("config show --gateway gw-0 --part {LIST} --json")).contains("\"version\":4,"));
+    assert!(site.ok(&format!("config show --gateway gw-1 --part {LIST}")).contains("pump"));
 
     // The same number could be from a thief.
     site.start_epoch();
@@ -72,9 +74,7 @@ fn restored_server_undoes_nothing_until_a_new_epoch() {
     fs::remove_dir_all(&data).unwrap();
     copy(&backup, &data);
     site.server.restart();
-    site.wait_gateway("gw-0", |gateway| {
-        gateway["ahead"] == true && gateway["unknown_device_lists"][0] == "group:plant"
-    });
+    site.wait_gateway("gw-0", |gateway| gateway["ahead"] == true && gateway["parts"][LIST] == "ahead");
     assert!(site.ok("gateways list").contains(NEW_EPOCH));
     // The first change has the version of the gateway's list, and the second a higher one.
     for device in ["valve", "fan"] {
@@ -89,7 +89,7 @@ fn restored_server_undoes_nothing_until_a_new_epoch() {
     assert!(listed.contains("push a document or change a device") && !listed.contains(NEW_EPOCH), "{listed}");
     site.ok(&site.push_line(&format!("{REQUIRED}[http]\nmax_batch = 7\n"), "--gateway gw-0"));
     site.fails("devices remove pump --group plant --wait", 0, "repeat the changes that were lost");
-    site.wait_gateway("gw-0", |gateway| gateway["ahead"] == false && gateway["lacks_device_lists"] == false);
+    site.wait_gateway("gw-0", |gateway| gateway["ahead"] == false && gateway["parts"][LIST] == "current");
     assert_eq!(site.status_of_pump(0, &token), 403);
 }
 

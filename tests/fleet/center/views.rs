@@ -51,7 +51,7 @@ fn renamed_gateway_keeps_its_document_and_its_devices() {
 
     site.ok("gateways rename gw-0 store-7");
     let view = site.wait_gateway("store-7", |view| {
-        view["assignment"]["outstanding"] == false && view["health"]["device_lists"]["gateway:store-7"].is_object()
+        view["assignment"]["outstanding"] == false && view["parts"]["device-list:gateway:store-7"] == "current"
     });
     assert_eq!((&view["groups"][0], &view["committed"]["version"]), (&"plant".into(), &2.into()), "{view}");
     assert_eq!((&view["refused"], &view["committed"]["sha256"]), (&Value::Null, &view["assignment"]["sha256"]));

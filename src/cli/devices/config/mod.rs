@@ -17,6 +17,7 @@ use crate::shared::terminal::print;
 use crate::shared::text::{json_line, pluralize};
 use tidegate_api::device_configs::{ChangedConfigs, SetConfigRequest, UnsetConfigRequest};
 use tidegate_config::units::parse_duration;
+use tidegate_fleet::assignment_number::NEW_EPOCH;
 use tidegate_fleet::device_configs::{CONTENT_BYTES_MAX, Content};
 
 pub const AFTER: &str = "\
@@ -129,7 +130,8 @@ fn set(args: &SetArgs) -> Result<(), CliError> {
     content.check().map_err(CliError::usage)?;
     let cloud = args.at.client()?;
     let request = SetConfigRequest { devices: args.on.find_devices(&cloud, &args.devices)?, content };
-    let ChangedConfigs { changed } = cloud.post(PATH, &request)?;
+    let ChangedConfigs { changed, ahead } = cloud.post(PATH, &request)?;
+    warn_if_ahead(&ahead);
     let count: usize = request.devices.values().map(|names| names.len()).sum();
     let unchanged = if changed < count { format!("; {} had it already", count - changed) } else { String::new() };
     let gateways = pluralize(request.devices.len(), "gateway");
@@ -139,6 +141,16 @@ fn set(args: &SetArgs) -> Result<(), CliError> {
     }
     eprintln!("tidegate: `tidegate devices config list` shows who has fetched it");
     Ok(())
+}
+
+fn warn_if_ahead(gateways: &[String]) {
+    if let Some(first) = gateways.first() {
+        eprintln!(
+            "tidegate: the change does not reach {}, whose configurations the cloud does not know; see `tidegate \
+             config show --gateway {first} --part device-configs`, and repeat the lost changes, or {NEW_EPOCH}",
+            gateways.join(", ")
+        );
+    }
 }
 
 fn content_of(args: &SetArgs) -> Result<Content, CliError> {
@@ -167,7 +179,8 @@ fn unset(args: &UnsetArgs) -> Result<(), CliError> {
     }
     let names = found.into_iter().map(|view| (view.gateway, view.devices.into_iter().map(|it| it.device).collect()));
     let request = UnsetConfigRequest { devices: names.collect() };
-    let ChangedConfigs { changed } = cloud.post(&format!("{PATH}/unset"), &request)?;
+    let ChangedConfigs { changed, ahead } = cloud.post(&format!("{PATH}/unset"), &request)?;
+    warn_if_ahead(&ahead);
     print(&format!(
         "unset the configuration of {}; a device keeps what it has fetched\n",
         pluralize(changed, "device")

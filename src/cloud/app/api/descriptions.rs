@@ -13,7 +13,10 @@ use tidegate_config::descriptions::device_line;
 use tidegate_config::fleet_rules::{NO_SWITCH, SWITCH_KEYS};
 use tidegate_config::receivers::Receiver;
 use tidegate_config::{fleet_rules, labels, series};
+use tidegate_control::state::alert_rules::Obstacle;
 use tidegate_control::state::descriptions::Descriptions;
+use tidegate_control::state::parts::gateways_ahead;
+use tidegate_fleet::parts::Part;
 use tidegate_readings::rules::Rule;
 use tidegate_readings::series::{SeriesTable, SeriesTables};
 
@@ -41,7 +44,6 @@ pub async fn handle(
     if change.receivers.is_some() {
         shared.access.require(Role::Admin, request)?;
     }
-    let held = change.rules.as_ref().map(|_| topic.held_gateways()).unwrap_or_default();
     let after = topic.change(&change, authorized.by).await?;
     let version = after.version;
     let tables = change.series.as_ref().unwrap_or(&before.tables);
@@ -57,11 +59,9 @@ pub async fn handle(
         add_outcome(&mut changed, outcome);
     }
     changed.warnings.extend(rules::warnings(&shared.monitoring, &after, &missing_in(&before.rules, rules)).await);
-    if held.count > 0 {
-        changed.warnings.push(format!(
-            "this replaces rules on {held} that the cloud does not know; check \"tidegate alerts rules\", and repeat \
-             the changes that were lost"
-        ));
+    let ahead = shared.control.replica.with(|state| gateways_ahead(state, &Part::Rules));
+    if ahead.count > 0 {
+        changed.warnings.push(format!("changes do not reach {ahead}: {}", Obstacle::UnknownRules));
     }
 
     let mut parts = vec![format!("version {version}")];

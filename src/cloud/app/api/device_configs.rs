@@ -11,6 +11,7 @@ use tidegate_control::state::device_configs::ConfigsChange;
 use tidegate_control::state::rollout::GatewayName;
 use tidegate_control::{Control, Topic};
 use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::parts::Part;
 
 /// Maximum number of devices that an entry of the operator log names.
 const LOGGED_MAX: usize = 5;
@@ -18,7 +19,7 @@ const LOGGED_MAX: usize = 5;
 pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     control.replica.require_read(Topic::Descriptions)?;
     control.replica.require_read(Topic::Reports)?;
-    let (change, summary) = match (request.method, request.path) {
+    let (mut gateways, change, summary) = match (request.method, request.path) {
         ("GET", [_]) => {
             let query = request.query;
             let page = control.views.device_configs(query.get("gateway"), query.get("after"), query.limit()?);
@@ -35,17 +36,18 @@ pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[
             // A configuration may contain credentials, and every viewer can read the operator log.
             let hash = Sha256Digest::of(&content.data).to_string();
             let summary = format!("set the configuration {hash:.12} for {}", in_words(&devices));
-            (ConfigsChange::Set { devices, content }, summary)
+            (Vec::from_iter(devices.keys().cloned()), ConfigsChange::Set { devices, content }, summary)
         }
         ("POST", [_, "unset"]) => {
             let UnsetConfigRequest { devices } = parse_json(body)?;
             let summary = format!("unset the configuration of {}", in_words(&devices));
-            (ConfigsChange::Unset { devices }, summary)
+            (Vec::from_iter(devices.keys().cloned()), ConfigsChange::Unset { devices }, summary)
         }
         _ => return Err(no_handler(request)),
     };
     let changed = control.device_configs.change(change, request.by).await?;
-    Ok(json_with_summary(StatusCode::OK, &ChangedConfigs { changed }, summary))
+    control.replica.with(|state| gateways.retain(|id| state.parts(&id.as_str().into()).is_ahead(&Part::DeviceConfigs)));
+    Ok(json_with_summary(StatusCode::OK, &ChangedConfigs { changed, ahead: gateways }, summary))
 }
 
 fn require_gateways(control: &Control, devices: &Devices) -> Result<(), Problem> {

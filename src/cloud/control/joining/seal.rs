@@ -12,7 +12,6 @@ use crate::state::membership::record::{Generation, Profile};
 use crate::state::operators::AddedOperator;
 use crate::state::rollout::GatewayName;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
-use tidegate_fleet::device_configs::{ConfigGroup, SetVersion};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
 
 /// Time for which a challenge is valid, in milliseconds. It also covers the difference between two servers' clocks.
@@ -24,7 +23,6 @@ const RECEIPT: &str = "receipt1";
 const RENAME: &str = "rename1";
 const GENERATION: &str = "generation1";
 const OPERATOR: &str = "operator1";
-const DEVICE_CONFIGS: &str = "device-configs1";
 
 pub struct Seal(hmac::Key);
 
@@ -85,11 +83,6 @@ impl Seal {
         self.proof(OPERATOR, operator)
     }
 
-    /// Returns the proof that this cloud has made a set of configurations for the devices of `gateway`.
-    pub fn of_device_configs(&self, gateway: &str, version: SetVersion, groups: &[ConfigGroup]) -> Sha256Digest {
-        self.proof(DEVICE_CONFIGS, &(gateway, version, groups))
-    }
-
     fn proof(&self, purpose: &str, content: &impl Serialize) -> Sha256Digest {
         // Serializing strings and numbers cannot fail.
         self.secret(purpose, &serde_json::to_string(content).unwrap_or_default()).digest()
@@ -118,7 +111,6 @@ mod tests {
     use tidegate_api::operators::Role;
     use tidegate_common::formats::{Sample, Unknown};
     use tidegate_fleet::artifact::SecretKey;
-    use tidegate_fleet::device_configs::Content;
 
     #[test]
     fn challenge_is_valid_for_minutes_in_every_process_with_the_secret() {
@@ -157,8 +149,6 @@ mod tests {
         let receipt = Sample::named("receipt.json").check_json::<Receipt>(Unknown::FieldsIgnored).remove(0);
         let token = Sha256Digest::from_bytes([1; 32]);
         let operator = AddedOperator { name: "ben".into(), role: Role::Viewer, token, by: "ada".into(), at_ms: 5 };
-        let content = Content { content_type: "text/plain".into(), data: b"rate = 2".to_vec() };
-        let groups = [ConfigGroup { content, devices: vec!["pump-3".into()] }];
         let generation = seal.generation(Some(Fingerprint::of(b"token key")));
         let values = [
             seal.seal_receipt(&receipt),
@@ -168,7 +158,6 @@ mod tests {
             generation.seed.reveal(),
             operator.credential_id().to_string(),
             seal.of_operator(&operator).to_string(),
-            seal.of_device_configs("press-7", SetVersion { changed_ms: 5, digest: 6 }, &groups).to_string(),
         ];
         Sample::named("seals.txt").check_bytes(values.join("\n") + "\n");
         assert_eq!(seal.open_receipt(&values[0], &receipt.key), Some(receipt));

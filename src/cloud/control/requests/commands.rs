@@ -100,14 +100,9 @@ impl GatewayRequests {
         request: GatewayActionRequest,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
-        if matches!(request.action, Action::DeviceLists { .. }) {
-            return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
-        }
-        if matches!(request.action, Action::AlertRules { .. }) {
-            return Err(RequestError::Invalid("set alert rules with POST /v1/descriptions".to_owned()));
-        }
-        if matches!(request.action, Action::SetDeviceConfigs { .. }) {
-            return Err(RequestError::invalid("set configurations of devices with POST /v1/device-configs"));
+        if matches!(request.action, Action::Set(_)) {
+            let text = "the cloud sends parts by itself; use /v1/descriptions, /v1/device-configs or /v1/device-lists";
+            return Err(RequestError::invalid(text));
         }
         if matches!(request.action, Action::Resend { .. }) {
             return Err(RequestError::Invalid("the cloud asks for missing events by itself".to_owned()));
@@ -124,22 +119,11 @@ impl GatewayRequests {
         expires_in: Option<&str>,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
-        self.send_request_with_id(random::hex16(), gateway, action, expires_in, by).await
-    }
-
-    pub(super) async fn send_request_with_id(
-        &self,
-        id: String,
-        gateway: &str,
-        action: Action,
-        expires_in: Option<&str>,
-        by: &str,
-    ) -> Result<(String, Timestamp), RequestError> {
         let key = self.signing_key_for(gateway)?;
         let (issued_at, expires_at) = self.lifetime(expires_in)?;
         let gateway = gateway.to_owned();
         let by = by.to_owned();
-        let request = GatewayRequest { gateway, id, action, issued_at, expires_at, by };
+        let request = GatewayRequest { gateway, id: random::hex16(), action, issued_at, expires_at, by };
         self.enqueue(&request.gateway, &request.to_envelope().signed_by(&key)).await?;
         Ok((request.id, expires_at))
     }

@@ -1,10 +1,10 @@
-//! Finds gateways that are *ahead*: they report an assignment or a device list that this cloud does not know. `[pure]`
+//! Finds gateways that are *ahead*: they report an assignment or a part that this cloud does not know. `[pure]`
 //!
 //! This follows a restore, a lost rollout log or a stolen key. A report can also be forged, so it never changes a
 //! number of the cloud. The operator decides, and starts a new epoch.
 
+use super::ControlState;
 use super::artifact;
-use super::device_lists::DeviceListCheck;
 use super::documents::Documents;
 use super::reports::{Fleet, ReportedModel, ReportedState};
 use super::rollout::{GatewayName, Rollouts, TargetDigest};
@@ -20,7 +20,7 @@ pub struct AheadCheck<'s> {
     pub(super) documents: &'s Documents,
     pub(super) rollouts: &'s Rollouts,
     pub(super) fleet: &'s Fleet,
-    pub(super) device_lists: DeviceListCheck<'s>,
+    pub(super) state: &'s ControlState,
 }
 
 impl AheadCheck<'_> {
@@ -28,7 +28,7 @@ impl AheadCheck<'_> {
         self.has_unknown_assignment(gateway, now_ms)
             || self.has_unassigned_document(gateway)
             || self.runs_forgotten_change(gateway) && self.is_past_grace(gateway, now_ms)
-            || !self.device_lists.unknown(gateway).is_empty()
+            || !self.state.parts(gateway).ahead().is_empty()
     }
 
     /// Returns whether `gateway` runs documents, a model or a release that a restore has made this cloud forget.
@@ -106,13 +106,10 @@ impl AheadCheck<'_> {
 
     /// Returns whether `gateway` rejects this cloud's changes until a new epoch. Otherwise the next change reaches it.
     pub fn needs_epoch(&self, gateway: &GatewayName, now_ms: u64) -> bool {
-        let health = self.fleet.get(gateway).and_then(|reported| reported.health.as_ref());
-        let lists = self.device_lists.unknown(gateway);
-        let mut versions = lists.iter().filter_map(|owner| health?.device_lists.get(owner));
         // A list of an earlier epoch does not block this cloud's lists, because any number of a later epoch is higher.
         self.has_unknown_assignment(gateway, now_ms)
             || self.runs_forgotten_change(gateway) && self.is_past_grace(gateway, now_ms)
-            || versions.any(|list| list.epoch >= self.documents.trust().epoch())
+            || self.state.parts(gateway).ahead().iter().any(|stamp| stamp.epoch >= self.documents.trust().epoch())
     }
 
     /// Returns the problem and its remedy if any of `gateways` is ahead.
@@ -131,7 +128,7 @@ impl AheadCheck<'_> {
         } else {
             REPLACE_UNKNOWN.to_owned()
         };
-        Some(format!("{subject} an assignment or a device list that this cloud does not know; {remedy}"))
+        Some(format!("{subject} changes that this cloud does not know; {remedy}"))
     }
 
     /// Returns whether `gateway` runs a document of an earlier epoch, which no assignment of this cloud replaces.
@@ -181,7 +178,6 @@ impl AheadCheck<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::ControlState;
     use crate::state::reports::LogContext;
     use crate::state::rollout::{Author, Event, EventKind};
     use tidegate_fleet::artifact::TrustBundle;

@@ -13,7 +13,7 @@ use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_config::fleet_rules::default_rules;
 use tidegate_config::labels::{self, DeviceLabels, LabelError, Labels};
 use tidegate_config::receivers::{RECEIVERS_MAX, Receiver, ReceiverError};
-use tidegate_fleet::alerts::RulesVersion;
+use tidegate_fleet::parts::{RecordId, Stamp};
 use tidegate_readings::rules::{GatewayFacts, RULES_MAX, Rule, RuleError, RuleSet};
 use tidegate_readings::series::{SeriesTables, TABLES_MAX, TableError};
 
@@ -42,14 +42,10 @@ pub struct Descriptions {
     pub has_unknown_format: bool,
     /// The version at which the tables were last changed.
     pub tables_version: u64,
-    /// The version at which an operator last set the rules.
-    rules_version: u64,
     /// The version at which each rule was last changed, by its name.
     rule_versions: Arc<BTreeMap<String, u64>>,
-    /// The time of each change, which only tells it from a lost change with the same version. It may be wrong.
-    changes_ms: Arc<Vec<i64>>,
-    /// [`ChangeOrigin::replaced`] of the last change that set the rules.
-    replaced: Arc<BTreeSet<i64>>,
+    /// The record of each version, from version 1 on.
+    records: Arc<Vec<RecordId>>,
     /// The author of the last change.
     changed_by: String,
     label_bytes: usize,
@@ -61,10 +57,7 @@ pub struct Descriptions {
 #[derive(Clone, Debug, Default)]
 pub struct ChangeOrigin {
     pub by: String,
-    /// Unix milliseconds.
-    pub at_ms: i64,
-    /// The times of the unknown versions that gateways had. A change that sets the rules replaces those.
-    pub replaced: BTreeSet<i64>,
+    pub record: RecordId,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -142,9 +135,8 @@ impl Descriptions {
         self.rule_bytes + self.table_bytes + 2 * self.label_bytes + REST_BYTES
     }
 
-    /// Returns the name for a gateway's rules with `digest`, which were made from this version.
-    pub fn rules_version(&self, digest: u32) -> RulesVersion {
-        RulesVersion { version: self.version, changed_ms: self.changes_ms.last().copied().unwrap_or(0), digest }
+    pub fn last_record(&self) -> Option<RecordId> {
+        self.records.last().copied()
     }
 
     /// Returns the version at which a rule was last changed, or 0 for a default rule.
@@ -152,21 +144,13 @@ impl Descriptions {
         self.rule_versions.get(name).copied().unwrap_or(0)
     }
 
-    /// Returns whether the rules that a gateway reports were made from this version or an earlier one.
-    pub fn knows(&self, reported: RulesVersion) -> bool {
-        let Some(index) = reported.version.checked_sub(1) else { return true };
-        usize::try_from(index).is_ok_and(|index| self.changes_ms.get(index) == Some(&reported.changed_ms))
-    }
-
-    /// Returns `false` if the gateway may have rules that a restore has lost, and no operator has set the rules since.
-    pub fn may_replace(&self, reported: RulesVersion) -> bool {
-        // An unknown version is later than the backup, so a change with at least its number followed the restore.
-        let is_set_since = self.rules_version >= reported.version || self.replaced.contains(&reported.changed_ms);
-        reported.digest == 0 || self.knows(reported) || is_set_since
+    /// Returns the version from which the rules with `stamp` were made, if this cloud knows it.
+    pub fn version_of(&self, stamp: &Stamp) -> Option<u64> {
+        self.records.iter().rposition(|record| stamp.records.contains(record)).map(|index| index as u64 + 1)
     }
 
     pub fn apply(&mut self, change: &DescriptionsChange, origin: ChangeOrigin) -> Result<(), DescriptionsError> {
-        let Some(effect) = self.effect_of(change, &origin)? else { return Ok(()) };
+        let Some(effect) = self.effect_of(change)? else { return Ok(()) };
         self.version += 1;
         if let Some(tables) = effect.tables {
             self.tables = Arc::new(tables.clone());
@@ -175,7 +159,6 @@ impl Descriptions {
         }
         if let Some(rules) = effect.rules {
             self.set_rules(rules);
-            self.replaced = Arc::new(origin.replaced);
         }
         if let Some(receivers) = effect.receivers {
             self.receivers = Arc::new(receivers);
@@ -193,17 +176,13 @@ impl Descriptions {
             }
         }
         self.label_bytes = effect.label_bytes;
-        Arc::make_mut(&mut self.changes_ms).push(origin.at_ms);
+        Arc::make_mut(&mut self.records).push(origin.record);
         self.changed_by = origin.by;
         Ok(())
     }
 
     /// Returns `None` if `change` would change nothing. Its version then does not matter, so a request can be repeated.
-    pub fn effect_of<'c>(
-        &self,
-        change: &'c DescriptionsChange,
-        origin: &ChangeOrigin,
-    ) -> Result<Option<Effect<'c>>, DescriptionsError> {
+    pub fn effect_of<'c>(&self, change: &'c DescriptionsChange) -> Result<Option<Effect<'c>>, DescriptionsError> {
         if change.version.is_none() && (change.series.is_some() || change.rules.is_some() || change.receivers.is_some())
         {
             return Err(DescriptionsError::NoVersion);
@@ -213,8 +192,7 @@ impl Descriptions {
         let receivers = change.receivers.as_deref().map(|receivers| self.complete(receivers)).transpose()?;
 
         let tables = change.series.as_ref().filter(|tables| **tables != *self.tables);
-        let replaces_more = !origin.replaced.is_subset(&self.replaced);
-        let rules = change.rules.as_ref().filter(|rules| **rules != *self.rules || replaces_more);
+        let rules = change.rules.as_ref().filter(|rules| **rules != *self.rules);
         let receivers = receivers.filter(|receivers| *receivers != *self.receivers);
         let mut effect = Effect { tables, rules, receivers, devices: Vec::new(), label_bytes: self.label_bytes };
         for (gateway, device, changes) in labels::devices(&change.labels) {
@@ -251,7 +229,6 @@ impl Descriptions {
         self.rule_versions = Arc::new(versions);
         self.rules = Arc::new(rules.to_vec());
         self.rule_bytes = json_bytes(&rules);
-        self.rules_version = self.version;
     }
 
     /// Checks `changes`, and adds the stored secrets that they leave out.

@@ -1,20 +1,18 @@
 //! Tracks the configurations that operators have set for devices, as a fold over the descriptions topic. `[pure]`
-//!
-//! A restored cloud meets gateways whose set is from a change that it has lost. It *recovers* such a set: it asks the
-//! gateway for it, and keeps of its own configurations only those that were set later.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
 use tidegate_api::device_configs::{ConfigState, Devices};
-use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::artifact::{Fingerprint, Sha256Digest};
 use tidegate_fleet::device_configs::{
-    ConfigError, ConfigGroup, ConfigSet, Content, DEVICES_MAX, SET_BYTES_MAX, SetStatus, SetVersion,
+    ConfigError, ConfigGroup, ConfigSet, Content, DEVICES_MAX, SET_BYTES_MAX, SetStatus,
 };
 use tidegate_fleet::names::check_device;
+use tidegate_fleet::parts::{Body, RecordId};
 
 /// Maximum size of the sets of all gateways together, as [`Assigned::bytes`] counts it.
 const BYTES_MAX: usize = 64 << 20;
@@ -26,6 +24,7 @@ const GROUP_BYTES: usize = 80;
 /// A message of the topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ConfigsRecord {
+    pub id: RecordId,
     pub by: String,
     /// Unix milliseconds.
     pub at_ms: i64,
@@ -50,10 +49,6 @@ pub enum ConfigsChange {
     /// A gateway is removed.
     Forget {
         gateway: String,
-    },
-    Recover {
-        gateway: String,
-        set: ConfigSet,
     },
 }
 
@@ -83,7 +78,8 @@ pub struct Setting {
 #[derive(Debug, Default)]
 pub struct Assigned {
     pub devices: BTreeMap<Arc<str>, Arc<Setting>>,
-    digest: u32,
+    /// Computed when needed, because most sets in the topic have long been replaced.
+    digest: OnceLock<Option<Fingerprint>>,
     /// An upper bound of the size of its groups as JSON.
     bytes: usize,
 }
@@ -92,11 +88,7 @@ pub struct Assigned {
 pub struct DeviceConfigs {
     /// The set of each gateway, and then its earlier ones.
     gateways: BTreeMap<String, VecDeque<Arc<Assigned>>>,
-    /// The times of all changes. They only tell a known change from a lost one, and may be wrong.
-    changes_ms: BTreeSet<i64>,
-    last_change_ms: i64,
-    /// The gateway and the time of each set that was recovered.
-    recovered: BTreeSet<(String, i64)>,
+    pub last_record: Option<RecordId>,
     bytes: usize,
 }
 
@@ -123,31 +115,30 @@ impl Setting {
 
 impl Assigned {
     fn new(devices: BTreeMap<Arc<str>, Arc<Setting>>) -> Self {
-        let mut hasher = blake3::Hasher::new();
         let mut contents = BTreeSet::new();
         let mut bytes = 0;
         for (device, setting) in &devices {
             let Content { content_type, data } = &setting.content;
-            // Neither text can contain a control character.
-            hasher.update(format!("{device}\n{content_type}\n").as_bytes()).update(&setting.sha256.bytes());
             // JSON escapes quotes and backslashes.
             bytes += device.len() + device.matches(['"', '\\']).count() + 3;
             if contents.insert(setting.identity()) {
                 bytes += GROUP_BYTES + 2 * content_type.len() + data.len().div_ceil(3) * 4;
             }
         }
-        let [a, b, c, d, ..] = *hasher.finalize().as_bytes();
-        let digest = if devices.is_empty() { 0 } else { u32::from_be_bytes([a, b, c, d]).max(1) };
-        Self { devices, digest, bytes }
+        Self { devices, digest: OnceLock::new(), bytes }
     }
 
-    pub fn groups(&self) -> Vec<ConfigGroup> {
+    pub fn digest(&self) -> Option<Fingerprint> {
+        *self.digest.get_or_init(|| Body::of(&self.to_set()).as_ref().map(Body::digest))
+    }
+
+    pub fn to_set(&self) -> ConfigSet {
         let mut groups = BTreeMap::new();
         for (device, setting) in &self.devices {
             let new = || ConfigGroup { content: setting.content.clone(), devices: Vec::new() };
             groups.entry(setting.identity()).or_insert_with(new).devices.push(device.to_string());
         }
-        groups.into_values().collect()
+        ConfigSet { groups: groups.into_values().collect() }
     }
 
     fn has(&self, device: &str, setting: &Setting) -> bool {
@@ -172,26 +163,13 @@ impl DeviceConfigs {
         self.gateways.range::<str, _>((from, Bound::Unbounded)).map(|(gateway, _)| gateway)
     }
 
-    /// Returns the name of the set that `gateway` should have.
-    pub fn version(&self, gateway: &str) -> SetVersion {
-        let digest = self.gateways.get(gateway).and_then(VecDeque::front).map_or(0, |assigned| assigned.digest);
-        SetVersion { changed_ms: self.last_change_ms, digest }
-    }
-
-    /// Returns `false` if the set that `gateway` reports is from a change that this cloud has lost.
-    pub fn knows(&self, gateway: &str, reported: SetVersion) -> bool {
-        reported.changed_ms == 0
-            || self.changes_ms.contains(&reported.changed_ms)
-            || self.recovered.contains(&(gateway.to_owned(), reported.changed_ms))
-    }
-
-    /// Returns the state of each device of `gateway`, in name order, according to the heartbeat's `status`.
-    pub fn states(&self, gateway: &str, status: Option<&SetStatus>) -> Vec<ConfigState> {
+    /// Returns the state of each device of `gateway`, in name order, from the `status` of the set with `digest`.
+    pub fn states(&self, gateway: &str, digest: Option<Fingerprint>, status: Option<&SetStatus>) -> Vec<ConfigState> {
         let wanted = self.of(gateway);
         let mut confirmed = BTreeMap::new();
         let mut sets = self.gateways.get(gateway).into_iter().flatten();
         if let Some(status) = status
-            && let Some(reported) = sets.find(|set| set.digest == status.version.digest)
+            && let Some(reported) = sets.find(|set| set.digest() == digest)
         {
             for (index, (device, setting)) in reported.devices.iter().enumerate() {
                 if wanted.has(device, setting) {
@@ -205,14 +183,8 @@ impl DeviceConfigs {
 
     /// Applies a record. Returns the gateways to look at again, and the number of devices that have changed.
     pub fn apply(&mut self, record: &ConfigsRecord) -> Result<(Vec<String>, usize), ConfigsError> {
-        let effect = self.effect_of(record);
-        // Even a set that no longer fits is settled, or the cloud would ask for it for ever.
-        if let ConfigsChange::Recover { gateway, set } = &record.change {
-            self.recovered.insert((gateway.clone(), set.version.changed_ms));
-        }
-        let Effect { sets, changed, bytes } = effect?;
-        self.changes_ms.insert(record.at_ms);
-        self.last_change_ms = record.at_ms;
+        let Effect { sets, changed, bytes } = self.effect_of(record)?;
+        self.last_record = Some(record.id);
         self.bytes = bytes;
         let gateways = sets.keys().cloned().collect();
         for (gateway, assigned) in sets {
@@ -258,12 +230,6 @@ impl DeviceConfigs {
                 effect.replace(to, &old, Assigned::new(new))?;
             }
             ConfigsChange::Forget { gateway } => effect.replace(gateway, &self.of(gateway), Assigned::default())?,
-            ConfigsChange::Recover { gateway, set } if !self.knows(gateway, set.version) => {
-                set.check()?;
-                let old = self.of(gateway);
-                effect.replace(gateway, &old, merge(&old, set, &record.by))?;
-            }
-            ConfigsChange::Recover { .. } => {}
         }
         Ok(effect)
     }
@@ -290,23 +256,6 @@ impl Effect {
     }
 }
 
-/// Returns the configurations of `lost`, overlaid with those in `known` that are equal, or were set later.
-fn merge(known: &Assigned, lost: &ConfigSet, by: &str) -> Assigned {
-    let lost_ms = lost.version.changed_ms;
-    let mut devices = BTreeMap::new();
-    for group in &lost.groups {
-        let setting = Setting::new(&group.content, by, lost_ms);
-        devices.extend(group.devices.iter().map(|device| (Arc::<str>::from(device.as_str()), setting.clone())));
-    }
-    for (device, setting) in &known.devices {
-        let is_equal = devices.get(device).is_some_and(|lost| lost.identity() == setting.identity());
-        if is_equal || setting.at_ms > lost_ms {
-            devices.insert(device.clone(), setting.clone());
-        }
-    }
-    Assigned::new(devices)
-}
-
 fn confirmed_state(status: &SetStatus, index: usize) -> ConfigState {
     if status.refused.contains(index) {
         ConfigState::Refused
@@ -325,7 +274,7 @@ mod tests {
         let content = Content { content_type: "text/\"plain\"".into(), data: data.into() };
         let change =
             ConfigsChange::Set { devices: [("g".to_owned(), names.iter().cloned().collect())].into(), content };
-        state.apply(&ConfigsRecord { by: "anna".into(), at_ms, change }).map(|(_, changed)| changed)
+        state.apply(&ConfigsRecord { id: 1, by: "anna".into(), at_ms, change }).map(|(_, changed)| changed)
     }
 
     #[test]
@@ -337,24 +286,7 @@ mod tests {
         assert_eq!(set(&mut state, 3, &names[1..], b"a"), Ok(0));
         let refusal = (1..=255).find_map(|n| set(&mut state, 4, &names[n..=n], &[n as u8; 20_000]).err());
         assert!(matches!(refusal, Some(ConfigsError::SetTooLarge { .. })), "{refusal:?}");
-        let json = serde_json::to_vec(&state.of("g").groups()).unwrap();
+        let json = serde_json::to_vec(&state.of("g").to_set().groups).unwrap();
         assert!((SET_BYTES_MAX - 30_000..=state.of("g").bytes).contains(&json.len()), "{}", json.len());
-    }
-
-    #[test]
-    fn recovery_keeps_what_was_set_after_the_restore() {
-        let [a, b, c] = ["a", "b", "c"].map(|name| [name.to_owned()]);
-        let [mut lost, mut restored] = [DeviceConfigs::default(), DeviceConfigs::default()];
-        set(&mut lost, 20, &[a.clone(), b.clone()].concat(), b"lost").unwrap();
-        set(&mut restored, 10, &[a, c].concat(), b"backup").unwrap();
-        set(&mut restored, 30, &b, b"later").unwrap();
-        let version = lost.version("g");
-        let found = ConfigSet { version, groups: lost.of("g").groups(), seal: Sha256Digest::of(b"") };
-        let change = ConfigsChange::Recover { gateway: "g".into(), set: found };
-        restored.apply(&ConfigsRecord { by: "g".into(), at_ms: 40, change }).unwrap();
-        let merged = restored.of("g");
-        let contents: Vec<_> = merged.devices.iter().map(|(name, it)| (&**name, &it.content.data[..])).collect();
-        assert_eq!(contents, [("a", &b"lost"[..]), ("b", b"later")]);
-        assert!(restored.knows("g", version) && !restored.knows("other", version));
     }
 }

@@ -3,14 +3,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use super::parts::record_id;
 use tidegate_common::event::Timestamp;
 use tidegate_config::layers::{LayerDocument, Scope};
 use tidegate_config::overlay::{Header, PushedDocument, check_alone};
-use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
+use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
 use tidegate_fleet::artifact::{
-    DeviceList, Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustBundle, TrustStore, VerifiedPayload,
+    DeviceList, Envelope, Fingerprint, KeyId, PayloadKind, Rejection, Sha256Digest, TrustBundle, TrustStore,
+    VerifiedPayload,
 };
+use tidegate_fleet::assignment_number::AssignmentNumber;
+use tidegate_fleet::parts::{RecordId, Stamp};
 use tidegate_topics::EntryId;
 
 /// Maximum number of signed configuration documents cached in memory. Older ones are fetched from Pulsar on demand.
@@ -23,10 +27,6 @@ pub const CACHED_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of configuration documents in the index (about 300 bytes each), enough for one change per hour for a
 /// year. Beyond it, the oldest unused documents are dropped.
 pub const KNOWN_MAX: usize = 10_000;
-
-/// Maximum number of earlier versions that are remembered for each device list. A gateway with an older one gets the
-/// newest, whatever its content.
-const EARLIER_LISTS_MAX: usize = 1024;
 
 /// Metadata of a stored configuration document.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,33 +79,15 @@ pub struct Documents {
 
 /// The newest device list of one owner.
 pub struct StoredList {
-    pub version: ListVersion,
+    number: AssignmentNumber,
+    pub stamp: Stamp,
     pub envelope: Envelope,
     pub signer: KeyId,
-    /// The versions before it in the same epoch, oldest first.
-    earlier: VecDeque<ListVersion>,
-}
-
-impl StoredList {
-    /// Returns whether a gateway's `reported` version has changes that this list may lack.
-    ///
-    /// [`ListVersion::number`] includes the epoch, which is compared first. A version from an earlier epoch therefore
-    /// never conflicts: its number is lower, and `earlier` holds only this list's epoch.
-    pub fn conflicts_with(&self, reported: ListVersion) -> bool {
-        if reported == self.version {
-            return false;
-        }
-        let is_at_least_as_new = reported.number() >= self.version.number();
-        let differs =
-            |earlier: &ListVersion| earlier.number() == reported.number() && earlier.digest != reported.digest;
-        let contradicts_earlier_version = self.earlier.iter().any(differs);
-        is_at_least_as_new || contradicts_earlier_version
-    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum DocumentUpdate {
-    DeviceList,
+    DeviceList(RecordId),
     Document(Sha256Digest),
     /// A known document was stored again. Its new signatures replace the old ones.
     NewSignatures(Sha256Digest),
@@ -139,8 +121,12 @@ impl Documents {
         if envelope.kind() == Some(PayloadKind::DeviceList) {
             let verified = self.verify_stored(&envelope, PayloadKind::DeviceList)?;
             let list = self.check_newer(DeviceList::of(&verified)?, &envelope)?;
-            self.store_list(list, verified.signer(), envelope);
-            return Ok(DocumentUpdate::DeviceList);
+            let record = record_id(verified.payload());
+            let digest = Some(Fingerprint::of(envelope.encode().trim().as_bytes()));
+            let stamp = Stamp { epoch: list.epoch, digest, records: vec![record] };
+            let stored = StoredList { number: list.number(), stamp, envelope, signer: verified.signer() };
+            self.device_lists.insert(list.owner, stored);
+            return Ok(DocumentUpdate::DeviceList(record));
         }
         self.apply_document(envelope, origin)
     }
@@ -186,29 +172,13 @@ impl Documents {
 
     /// Checks that `list` is newer than the stored one, or the same. Any list may replace one whose signer is revoked.
     fn check_newer(&self, list: DeviceList, envelope: &Envelope) -> Result<DeviceList, Rejection> {
-        let version = list.list_version().number();
+        let version = list.number();
         match self.device_lists.get(&list.owner).filter(|stored| !self.trust.is_revoked(stored.signer)) {
-            Some(stored) if stored.version.number() >= version && stored.envelope != *envelope => {
-                Err(Rejection::DeviceListOlder { version, accepted: stored.version.number() })
+            Some(stored) if stored.number >= version && stored.envelope != *envelope => {
+                Err(Rejection::DeviceListOlder { version, accepted: stored.number })
             }
             _ => Ok(list),
         }
-    }
-
-    fn store_list(&mut self, list: DeviceList, signer: KeyId, envelope: Envelope) {
-        let version = list.list_version();
-        let mut earlier = VecDeque::new();
-        if let Some(before) = self.device_lists.remove(&list.owner) {
-            earlier = before.earlier;
-            earlier.push_back(before.version);
-        }
-        earlier.retain(|old| {
-            let is_same_epoch = old.epoch == version.epoch;
-            let is_older = old.version < version.version;
-            is_same_epoch && is_older
-        });
-        earlier.drain(..earlier.len().saturating_sub(EARLIER_LISTS_MAX));
-        self.device_lists.insert(list.owner, StoredList { version, envelope, signer, earlier });
     }
 
     pub fn device_list(&self, owner: &ListOwner) -> Option<&StoredList> {
@@ -354,7 +324,7 @@ mod tests {
         documents.apply(signed(&format!("[document]\nversion = {LAST}\n"), 1).as_bytes(), at(2)).unwrap();
         documents.set_bundle(&TrustBundle { revoked: vec![key(1).public().clone()], ..TrustBundle::example() });
         let honest = empty.next(0).to_envelope().signed_by(&key(2));
-        assert_eq!(documents.apply(honest.encode().as_bytes(), at(3)), Ok(DocumentUpdate::DeviceList));
+        assert!(matches!(documents.apply(honest.encode().as_bytes(), at(3)), Ok(DocumentUpdate::DeviceList(_))));
         assert_eq!(documents.version_max(), 4);
     }
 

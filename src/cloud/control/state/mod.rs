@@ -2,18 +2,18 @@
 //! gateway reports. `[pure]`
 //!
 //! A gateway is *fresh* while the leader has yet to look at it. A report makes it fresh, and so does a change that may
-//! call for another assignment, device list or alert rule.
+//! call for another assignment or part.
 
 mod ahead;
 pub mod alert_rules;
 pub mod descriptions;
 pub mod device_configs;
-pub mod device_lists;
 pub mod documents;
 pub mod formats;
 pub mod layers;
 pub mod membership;
 pub mod operators;
+pub mod parts;
 pub mod recent_changes;
 pub mod reports;
 pub mod rollout;
@@ -27,12 +27,12 @@ use serde::de::IgnoredAny;
 use self::ahead::AheadCheck;
 use self::alert_rules::{AlertRuleCheck, SelectionCache};
 use self::descriptions::{ChangeOrigin, Descriptions, DescriptionsError};
-use self::device_configs::DeviceConfigs;
-use self::device_lists::DeviceListCheck;
+use self::device_configs::{ConfigsError, ConfigsRecord, DeviceConfigs};
 use self::documents::{DocumentUpdate, Documents, UploadInfo};
 use self::layers::Layers;
 use self::membership::record::{Change, Record};
 use self::membership::{Gateway, Members, Refused, Standing};
+use self::parts::PartCheck;
 use self::recent_changes::RecentChanges;
 use self::reports::answers::Answers;
 use self::reports::keys::Keys;
@@ -44,6 +44,7 @@ use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::assignment::GATEWAY_BYTES_MAX;
 use tidegate_fleet::artifact::{Rejection, Sha256Digest, TrustStore};
+use tidegate_fleet::parts::RecordId;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, REPORT_BYTES_MAX, ReportBody, UnverifiedReport};
 use tidegate_pulsar::names::Shard;
 
@@ -64,12 +65,12 @@ pub struct ControlState {
     /// For each gateway that was revoked, replaced or removed, the value of `records` at the last such record.
     pub excluded_at: BTreeMap<GatewayName, u64>,
     pub answers: Answers,
-    /// Gateways whose device lists may differ from those of the cloud. Used only by the leader.
-    pub lists_to_check: BTreeSet<GatewayName>,
-    /// The same for alert rules.
-    pub rules_to_check: BTreeSet<GatewayName>,
-    /// The same for the devices' configurations.
-    pub configs_to_check: BTreeSet<GatewayName>,
+    /// Gateways whose parts may differ from those of the cloud.
+    pub parts_to_check: BTreeSet<GatewayName>,
+    /// All records from which this cloud may have made a part.
+    part_records: BTreeSet<RecordId>,
+    /// Set while reports may be read before the documents and descriptions. Every gateway would seem to be ahead.
+    pub is_reading_parts: bool,
     selections: SelectionCache,
     /// Set if the keys topic has a record that only a newer Tidegate version can read.
     pub newer_record: Option<String>,
@@ -102,22 +103,16 @@ impl ControlState {
         Layers { members: &self.members, documents: &self.documents, rollouts: &self.rollouts }
     }
 
-    pub fn device_lists(&self) -> DeviceListCheck<'_> {
-        DeviceListCheck { members: &self.members, documents: &self.documents, fleet: &self.fleet }
+    pub fn parts<'s>(&'s self, gateway: &'s GatewayName) -> PartCheck<'s> {
+        PartCheck { state: self, gateway }
     }
 
     pub fn alert_rules(&self) -> AlertRuleCheck<'_> {
-        let Self { members, descriptions, fleet, selections, .. } = self;
-        AlertRuleCheck { members, descriptions, fleet, selections }
+        AlertRuleCheck(self)
     }
 
     pub fn ahead(&self) -> AheadCheck<'_> {
-        AheadCheck {
-            documents: &self.documents,
-            rollouts: &self.rollouts,
-            fleet: &self.fleet,
-            device_lists: self.device_lists(),
-        }
+        AheadCheck { documents: &self.documents, rollouts: &self.rollouts, fleet: &self.fleet, state: self }
     }
 
     pub fn trust_check(&self) -> TrustCheck<'_> {
@@ -187,7 +182,10 @@ impl ControlState {
                 };
                 self.to_send.extend(self.rollouts.assigned().filter(has_document).cloned());
             }
-            DocumentUpdate::DeviceList => self.fleet.mark_all_fresh(),
+            DocumentUpdate::DeviceList(record) => {
+                self.part_records.insert(record);
+                self.fleet.mark_all_fresh();
+            }
             DocumentUpdate::Document(_) => {}
         }
         Ok(stored)
@@ -200,17 +198,26 @@ impl ControlState {
         origin: ChangeOrigin,
     ) -> Result<(), DescriptionsError> {
         self.descriptions.apply(change, origin)?;
+        self.part_records.extend(self.descriptions.last_record());
         if change.rules.is_some() || change.series.is_some() {
             self.selections = SelectionCache::default();
-            self.rules_to_check.extend(self.fleet.after(None).map(|(gateway, _)| gateway.clone()));
+            self.parts_to_check.extend(self.fleet.after(None).map(|(gateway, _)| gateway.clone()));
         }
         for gateway in change.labels.keys().map(|gateway| GatewayName::from(gateway.as_str())) {
             self.selections.forget(&gateway);
             if self.fleet.get(&gateway).is_some() {
-                self.rules_to_check.insert(gateway);
+                self.parts_to_check.insert(gateway);
             }
         }
         Ok(())
+    }
+
+    /// Applies a change of the devices' configurations. Returns the number of devices that it has changed.
+    pub fn apply_device_configs(&mut self, record: &ConfigsRecord) -> Result<usize, ConfigsError> {
+        let (gateways, changed) = self.device_configs.apply(record)?;
+        self.part_records.insert(record.id);
+        self.parts_to_check.extend(gateways.iter().map(|gateway| GatewayName::from(gateway.as_str())));
+        Ok(changed)
     }
 
     /// Applies a record of the keys topic, and returns the gateways that it has changed. If the record takes a
@@ -235,6 +242,8 @@ impl ControlState {
         for gateway in &effects.changed {
             // New groups may bring a rollout, or other alert rules.
             self.selections.forget(gateway);
+            let member = self.members.get(gateway);
+            self.part_records.extend(member.map(|member| parts::profile_record(gateway, &member.profile)));
             self.fleet.mark_fresh(gateway);
         }
         Ok(effects.changed)
@@ -300,8 +309,6 @@ impl ControlState {
         }
         self.keys.check(&self.members, &gateway, &signed.key, received_ms)?;
         if let ReportBody::Answer { id, part } = report.what {
-            // It may be the answer with which a restored cloud recovers the devices' configurations.
-            self.configs_to_check.insert(gateway.clone());
             self.answers.add(gateway, id, part);
             return Ok(());
         }

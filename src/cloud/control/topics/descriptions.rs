@@ -15,9 +15,10 @@ use super::replica::{Replica, SharedState};
 use crate::state::alert_rules::RuleTargets;
 use crate::state::descriptions::{ChangeOrigin, Descriptions, DescriptionsError, UnknownFormatError};
 use crate::state::membership::Standing;
+use crate::state::parts::record_id;
 use crate::state::reports::ReportedState;
 use tidegate_api::descriptions::DescriptionsChange;
-use tidegate_api::rules::GatewayNames;
+use tidegate_common::sys::random;
 use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
 
 /// Message property with the name of the operator who made the change.
@@ -25,10 +26,9 @@ pub(super) const BY: &str = "tg_by";
 /// Message property with the version of the topic's format. A Tidegate raises it for a message that no reader may skip,
 /// and for a new field of a table, a rule or a receiver.
 const FORMAT: &str = "tg_format";
-const FORMAT_VERSION: &str = "2";
-/// Message properties with the other fields of [`ChangeOrigin`], as JSON.
-const AT_MS: &str = "tg_at_ms";
-const REPLACED: &str = "tg_replaced";
+const FORMAT_VERSION: &str = "3";
+/// Message property with [`ChangeOrigin::record`].
+const RECORD: &str = "tg_record";
 
 /// The content of a message of the topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,19 +110,11 @@ impl DescriptionsTopic {
         })
     }
 
-    /// Returns the gateways that keep rules which this cloud does not know, until the next change of the rules.
-    pub fn held_gateways(&self) -> GatewayNames {
-        self.replica.with(|state| state.alert_rules().held())
-    }
-
     /// Appends `change` unless it has no effect, and waits until this process has read it back. Returns the result.
     pub async fn change(&self, change: &DescriptionsChange, by: &str) -> Result<Descriptions, RequestError> {
         let current = self.current()?;
-        let mut origin = ChangeOrigin { by: by.to_owned(), at_ms: self.replica.clock.unix_ms(), ..Default::default() };
-        if change.rules.is_some() {
-            origin.replaced = self.replica.with(|state| state.alert_rules().unknown_versions());
-        }
-        match current.effect_of(change, &origin) {
+        let origin = ChangeOrigin { by: by.to_owned(), record: record_id(&random::bytes::<16>()) };
+        match current.effect_of(change) {
             Ok(Some(_)) => {}
             Ok(None) => return Ok(current),
             Err(error) => return Err(error.into()),
@@ -164,16 +156,13 @@ pub(super) fn require_understood(shared: &SharedState) -> Result<(), RequestErro
 }
 
 fn properties_of(origin: ChangeOrigin) -> Vec<(&'static str, String)> {
-    // Serializing numbers cannot fail.
-    let replaced = serde_json::to_string(&origin.replaced).unwrap_or_default();
-    vec![(BY, origin.by), (AT_MS, origin.at_ms.to_string()), (REPLACED, replaced)]
+    vec![(BY, origin.by), (RECORD, origin.record.to_string())]
 }
 
 fn origin_of(entry: &Entry) -> ChangeOrigin {
     ChangeOrigin {
         by: entry.property(BY).unwrap_or_default().to_owned(),
-        at_ms: entry.property(AT_MS).and_then(|text| text.parse().ok()).unwrap_or_default(),
-        replaced: entry.property(REPLACED).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default(),
+        record: entry.property(RECORD).and_then(|text| text.parse().ok()).unwrap_or_default(),
     }
 }
 
@@ -206,7 +195,7 @@ mod tests {
 
     #[test]
     fn keys_and_properties_match_their_sample() {
-        let origin = ChangeOrigin { by: "ada".to_owned(), at_ms: 5, replaced: [3, 4].into() };
+        let origin = ChangeOrigin { by: "ada".to_owned(), record: 5 };
         let mut lines = String::new();
         for kind in MessageKind::ALL {
             let properties = if kind == MessageKind::Change { properties_of(origin.clone()) } else { Vec::new() };
@@ -215,8 +204,8 @@ mod tests {
             lines += &format!("{}\n", json!([message.key, message.properties]));
         }
         Sample::named("descriptions-messages.json").check_bytes(lines);
-        let ChangeOrigin { by, at_ms, replaced } = origin_of(&entry("change", &properties_of(origin.clone())));
-        assert_eq!((by, at_ms, replaced), (origin.by, origin.at_ms, origin.replaced));
+        let ChangeOrigin { by, record } = origin_of(&entry("change", &properties_of(origin.clone())));
+        assert_eq!((by, record), (origin.by, origin.record));
     }
 
     #[test]
@@ -225,8 +214,8 @@ mod tests {
         assert_eq!(kind_of("later", FORMAT_VERSION), Ok(None));
         assert_eq!(MessageKind::of(&entry("change", &[])), Err(UnknownFormatError));
         for key in MessageKind::ALL.map(MessageKind::key).into_iter().chain(["later"]) {
-            assert_eq!(kind_of(key, "1"), Err(UnknownFormatError));
-            assert_eq!(kind_of(key, "3"), Err(UnknownFormatError));
+            assert_eq!(kind_of(key, "2"), Err(UnknownFormatError));
+            assert_eq!(kind_of(key, "4"), Err(UnknownFormatError));
         }
     }
 }

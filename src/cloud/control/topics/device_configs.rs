@@ -6,7 +6,9 @@ use super::descriptions::{BY, MessageKind, require_understood};
 use super::error::{AppendError, RequestError};
 use super::replica::Replica;
 use crate::state::device_configs::{ConfigsChange, ConfigsError, ConfigsRecord};
+use crate::state::parts::record_id;
 use crate::state::rollout::GatewayName;
+use tidegate_common::sys::random;
 use tidegate_topics::{Entry, ReadBackWriter, Writer};
 
 pub struct DeviceConfigsTopic {
@@ -23,13 +25,11 @@ impl DeviceConfigsTopic {
     /// devices that it has changed.
     pub async fn change(&self, change: ConfigsChange, by: &str) -> Result<usize, RequestError> {
         require_understood(&self.replica.lock())?;
-        let record = ConfigsRecord { by: by.to_owned(), at_ms: self.replica.clock.unix_ms(), change };
-        // The topic must also tell of a recovery that changes nothing.
-        if !matches!(record.change, ConfigsChange::Recover { .. }) {
-            let effect = self.replica.with(|state| state.device_configs.effect_of(&record));
-            if effect.map_err(RequestError::invalid)?.changed == 0 {
-                return Ok(0);
-            }
+        let id = record_id(&random::bytes::<16>());
+        let record = ConfigsRecord { id, by: by.to_owned(), at_ms: self.replica.clock.unix_ms(), change };
+        let effect = self.replica.with(|state| state.device_configs.effect_of(&record));
+        if effect.map_err(RequestError::invalid)?.changed == 0 {
+            return Ok(0);
         }
         let message = MessageKind::DeviceConfigs.message(&record, vec![(BY, record.by.clone())])?;
         self.writer.write(message, AppendError::NotReadBack).await?.map_err(RequestError::invalid)
@@ -49,12 +49,8 @@ impl DeviceConfigsTopic {
         let Ok(record) = serde_json::from_slice::<ConfigsRecord>(entry.payload.as_deref().unwrap_or_default()) else {
             return tracing::warn!("skipping an invalid change of device configurations in the descriptions topic");
         };
-        let state = &mut self.replica.lock().state;
-        let applied = state.device_configs.apply(&record);
-        let changed = applied.iter().flat_map(|(gateways, _)| gateways);
-        let recovered = if let ConfigsChange::Recover { gateway, .. } = &record.change { Some(gateway) } else { None };
-        state.configs_to_check.extend(changed.chain(recovered).map(|gateway| GatewayName::from(gateway.as_str())));
-        self.writer.notify(entry, applied.map(|(_, changed)| changed));
+        let applied = self.replica.lock().state.apply_device_configs(&record);
+        self.writer.notify(entry, applied);
     }
 }
 

@@ -169,6 +169,7 @@ impl Replica {
         let was_read = progress.is_read;
         let since = progress.since.unwrap_or_else(Instant::now);
         *progress = TopicProgress { is_read: true, is_current: true, since: Some(since), problem: None };
+        shared.state.is_reading_parts = !shared.progress.documents.is_read || !shared.progress.descriptions.is_read;
 
         let rollouts = &shared.state.rollouts;
         let lacks_first_event = reader == ReaderId::Log && rollouts.index() > 0 && rollouts.log().is_none();

@@ -5,6 +5,7 @@ use crate::state::{ControlState, time};
 use tidegate_api::Page;
 use tidegate_api::device_configs::{DeviceConfigView, GatewayConfigsView};
 use tidegate_common::event::Timestamp;
+use tidegate_fleet::parts::Part;
 
 /// Number of devices after which a page ends with its gateway. Its JSON then has a few megabytes.
 const PAGE_DEVICES_MAX: usize = 5000;
@@ -33,7 +34,8 @@ pub fn page<'s>(
 fn gateway_view(state: &ControlState, gateway: &str, now_ms: u64, present_ms: u64) -> GatewayConfigsView {
     let reported = state.fleet.get(&GatewayName::from(gateway));
     let status = reported.and_then(|reported| reported.health.as_ref()?.device_configs.as_ref());
-    let states = state.device_configs.states(gateway, status);
+    let digest = reported.and_then(|reported| reported.parts.get(&Part::DeviceConfigs)?.digest);
+    let states = state.device_configs.states(gateway, digest, status);
     let mut devices = Vec::new();
     for ((device, setting), state) in state.device_configs.of(gateway).devices.iter().zip(states) {
         devices.push(DeviceConfigView {

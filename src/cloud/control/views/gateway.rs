@@ -42,10 +42,11 @@ fn models_view(assigned: Option<&Assignment>, reported: Option<&ReportedState>) 
     }
 }
 
-/// Returns the last heartbeat's health, with the status of the alerts that heartbeats leave out while it is unchanged.
+/// Returns the last heartbeat's health, with the alerts and stamps that heartbeats leave out while they are unchanged.
 fn health_view(reported: &ReportedState) -> Option<Box<Health>> {
     let mut health = reported.health.clone()?;
     health.alerts = reported.alerts.as_ref().map(|alerts| alerts.status.clone());
+    health.parts = Some(reported.parts.clone());
     Some(health)
 }
 
@@ -96,8 +97,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
         problems: problems(state, name, now_ms, present_ms),
         health: reported.and_then(health_view),
         clock_offset_ms: reported.and_then(|reported| reported.clock_offset_ms),
-        lacks_device_lists: state.device_lists().differ(name),
-        unknown_device_lists: state.device_lists().unknown(name).iter().map(ToString::to_string).collect(),
+        parts: state.parts(name).states(),
         lacks_trust_bundle: reported.is_some_and(|reported| reported.lacks_bundle(state.documents.trust())),
         committed: reported.map(|reported| running(&reported.committed)),
         trial: reported.and_then(|reported| reported.trial.as_ref()).map(running),

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use crate::state::alert_rules::{Obstacle, RuleTarget, RuleTargets, SelectionSummary};
 use crate::state::descriptions::Descriptions;
 use tidegate_api::rules::{FleetRules, GatewayNames, RuleStatus};
-use tidegate_fleet::alerts::digest;
 use tidegate_readings::rules::Rule;
 
 /// Returns the list without the series that the rules watch. It takes a pass over all rules for each gateway.
@@ -20,22 +19,19 @@ pub fn fleet_rules(RuleTargets { descriptions, gateways }: &RuleTargets) -> Flee
     for (gateway, target) in gateways {
         let selection = descriptions.select(&rules, gateway, &target.profile);
         let wanted = SelectionSummary::of(&selection);
-        let reported = target.reported.unwrap_or_default();
-        let lacked = if reported.digest == wanted.digest {
-            Vec::new()
-        } else {
-            lacked_rules(descriptions, &selection.rules, gateway, target)
-        };
+        let is_current = target.reported.as_ref().and_then(|stamp| stamp.digest) == wanted.digest;
+        let lacked =
+            if is_current { Vec::new() } else { lacked_rules(descriptions, &selection.rules, gateway, target) };
         for rule in &selection.rules {
             items[indexes[&*rule.name]].gateways += 1;
         }
         for rule in &lacked {
             items[indexes[&*rule.name]].lacking.add(gateway);
         }
-        match wanted.obstacle(reported, descriptions) {
+        match target.obstacle {
             Some(Obstacle::UnknownRules) => held.add(gateway),
             Some(Obstacle::TooLarge) => too_large.add(gateway),
-            None if reported.digest != wanted.digest && lacked.is_empty() => outdated.add(gateway),
+            None if !is_current && lacked.is_empty() => outdated.add(gateway),
             None => {}
         }
     }
@@ -61,13 +57,15 @@ fn lacked_rules<'r>(
     gateway: &str,
     target: &RuleTarget,
 ) -> Vec<&'r Rule> {
-    let Some(reported) = target.reported.filter(|reported| descriptions.knows(*reported)) else {
+    let reported = target.reported.clone().unwrap_or_default();
+    let Some(version) = descriptions.version_of(&reported) else {
         return wanted.iter().collect();
     };
-    let is_unchanged = |rule: &Rule| descriptions.version_of_rule(&rule.name) <= reported.version;
+    let is_unchanged = |rule: &Rule| descriptions.version_of_rule(&rule.name) <= version;
     let unchanged: Vec<Rule> = wanted.iter().filter(|rule| is_unchanged(rule)).cloned().collect();
-    let lacks_only_new_rules = digest(&descriptions.select(&unchanged, gateway, &target.profile)) == reported.digest;
-    let has_tables = descriptions.tables_version <= reported.version;
+    let lacks_only_new_rules =
+        SelectionSummary::of(&descriptions.select(&unchanged, gateway, &target.profile)).digest == reported.digest;
+    let has_tables = descriptions.tables_version <= version;
     // The cloud does not remember which groups and labels the gateway had when it got its rules.
     let selects_by_name = |rule: &Rule| rule.group.is_none() && rule.labels.is_empty();
     let has = |rule: &Rule| is_unchanged(rule) && (lacks_only_new_rules || (has_tables && selects_by_name(rule)));

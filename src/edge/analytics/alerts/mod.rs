@@ -35,8 +35,9 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::local_rules;
 use tidegate_config::{EPISODES_LANE, EdgeConfig};
-use tidegate_fleet::alerts::{AlertStatus, RulesVersion};
+use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::health::Problem;
+use tidegate_fleet::parts::Stamp;
 use tidegate_identity::Authenticator;
 use tidegate_readings::rules::{Episode, RuleSet};
 use tidegate_readings::series::SeriesTables;
@@ -112,7 +113,7 @@ enum Source {
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Wanted {
     rules: RuleSet,
-    version: RulesVersion,
+    stamp: Option<Stamp>,
     switches: Vec<Switch>,
 }
 
@@ -185,8 +186,19 @@ impl Alerts {
     }
 
     /// Applies the fleet's rules. [`AlertsChange::Status`] follows, even if they are unchanged.
-    pub fn set_fleet_rules(&self, rules: RuleSet, version: RulesVersion) {
-        self.fleet.wanted.send_replace(Some(Wanted { rules, version, switches: Vec::new() }));
+    pub fn set_fleet_rules(&self, stamp: Stamp, rules: RuleSet) {
+        self.fleet.wanted.send_replace(Some(Wanted { rules, stamp: Some(stamp), switches: Vec::new() }));
+    }
+
+    pub fn fleet_stamp(&self) -> Option<Stamp> {
+        lock(&self.fleet.shared).state.stamp.clone()
+    }
+
+    pub fn fleet_rules(&self) -> RuleSet {
+        let shared = lock(&self.fleet.shared);
+        let mut rules = shared.state.evaluator.rules().clone();
+        rules.tables.clone_from(&shared.state.tables);
+        rules
     }
 
     /// Closes the episodes of the fleet's rules for a device that the center has removed. Returns `false` if too many
@@ -236,7 +248,6 @@ impl Alerts {
             status.undelivered += shared.state.unsent.len() as u64;
         }
         status.undelivered += lane().map_or(0, |lane| lane.backlog_events);
-        status.rules = lock(&self.fleet.shared).state.version;
         sort_by_urgency(&mut status.open);
         status
     }
@@ -302,7 +313,7 @@ impl WatcherHandle {
 impl Wanted {
     fn of(config: &EdgeConfig) -> Self {
         let switches = config.alerts.iter().filter_map(Switch::of).collect();
-        Self { rules: local_rules(config), version: RulesVersion::default(), switches }
+        Self { rules: local_rules(config), stamp: None, switches }
     }
 }
 

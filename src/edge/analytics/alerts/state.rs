@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::site::Switch;
-use tidegate_fleet::alerts::RulesVersion;
+use tidegate_fleet::parts::Stamp;
 use tidegate_readings::rules::{ClockCorrection, Episode, Evaluator};
 use tidegate_readings::series::SeriesTables;
 use tidegate_storage::outbox::Positions;
@@ -18,7 +18,8 @@ const ERROR_MS_MAX: i64 = 1500;
 pub struct State {
     pub is_local: bool,
     pub evaluator: Evaluator,
-    pub version: RulesVersion,
+    /// The stamp of the fleet's rules.
+    pub stamp: Option<Stamp>,
     /// The tables that came with the rules. Summaries use them even if there is no rule.
     pub tables: SeriesTables,
     pub switches: Vec<Switch>,

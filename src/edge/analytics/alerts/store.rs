@@ -13,7 +13,7 @@ use tidegate_config::EPISODES_LANE;
 use tidegate_readings::rules::{EVENT_TYPE, Episode};
 use tidegate_storage::outbox::{AppendError, OpenError, OutboxWriter};
 
-const FORMAT: StateFormat = StateFormat::new("alerts", 1, 64 << 20);
+const FORMAT: StateFormat = StateFormat::new("alerts", 2, 64 << 20);
 /// Maximum number of transitions in one append.
 const APPEND_EVENTS_MAX: usize = 256;
 

@@ -328,7 +328,7 @@ impl Watcher {
     }
 
     async fn apply(&mut self, wanted: Option<Wanted>) {
-        let Some(Wanted { rules, version, switches }) = wanted else { return };
+        let Some(Wanted { rules, stamp, switches }) = wanted else { return };
         if self.follower.is_none() && !rules.is_empty() {
             self.begin_following().await;
         }
@@ -339,7 +339,7 @@ impl Watcher {
             self.schedule.save_by(Instant::now());
         }
         let rules = if rules.is_empty() { RuleSet::default() } else { rules };
-        if *state.evaluator.rules() != rules || state.version != version || state.switches != switches {
+        if *state.evaluator.rules() != rules || state.stamp != stamp || state.switches != switches {
             self.schedule.save_by(Instant::now());
         }
         if *state.evaluator.rules() != rules {
@@ -348,7 +348,7 @@ impl Watcher {
         }
         self.site.release_switches(&state.switches, &switches);
         state.switches = switches;
-        state.version = version;
+        state.stamp = stamp;
         self.are_switches_stale = true;
         if !state.is_local {
             self.context.status_changed.notify_one();

@@ -17,7 +17,6 @@ use tidegate_common::sys::clock::{Clock, ClockFault, DRIFT_MS_MAX, describe_offs
 use tidegate_common::sys::machine::FileSystem;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
-use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
 use tidegate_fleet::health::{Health, Problem};
 use tidegate_storage::outbox::LaneStatus;
 
@@ -195,10 +194,6 @@ pub fn check(gateway: &HttpContext) -> Health {
     problems.extend(commands_problem(gateway));
     problems.sort_by_key(|problem| problem.severity);
     vitals.add_durations(&mut problems);
-    let lists = gateway.authenticator.device_lists().into_iter().filter_map(|(owner, id)| {
-        let version = ListVersion { epoch: id.epoch, version: id.version, digest: id.digest };
-        Some((ListOwner::try_from(owner).ok()?, version))
-    });
     Health {
         problems,
         free_bytes,
@@ -210,7 +205,6 @@ pub fn check(gateway: &HttpContext) -> Health {
         certificate_expiry_s: certificates.iter().map(|(_, expires_s)| *expires_s).min(),
         restarts: vitals.restarts,
         is_open: gateway.authenticator.status().mode == "open",
-        device_lists: lists.collect(),
         raw: gateway.summaries.as_ref().and_then(Summaries::status),
         // The config agent adds the rest.
         ..Health::default()

@@ -115,7 +115,7 @@ fn device_list_starts_again_in_a_new_epoch_and_cannot_claim_a_later_one() {
     let verify = |list: &DeviceList| DeviceList::verify(list.to_envelope().signed_by(&key(2)), &trust);
     let used_up = DeviceList { version: NUMBER_MAX, ..DeviceList::empty(device_list::ListOwner::Group("a".into())) };
     let next = verify(&used_up.clone().next(5)).unwrap();
-    assert!(next.list_version().number() > used_up.list_version().number());
+    assert!(next.number() > used_up.number());
     assert_eq!(verify(&next.next(6)).unwrap_err().code(), "epoch-unknown");
 }
 

@@ -186,7 +186,7 @@ fn finished_erasure_covers_a_fast_clock_and_survives_a_restore() {
 }
 
 #[test]
-fn restored_server_keeps_its_operators_and_recovers_device_configurations_from_the_gateway() {
+fn restored_server_keeps_its_operators_and_undoes_no_device_configuration() {
     let mut plant = BackedUpSite::start(1);
     let token = plant.site.ok("operators add anna");
     plant.site.ok("devices config set a b --gateway gw-0 --data 1");
@@ -200,6 +200,18 @@ fn restored_server_keeps_its_operators_and_recovers_device_configurations_from_t
     site.ok("devices config set b --gateway gw-0 --data 3");
     site.ok(&format!("gateways list --token-file {}", site.file("anna.token", token)));
     site.gateways[0].start_again();
+    site.wait_gateway("gw-0", |gateway| gateway["ahead"] == true && gateway["parts"]["device-configs"] == "ahead");
+    site.fails("devices config set a c --gateway gw-0 --data 2", 0, "does not reach gw-0");
+    let shown = site.ok("config show --gateway gw-0 --part device-configs");
+    assert!(shown.contains("a c (application/json):\n2") && shown.contains("b (application/json):\n1"), "{shown}");
+    site.fails("config show --gateway gw-0 --part later", 1, "it has no part later");
+
+    // Once the server has what the gateway has, changes arrive without a new epoch.
+    let stamp_of = |gateway: &serde_json::Value| gateway["health"]["parts"]["device-configs"].clone();
+    let lost = stamp_of(&site.wait_returned("gw-0"));
+    site.ok("devices config set b --gateway gw-0 --data 1");
+    site.wait_gateway("gw-0", |gateway| stamp_of(gateway) != lost);
+    site.ok("devices config set b --gateway gw-0 --data 3");
     site.wait_config_states("gw-0", &["waits-for-device"; 3]);
     assert_eq!(["a", "b", "c"].map(|device| fetch(&site.gateways[0], device).unwrap()), ["2", "3", "2"]);
     assert_eq!(site.ok("devices config show c"), "2\n");

@@ -97,9 +97,7 @@ impl ReportProcessor {
         let mut missing = MissingAssignments::default();
         for gateway in state.fleet.take_fresh() {
             let Some(reported) = state.fleet.get(&gateway) else { continue };
-            state.lists_to_check.insert(gateway.clone());
-            state.rules_to_check.insert(gateway.clone());
-            state.configs_to_check.insert(gateway.clone());
+            state.parts_to_check.insert(gateway.clone());
             let assignment = state.rollouts.assignment(&gateway);
             verdicts.extend(reported.verdicts(&gateway, epoch, assignment.as_ref()));
             for verdict in reported.model_verdicts(&gateway, epoch, assignment.as_ref()) {

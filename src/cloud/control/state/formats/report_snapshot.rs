@@ -11,6 +11,7 @@ use tidegate_fleet::artifact::request::AnswerPart;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
+use tidegate_fleet::parts::Stamps;
 use tidegate_fleet::report::{LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, RunningConfig};
 use tidegate_topics::Bookmark;
 
@@ -62,6 +63,8 @@ pub struct ReportedState {
     pub processes: Vec<Process>,
     pub lanes: Vec<LaneBacklog>,
     pub health: Option<Box<Health>>,
+    #[serde(default, skip_serializing_if = "Stamps::is_empty")]
+    pub parts: Stamps,
     pub alerts: Option<ReportedAlerts>,
     pub clock_offset_ms: Option<i64>,
     pub clocks_differ_since_ms: Option<u64>,

@@ -23,6 +23,7 @@ use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
+use tidegate_fleet::parts::{Part, Stamps};
 use tidegate_fleet::reason::ConfigFailureReason;
 use tidegate_fleet::report::{
     GatewayReport, LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig, UNNUMBERED,
@@ -86,8 +87,9 @@ pub struct ReportedState {
     /// The processes that report under this gateway's name.
     pub processes: Processes,
     pub lanes: Vec<LaneBacklog>,
-    /// The health in the latest heartbeat, without its `alerts`.
+    /// The health in the latest heartbeat, without its `parts` and `alerts`.
     pub health: Option<Box<Health>>,
+    pub parts: Stamps,
     /// From the latest heartbeat of this incarnation that had a status of the alerts.
     pub alerts: Option<ReportedAlerts>,
     /// The gateway's clock minus this machine's, in milliseconds, including the time that a heartbeat was under way.
@@ -115,7 +117,7 @@ pub struct ReportedState {
     counted_bytes: usize,
 }
 
-/// A gateway's report on its alert rules and its open episodes.
+/// A gateway's report on its open episodes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReportedAlerts {
     pub status: AlertStatus,
@@ -382,6 +384,9 @@ impl ReportedState {
                 if let Some(status) = self.health.as_mut().and_then(|health| health.alerts.take()) {
                     self.alerts = Some(ReportedAlerts { status, received_ms });
                 }
+                if let Some(parts) = self.health.as_mut().and_then(|health| health.parts.take()) {
+                    self.parts = parts;
+                }
                 let sent_ms = report.at_ms.filter(|_| is_live);
                 self.clock_offset_ms = sent_ms.map(|sent_ms| sent_ms.wrapping_sub(received_ms).cast_signed());
                 let clocks_differ = self.clock_offset_ms.is_some_and(|offset| offset.unsigned_abs() > DRIFT_MS_MAX);
@@ -445,6 +450,7 @@ impl ReportedState {
             self.models = Vec::new();
             self.model_results = Vec::new();
             self.health = None;
+            self.parts.retain(|part, _| *part == Part::Rules);
             if let Some(ReportedAlerts { status, .. }) = &mut self.alerts {
                 status.omitted = status.omitted.saturating_add(std::mem::take(&mut status.open).len());
             }
@@ -513,7 +519,7 @@ impl ReportedState {
             self.model_results.iter().map(|result| result.name.as_str().len() + result.reason.len() + 2 * ITEM).sum();
         let reasons = self.decided.as_ref().map_or(0, |decided| decided.reason.len())
             + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
-        let health = self.health.as_ref().map_or(0, |health| health.bytes());
+        let health = self.health.as_ref().map_or(0, |health| health.bytes()) + 4 * ITEM * self.parts.len();
         let alerts = self.alerts.as_ref().map_or(0, |alerts| alerts.status.bytes());
         let of_lane = |lane: &LaneProgress| {
             let runs = lane.runs.iter().map(|run| run.id.len() + run.after.as_ref().map_or(0, String::len));

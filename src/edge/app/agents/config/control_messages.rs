@@ -1,12 +1,12 @@
 //! The config agent's reactions to the control link: to its connection, to the messages in the inbox, and to requests.
 
+use super::ConfigAgent;
 use super::document_check::{self, DocumentError};
 use super::gateway::Reconfigurable;
 use super::inbox_reader::{RETRY_DELAY, ReceivedMessage};
 use super::reporter::ReportKind;
 use super::requests::RequestContext;
 use super::storage::WriteError;
-use super::{ConfigAgent, device_lists};
 use tidegate_common::sys::blocking::run_blocking;
 use tidegate_downlink::agent::expiry_now;
 use tidegate_downlink::agent::inbox::{InboxOutcome, InboxRequest};
@@ -283,36 +283,18 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     pub(super) async fn handle_request(&mut self, request: GatewayRequest) {
-        if let Action::AlertRules { version, rules } = request.action {
-            if let Some(alerts) = self.edge.alerts() {
-                alerts.set_fleet_rules(rules, version);
-            }
+        if let Action::Set(set) = request.action {
+            self.handle_set(set).await;
             return;
         }
-        if let Action::SetDeviceConfigs { replaces, set } = request.action {
-            self.device_configs.replace(replaces, set);
-            return;
-        }
-        let Action::DeviceLists { owners, list } = &request.action else {
-            let context = RequestContext {
-                edge: &self.edge,
-                local: &self.local,
-                store: self.storage.store(),
-                source: self.running.source,
-                header: self.report_header(),
-            };
-            self.requests.handle(request, context).await;
-            return;
+        let context = RequestContext {
+            edge: &self.edge,
+            local: &self.local,
+            store: self.storage.store(),
+            source: self.running.source,
+            header: self.report_header(),
         };
-        if let Some(authenticator) = self.edge.authenticator() {
-            let gateway = &self.local.config().gateway.id;
-            let applied = device_lists::apply(authenticator, self.reader.trust(), gateway, owners, list.as_deref());
-            if let Err(error) = applied.await {
-                self.reject(list.as_deref().unwrap_or_default().as_bytes(), "device-list", &error.to_string());
-                return;
-            }
-        }
-        self.reporter.request_presence();
+        self.requests.handle(request, context).await;
     }
 
     /// Reports that the message in `bytes` is rejected, unless it was already reported for this reason.

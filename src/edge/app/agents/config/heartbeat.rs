@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use tidegate_common::observe::status::{LinkState, LinkStatus};
 use tidegate_config::edge::Uplink;
-use tidegate_fleet::alerts::{AlertStatus, RulesVersion};
-use tidegate_fleet::artifact::device_list::{ListOwner, ListVersion};
+use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::device_configs::SetStatus;
 use tidegate_fleet::health::Health;
+use tidegate_fleet::parts::Stamps;
 use tidegate_fleet::raw::RawStatus;
 use tidegate_fleet::report::{FetchProgress, LaneBacklog, LaneProgress, ModelStatus};
 
@@ -22,8 +22,8 @@ const BACKLOG_EVENTS_MIN: u64 = 64;
 /// gateway's silence then delays a rollout's decision by at most a tenth.
 const WATCHED_DIVISOR: u32 = 10;
 
-/// Time after which an unchanged status of the alerts is sent again, in case the cloud has lost it.
-const ALERT_STATUS_INTERVAL: Duration = Duration::from_secs(86_400);
+/// Time after which unchanged stamps and alerts are sent again, in case the cloud has lost them.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// The parts of a heartbeat whose change is worth another one.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ struct Condition {
     lost_events: u64,
     downloads: Vec<FetchProgress>,
     problems: Vec<String>,
-    device_lists: BTreeMap<ListOwner, ListVersion>,
+    parts: Option<Stamps>,
     device_configs: Option<SetStatus>,
     trial_waits: bool,
     /// Set only while the lane for episodes lags behind, because the cloud otherwise knows them already.
@@ -54,7 +54,6 @@ struct Condition {
 /// The parts of an [`AlertStatus`] whose change is worth sending it again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct AlertOutline {
-    rules: RulesVersion,
     open_ids: Vec<String>,
     omitted: usize,
     is_delivered: bool,
@@ -95,7 +94,7 @@ impl Summary {
             backlogs: backlogs.iter().map(backlog).collect(),
             lost_events: progress.iter().flat_map(|lane| &lane.losses).map(|loss| loss.events).sum(),
             problems: Vec::new(),
-            device_lists: BTreeMap::new(),
+            parts: None,
             device_configs: None,
             trial_waits: false,
             undelivered_alerts: None,
@@ -117,7 +116,7 @@ impl Summary {
     #[must_use]
     pub fn with_health(mut self, health: &Health) -> Self {
         self.condition.problems = health.problems.iter().map(|problem| problem.summary.clone()).collect();
-        self.condition.device_lists.clone_from(&health.device_lists);
+        self.condition.parts.clone_from(&health.parts);
         self.condition.device_configs.clone_from(&health.device_configs);
         self.raw = health.raw;
         self.condition.trial_waits = health.trial_waits;
@@ -129,7 +128,6 @@ impl Summary {
 impl AlertOutline {
     fn of(status: &AlertStatus) -> Self {
         Self {
-            rules: status.rules,
             open_ids: status.open.iter().map(|episode| episode.id.clone()).collect(),
             omitted: status.omitted,
             is_delivered: status.undelivered == 0,
@@ -137,28 +135,37 @@ impl AlertOutline {
     }
 }
 
-/// Decides which heartbeats carry the status of the alerts, so that steady alerts cost no bytes.
+/// Decides which heartbeats carry the stamps and the status of the alerts, so that these cost no bytes while steady.
 #[derive(Default)]
-pub struct AlertStatusSchedule {
-    last: Option<(Instant, AlertOutline)>,
+pub struct SteadyFields {
+    alerts: Option<(Instant, Option<AlertOutline>)>,
+    parts: Option<(Instant, Option<Stamps>)>,
 }
 
-impl AlertStatusSchedule {
-    /// Makes the next heartbeat carry the status.
+impl SteadyFields {
+    /// Makes the next heartbeat carry them.
     pub fn request(&mut self) {
-        self.last = None;
+        *self = Self::default();
     }
 
-    /// Returns whether the heartbeat that is sent now carries `status`. If so, it counts as sent.
-    pub fn check(&mut self, status: &AlertStatus, now: Instant) -> bool {
-        let outline = AlertOutline::of(status);
-        let is_known = |(at, sent): &(Instant, AlertOutline)| *sent == outline && now < *at + ALERT_STATUS_INTERVAL;
-        if self.last.as_ref().is_some_and(is_known) {
-            return false;
+    /// Removes the fields that the cloud knows from a heartbeat. The others count as sent.
+    pub fn omit_known(&mut self, health: &mut Health, now: Instant) {
+        if !note_if_due(&mut self.alerts, health.alerts.as_ref().map(AlertOutline::of), now) {
+            health.alerts = None;
         }
-        self.last = Some((now, outline));
-        true
+        if !note_if_due(&mut self.parts, health.parts.clone(), now) {
+            health.parts = None;
+        }
     }
+}
+
+/// Returns whether `value` must be sent, and then makes it the `last` one.
+fn note_if_due<T: PartialEq>(last: &mut Option<(Instant, T)>, value: T, now: Instant) -> bool {
+    let is_due = last.as_ref().is_none_or(|(at, sent)| *sent != value || now >= *at + REPEAT_INTERVAL);
+    if is_due {
+        *last = Some((now, value));
+    }
+    is_due
 }
 
 #[derive(Default)]
@@ -252,12 +259,15 @@ mod tests {
     }
 
     #[test]
-    fn steady_alert_status_is_sent_once_a_day() {
-        let mut schedule = AlertStatusSchedule::default();
+    fn steady_alerts_and_stamps_are_sent_once_a_day() {
+        let mut schedule = SteadyFields::default();
         let start = Instant::now();
         let is_sent = |hour: &u64| {
             let status = AlertStatus { undelivered: u64::from(*hour == 3), last_seq: *hour, ..AlertStatus::default() };
-            schedule.check(&status, start + Duration::from_secs(hour * 3600))
+            let mut health = Health { alerts: Some(status), parts: Some(Stamps::new()), ..Health::default() };
+            schedule.omit_known(&mut health, start + Duration::from_secs(hour * 3600));
+            assert_eq!(health.parts.is_some(), [0, 24, 48].contains(hour));
+            health.alerts.is_some()
         };
         assert_eq!((0..60).filter(is_sent).collect::<Vec<_>>(), [0, 3, 4, 28, 52]);
     }

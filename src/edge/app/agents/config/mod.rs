@@ -16,7 +16,6 @@ mod control_link;
 mod control_messages;
 pub mod device_access;
 mod device_commands;
-mod device_lists;
 mod disk_jobs;
 mod document_check;
 mod fallback_link;
@@ -26,6 +25,7 @@ mod inbox_reader;
 mod local_file;
 mod log_selection;
 mod models;
+mod parts;
 mod probe;
 mod reporter;
 pub mod requests;
@@ -344,7 +344,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     tracing::warn!(%error, "cannot start to deliver episodes; they are kept on disk");
                 }
             }
-            AlertsChange::Status => self.reporter.request_alert_status(),
+            AlertsChange::Status => self.reporter.request_full_heartbeat(),
         }
     }
 
@@ -379,12 +379,14 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             self.reported_boot_ms = self.clock.wall_boot_ms();
             self.reporter.request_presence();
         }
+        let configs = self.device_configs.current();
         let facts = HeartbeatFacts {
             uptime: self.trial.uptime(),
             models: self.models.statuses(),
             bundle: self.reader.trust().bundle_version().map(str::to_owned),
             alerts: self.edge.alerts().map(Alerts::status).unwrap_or_default(),
-            device_configs: self.device_configs.status(),
+            parts: self.stamps(configs.as_deref()),
+            device_configs: configs.map(|stored| self.device_configs.status(&stored.set)),
             trial_waits: self.trial.record().candidate.as_ref().is_some_and(|new| matches!(new.stage, Stage::Waiting)),
         };
         self.reporter.send_heartbeat_if_due(&self.report_header(), &self.edge, facts);

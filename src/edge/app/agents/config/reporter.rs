@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::gateway::Reconfigurable;
-use super::heartbeat::{AlertStatusSchedule, CHECK_INTERVAL, Heartbeats, Summary};
+use super::heartbeat::{CHECK_INTERVAL, Heartbeats, SteadyFields, Summary};
 use crate::upgrade;
 use tidegate_commands::FleetConfigsChange;
 use tidegate_common::sys::random;
@@ -20,6 +20,7 @@ use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::device_configs::SetStatus;
 use tidegate_fleet::health::Health;
+use tidegate_fleet::parts::Stamps;
 use tidegate_fleet::report::{GatewayReport, LaneProgress, ModelStatus, ReportBody, RunningConfig};
 
 /// Capacity of the queue of reports to the cloud. Overflow is harmless for configuration results and heartbeats, which
@@ -94,6 +95,7 @@ pub struct HeartbeatFacts {
     /// The version of the trust bundle.
     pub bundle: Option<String>,
     pub alerts: AlertStatus,
+    pub parts: Stamps,
     pub device_configs: Option<SetStatus>,
     pub trial_waits: bool,
 }
@@ -118,7 +120,7 @@ pub struct Reporter {
     connected_at: Instant,
     heartbeats: Heartbeats,
     known_progress: Option<KnownProgress>,
-    alert_status: AlertStatusSchedule,
+    steady_fields: SteadyFields,
     /// See [`FETCH_DELAY_MIN`].
     fetch_delay: Duration,
     health: HealthFn,
@@ -152,7 +154,7 @@ impl Reporter {
             connected_at: Instant::now(),
             heartbeats: Heartbeats::default(),
             known_progress: None,
-            alert_status: AlertStatusSchedule::default(),
+            steady_fields: SteadyFields::default(),
             fetch_delay: FETCH_DELAY_MIN,
             health,
             metrics,
@@ -190,7 +192,7 @@ impl Reporter {
             self.known_progress = None;
         }
         if matches!(report.what, ReportBody::Present { .. }) {
-            self.alert_status.request();
+            self.steady_fields.request();
             self.heartbeats.request();
         }
         if kind == ReportKind::Rejection {
@@ -230,7 +232,7 @@ impl Reporter {
         self.presence_due = Some(self.connected_at);
         self.heartbeats.request();
         self.known_progress = None;
-        self.alert_status.request();
+        self.steady_fields.request();
         self.resend_rejections();
     }
 
@@ -251,9 +253,9 @@ impl Reporter {
         }
     }
 
-    /// Like [`Self::request_presence`], for a heartbeat that has the status of the alerts.
-    pub fn request_alert_status(&mut self) {
-        self.alert_status.request();
+    /// Like [`Self::request_presence`], for a heartbeat that has the stamps and the status of the alerts.
+    pub fn request_full_heartbeat(&mut self) {
+        self.steady_fields.request();
         self.request_presence();
     }
 
@@ -292,17 +294,20 @@ impl Reporter {
 
     /// Sends a heartbeat if one is due. A duplicate identity is reported in any case.
     pub fn send_heartbeat_if_due(&mut self, header: &ReportHeader, edge: &impl Reconfigurable, facts: HeartbeatFacts) {
-        let HeartbeatFacts { uptime, models, bundle, alerts, device_configs, trial_waits } = facts;
+        let HeartbeatFacts { uptime, models, bundle, alerts, parts, device_configs, trial_waits } = facts;
         let uplink = &edge.desired_config().uplink;
         let links = edge.links().snapshot();
         let lanes = edge.backlog();
         let summary = Summary::new(uplink, &links, &lanes, &edge.progress(), &models, self.link.has_signing_key());
         let mut health =
-            Health { bundle, alerts: Some(alerts), device_configs, trial_waits, ..(self.health)() }.bounded();
+            Health { bundle, alerts: Some(alerts), parts: Some(parts), device_configs, trial_waits, ..(self.health)() }
+                .bounded();
         let now = Instant::now().into_std();
         if self.heartbeats.check(summary.with_health(&health), now) {
             // The cloud ignores unsigned reports.
-            health.alerts.take_if(|status| !self.link.has_signing_key() || !self.alert_status.check(status, now));
+            if self.link.has_signing_key() {
+                self.steady_fields.omit_known(&mut health, now);
+            }
             let mut report = header.with(ReportBody::Present {
                 uptime_s: uptime.as_secs(),
                 next_s: uplink.heartbeat_interval.as_secs(),

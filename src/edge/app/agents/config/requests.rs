@@ -14,6 +14,7 @@ use super::answer::Answer;
 use super::gateway::{ModbusRead, Reconfigurable};
 use super::local_file::LocalFile;
 use super::log_selection::{LogStart, newest};
+use super::parts;
 use super::reporter::ReportHeader;
 use crate::agents::startup::AgentContext;
 use tidegate_analytics::summaries::{RawAction, RawError, Summaries};
@@ -31,6 +32,7 @@ use tidegate_downlink::trial::ConfigSource;
 use tidegate_downlink::trial::slots::SlotError;
 use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, PART_BYTES_MAX};
 use tidegate_fleet::artifact::{Action, GatewayRequest};
+use tidegate_fleet::parts::Part;
 use tidegate_ingest::command_json;
 
 /// Maximum number of requests in progress. Further ones are answered with an error, or dropped beyond twice as many.
@@ -97,6 +99,8 @@ enum RequestError {
     UnknownCommand { device: String, id: String },
     #[error(transparent)]
     Raw(#[from] RawError),
+    #[error("it has no part {0}")]
+    NoPart(Part),
     #[error("it polls no device")]
     NoModbus,
     #[error(transparent)]
@@ -166,6 +170,10 @@ impl Requests {
                 Ok(false) => self.spawn(permit, answer.finish(&[])),
                 Err(error) => self.spawn(permit, answer.fail(error)),
             },
+            Action::Get { part } => {
+                let content = parts::content_of(&part, edge, &self.commands.fleet_configs());
+                self.spawn(permit, finish(answer, content.ok_or(RequestError::NoPart(part))));
+            }
             Action::ForgetDevice { device } => {
                 let is_queued = edge.alerts().is_none_or(|alerts| alerts.forget_device(device));
                 let reply = if is_queued { Ok(Vec::new()) } else { Err(RequestError::Busy) };
@@ -223,7 +231,6 @@ impl Requests {
             Action::CommandState { device, id, wait_s } => {
                 self.command_state(device, id, Duration::from_secs(wait_s.into())).await
             }
-            Action::DeviceConfigs => serde_json::to_vec(&self.commands.fleet_configs().current()).map_err(Into::into),
             Action::CancelCommand { device, id } => self.cancel_command(device, id).await,
             _ => return None,
         };
