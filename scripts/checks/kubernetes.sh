@@ -54,7 +54,7 @@ cloud:
     [tls]
     certificate_file = "$CONFIG_DIR/cloud/tls.crt"
 YAML
-grep -q 'secret: {secretName: mine, defaultMode: 0640}' "$work/secret"
+grep -q 'secretName: mine$' "$work/secret"
 [ "$(grep -c 'port: http, scheme: HTTPS}' "$work/secret") $(grep -c 'port: http, scheme: HTTP}' "$work/secret")" = "3 3" ]
 [ "$(grep -c '^    release: prometheus$' "$work/secret")" = 1 ]
 ok "the cloud mounts its secret and is probed over HTTPS when it has a certificate; its ServiceMonitor has the requested labels"

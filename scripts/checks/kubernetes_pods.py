@@ -1,7 +1,7 @@
 """Runs the pods of the rendered Helm chart as processes, set up as in docs/how-to/kubernetes.md. See kubernetes.sh.
 
 A gateway must join and deliver, and the backup must restore every key. Each pod gets a directory as its root, and a
-loopback address of its own. Nothing else in the manifests is changed.
+loopback address of its own. Besides those, only the gateway's ports are changed.
 
     kubernetes_pods.py TIDEGATE
 """
@@ -110,7 +110,8 @@ class Pod:
                 texts = release.objects["ConfigMap", config_map["name"]]["data"]
                 files |= {name: self.translate(text).encode() for name, text in texts.items()}
             if secret := source.get("secret"):
-                files |= release.secrets[secret.get("secretName") or secret["name"]]
+                keys = release.secrets[secret.get("secretName") or secret["name"]]
+                files |= {item["path"]: keys[item["key"]] for item in secret.get("items", [])} or keys
         return files
 
     @staticmethod
@@ -296,6 +297,7 @@ def check_workers():
     release.wait_stored("postgres")
     for worker in release.workers:
         assert "tidegate_cloud_stored_total" in request(worker.url("http") + "/metrics", release.token)
+        assert {"ca.key", "controller.key", "pulsar.key"}.isdisjoint(os.listdir(worker.path("/etc/tidegate/cloud")))
     release.check_volumes_and_backup()
 
 

@@ -21,10 +21,11 @@
 {{- include "tidegate.portOf" (dict "root" . "table" "broker" "key" "tls_listen") }}
 {{- end }}
 
-{{- /* Returns the cloud.toml of .role. A worker's lacks the jobs that only the control process does. */ -}}
+{{- /* Returns the cloud.toml of .role. A worker's lacks the jobs and the keys that only the control process has. */ -}}
 {{- define "tidegate.cloudConfig" -}}
 {{- if eq .role "worker" }}
 {{- $common := include "tidegate.tables" (dict "root" .root "keep" `^\[+(pulsar|cluster|http|tls|lane|control|join|log)\]`) }}
+{{- $common = regexReplaceAll `(?m)^[ \t]*(controller_key|token_key_file)\s*=.*\n?` $common "" }}
 {{- $sinks := include "tidegate.tables" (dict "root" .root "keep" `(?s)^\[\[sink\]\].*\n\s*kind\s*=\s*.(postgres|clickhouse)`) }}
 {{- if regexMatch `(?m)^\s*service\s*=\s*.embedded` $common }}
 {{- fail "cloud.workers needs a Pulsar cluster; take cloud.config from \"tidegate init --pulsar\", or set cloud.workers to 0" }}
@@ -96,7 +97,18 @@ spec:
           - configMap: {name: tidegate-{{ .role }}}
           - secret: {name: {{ $cloud.trustSecret }}}
     - name: keys
-      secret: {secretName: {{ $cloud.keysSecret }}, defaultMode: 0640}
+      secret:
+        secretName: {{ $cloud.keysSecret }}
+        defaultMode: 0640
+        {{- if not $isControl }}
+        # A worker gets only the files that its configuration names.
+        {{- $settings := regexReplaceAll `#.*` (include "tidegate.cloudConfig" .) "" }}
+        {{- $items := list }}
+        {{- range regexFindAll `(\$CONFIG_DIR|/etc/tidegate)/cloud/[\w.-]+` $settings -1 }}
+        {{- $items = append $items (dict "key" (base .) "path" (base .)) }}
+        {{- end }}
+        items: {{ uniq $items | toJson }}
+        {{- end }}
     {{- if $isControl }}
     - name: data
       persistentVolumeClaim: {claimName: tidegate-cloud}
