@@ -1,6 +1,7 @@
 //! Looks at processes through `/proc`.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ const LOOK_MAX: Duration = Duration::from_secs(2);
 pub fn with_children(parents: &[u32]) -> Vec<u32> {
     let mut pids = parents.to_vec();
     for thread in parents.iter().copied().flat_map(threads) {
-        let children = fs::read_to_string(thread.join("children")).unwrap_or_default();
+        let children = read_start(&thread.join("children")).unwrap_or_default();
         pids.extend(children.split_whitespace().map(|pid| pid.parse::<u32>().unwrap()));
     }
     pids
@@ -23,7 +24,7 @@ pub fn with_children(parents: &[u32]) -> Vec<u32> {
 
 /// Returns whether the process has closed its files. Its first thread can be a zombie before that.
 pub fn has_ended(pid: u32) -> bool {
-    threads(pid).iter().all(|thread| stat_field(thread, 0).is_none_or(|state| state == "Z"))
+    threads(pid).iter().all(|thread| state_of(thread).is_none_or(|state| state == 'Z'))
 }
 
 pub fn environment_variable(pid: u32, name: &str) -> Option<String> {
@@ -55,13 +56,12 @@ pub fn are_idle(pids: &[u32]) -> bool {
 }
 
 fn is_awake(thread: &Path) -> bool {
-    stat_field(thread, 0).is_some_and(|state| state == "R" || state == "D")
+    state_of(thread).is_some_and(|state| state == 'R' || state == 'D')
 }
 
 fn processor_ns(pid: u32) -> u64 {
-    let of_thread = |thread: &PathBuf| -> Option<u64> {
-        fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').next()?.parse().ok()
-    };
+    let of_thread =
+        |thread: &PathBuf| -> Option<u64> { read_start(&thread.join("schedstat"))?.split(' ').next()?.parse().ok() };
     threads(pid).iter().filter_map(of_thread).sum()
 }
 
@@ -69,10 +69,15 @@ fn threads(pid: u32) -> Vec<PathBuf> {
     fs::read_dir(proc_dir(pid).join("task")).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// Returns a field of `stat`, counted from the one after the program's name: the state, the parent, and so on.
-fn stat_field(dir: &Path, index: usize) -> Option<String> {
-    let stat = fs::read_to_string(dir.join("stat")).ok()?;
-    Some(stat.rsplit_once(") ")?.1.split(' ').nth(index)?.to_owned())
+fn state_of(thread: &Path) -> Option<char> {
+    read_start(&thread.join("stat"))?.split_once(')')?.1.chars().nth(1)
+}
+
+/// Reads the start of a file with one system call. Each look reads hundreds.
+fn read_start(path: &Path) -> Option<String> {
+    let mut bytes = [0; 128];
+    let length = File::open(path).ok()?.read(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes[..length]).into_owned())
 }
 
 fn proc_dir(pid: u32) -> PathBuf {
