@@ -98,13 +98,6 @@ pub struct Key {
     pub series: String,
 }
 
-impl Key {
-    /// Names the device, as in "pump-3 on press-7".
-    pub fn subject(&self) -> String {
-        if self.gateway.is_empty() { self.device.clone() } else { format!("{} on {}", self.device, self.gateway) }
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "AlertState"))]
 #[serde(rename_all = "lowercase")]

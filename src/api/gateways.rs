@@ -17,7 +17,10 @@ use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Gateway"))]
 pub struct GatewayView {
+    /// The gateway's ID.
     pub gateway: String,
+    /// The name that people see and type. It equals the ID until the gateway is renamed.
+    pub name: String,
     /// Whether the gateway is online.
     pub present: bool,
     /// Time of the last report, or null if none is known.
@@ -93,6 +96,40 @@ pub struct GatewayView {
     pub models: ModelsView,
 }
 
+impl GatewayView {
+    /// Returns a text such as "store-7 (ID press-7)".
+    pub fn name_and_id(&self) -> String {
+        name_and_id(&self.name, &self.gateway)
+    }
+}
+
+/// Response of `GET /v1/names`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Names {
+    /// The names of the gateways that were renamed.
+    pub by_id: BTreeMap<String, String>,
+}
+
+impl Names {
+    pub fn name_of(&self, id: &str) -> String {
+        self.by_id.get(id).map_or(id, String::as_str).to_owned()
+    }
+
+    /// Returns the ID for a name, and any other text as it is.
+    pub fn id_of(&self, text: &str) -> String {
+        self.by_id.iter().find(|(_, name)| *name == text).map_or(text, |(id, _)| id.as_str()).to_owned()
+    }
+
+    pub fn name_and_id(&self, id: &str) -> String {
+        name_and_id(&self.name_of(id), id)
+    }
+}
+
+fn name_and_id(name: &str, id: &str) -> String {
+    if name == id { id.to_owned() } else { format!("{name} (ID {id})") }
+}
+
 /// A machine that has used a gateway's key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Machine"))]
@@ -100,8 +137,8 @@ pub struct MachineView {
     pub hardware: String,
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub first_seen_at: String,
-    /// The name that it takes at its next contact.
-    pub new_name: Option<String>,
+    /// The ID that it takes at its next contact.
+    pub new_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Which machine has which name: join tokens, unknown keys, and changes to a gateway. `[pure]`
+//! Which machine has which ID: join tokens, unknown keys, and changes to a gateway. `[pure]`
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,16 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Standing {
-    /// No gateway has joined under the name, or it was removed. The name may have groups already.
+    /// No gateway has joined under the ID, or it was removed. The ID may have groups already.
     #[default]
     Free,
     /// Waits for an operator's approval.
     Pending,
     Joined,
     Revoked,
-    /// Reserved for a replacement, or for a clone that gets its own name.
+    /// Reserved for a replacement, or for a clone that gets its own ID.
     Reserved,
-    /// The machine has taken another name. Its backlog may still arrive under this one.
+    /// The machine has taken another ID. Its backlog may still arrive under this one.
     Retired,
 }
 
@@ -55,7 +55,7 @@ pub struct TokenView {
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub expires_at: Option<String>,
     pub require_approval: bool,
-    /// The only name that it is valid for.
+    /// The only ID that it is valid for.
     pub gateway: Option<String>,
     pub by: String,
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
@@ -103,10 +103,10 @@ pub struct TokenRevocation {
 pub struct ApproveRequest {
     /// A hardware ID. Without `as`, this machine becomes the gateway's only one.
     pub machine: Option<String>,
-    /// A new name for that machine, or for the whole gateway if it has only one.
+    /// A new ID for that machine, which must be one of several.
     #[serde(rename = "as")]
-    pub new_name: Option<String>,
-    /// The ID of a key from `/v1/unknown-keys`. It gets the name, whose former key is revoked.
+    pub new_id: Option<String>,
+    /// The ID of a key from `/v1/unknown-keys`. It replaces the gateway's key, which is revoked.
     pub key: Option<String>,
 }
 
@@ -115,7 +115,7 @@ pub struct ApproveRequest {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ReplaceRequest {
-    /// A joined gateway that takes the name. Without one, the response has a join token for the name.
+    /// A joined gateway that takes the ID. Without one, the response has a join token for the ID.
     pub with: Option<String>,
 }
 
@@ -124,6 +124,8 @@ pub struct ReplaceRequest {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct SetRequest {
+    /// Replaces the name that people see and type, if given.
+    pub name: Option<String>,
     /// Replaces the groups, if given.
     pub groups: Option<Vec<String>>,
     /// Adds or changes labels. An empty value deletes one.
@@ -159,7 +161,7 @@ pub struct UnknownKeyList {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "UnknownKey"))]
 pub struct UnknownKeyView {
     pub key: String,
-    /// The name and the hardware ID that the machine claims to have.
+    /// The ID and the hardware ID that the machine claims to have.
     pub gateway: String,
     pub hardware: String,
     /// The gateway that has last joined with that hardware ID.

@@ -180,7 +180,7 @@ pub struct Progress {
     pub soaks_until_ms: Option<u64>,
     /// Whether the next wave is waiting for an operator's approval.
     pub waits_for_approval: bool,
-    /// The first few gateways that failed to apply the update, each with the reason that it reported.
+    /// The names of the first few gateways that failed to apply the update, each with the reason that it reported.
     pub failures: Vec<(String, String)>,
 }
 
@@ -211,6 +211,7 @@ impl Stage {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "PendingGateway"))]
 pub struct WaitingView {
     pub gateway: String,
+    pub name: String,
     pub present: bool,
     /// The reason why the gateway rejected a message from the cloud, if it has done so since the update was sent.
     pub refused: Option<String>,

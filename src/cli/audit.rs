@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
 
-use crate::shared::cloud_client::{CloudArgs, encode};
+use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::print;
@@ -87,10 +87,16 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     let query: String =
         filters.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
     // With a limit, the cloud returns the streams with the most missing events first.
-    let audit = fetch(&args.at, &format!("/v1/audit?limit=1000{query}"))?;
+    let cloud = args.at.client()?;
+    let mut audit = fetch(&cloud, &format!("/v1/audit?limit=1000{query}"))?;
     if args.json {
         print(&json_line(&audit));
     } else {
+        let names = cloud.names()?;
+        let of_streams = audit.streams.iter_mut().map(|stream| &mut stream.gateway);
+        for gateway in of_streams.chain(audit.unheard.iter_mut().map(|unheard| &mut unheard.gateway)) {
+            *gateway = names.name_of(gateway);
+        }
         print(&render(&audit));
         print(&audit.forged.iter().map(forgery_warning).collect::<String>());
     }
@@ -111,8 +117,7 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
 }
 
 /// Returns the audit once it is current, or else as it is after [`RECONNECT_WAIT`].
-fn fetch(at: &CloudArgs, path: &str) -> Result<AuditResponse, CliError> {
-    let cloud = at.client()?;
+fn fetch(cloud: &CloudClient, path: &str) -> Result<AuditResponse, CliError> {
     let started = Instant::now();
     loop {
         let audit: AuditResponse = cloud.get(path)?;
@@ -147,8 +152,9 @@ fn describe_unheard(unheard: &[UnheardGateway]) -> String {
     let listed: String = unheard.iter().take(UNHEARD_MAX).map(line).collect();
     let more = if unheard.len() > UNHEARD_MAX { "\n  …" } else { "" };
     format!(
-        "the later events of {} are unknown, because the machine has not reported since the server was restored; if it \
-         is dead or was replaced, they are gone, so run {ACCEPT}{listed}{more}",
+        "the later events of {} are unknown, because the machine has not reported since the server was restored, or \
+         had another ID at the time of the backup; unless a machine is only offline, those events are gone, so run \
+         {ACCEPT}{listed}{more}",
         pluralize(unheard.len(), "gateway")
     )
 }

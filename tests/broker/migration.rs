@@ -175,7 +175,7 @@ impl Server {
             dir.join("data"),
         );
         // This token needs no approval for a name that already has groups.
-        start_gateway(&dir, &toml, self.operate(&format!("gateways replace {name}")).trim())
+        start_gateway(&dir, &toml, self.operate(&format!("gateways replace {name} --reserve")).trim())
     }
 
     /// Runs an operator's command, whose words are separated by spaces.
@@ -195,7 +195,7 @@ impl Server {
         fs::write(&model, noise(1, 4 << 20)).unwrap();
         self.operate(&format!("config push {document} --sign {anna} --version 7 --all --waves 100% --soak 0s --wait"));
         self.operate(&format!("model publish press {model} --format opaque --sign {anna}"));
-        self.operate("gateways set press-8 --group new");
+        self.operate("gateways set press-8 --group new --reserve");
         self.operate("devices command send valve close --gateway press-8 --id before");
         self.send_without_a_gateway(1);
         wait_json(&mut cloud, "/v1/audit?sink=late", |audit| audit["totals"]["without_stream"] == 1);

@@ -17,6 +17,7 @@ mod devices;
 mod first_event;
 mod links;
 mod models;
+mod names;
 mod plant;
 mod rollouts;
 mod security;

@@ -196,6 +196,13 @@ impl Site {
         self.wait(n, "/v1/status", |status| status["control"]["reading"] == false)["control"].take()
     }
 
+    /// Reserves the ID of a gateway that never joins, so that requests may name it.
+    pub fn reserve(&self, gateway: &str) {
+        self.wait_ready(0);
+        let (status, answer) = self.request(0, "POST", &format!("/v1/gateways/{gateway}/set?reserve=true"), "{}");
+        assert_eq!(status, 200, "{answer:#}");
+    }
+
     /// Signs and stores a document, and returns its digest.
     pub fn store(&self, n: usize, text: &str) -> String {
         let (status, answer) = self.request(n, "POST", "/v1/documents", &signed_document(text, ARTIFACT));

@@ -105,7 +105,7 @@ async fn duplicate_gateway_connects_to_pulsar_and_reports_the_identity_conflict(
     second.connect(&config);
     says(&second, "another process uses this gateway's identity").await;
     eventually("the second delivers too", WITHIN, || second.link().state, |s| *s == LinkState::Up).await;
-    assert!(second.link().duplicate_identity.unwrap().contains("shows how to rename one of them"));
+    assert!(second.link().duplicate_identity.unwrap().contains("shows how to give one its own ID"));
     assert!(second.metrics.text().unwrap().contains("tidegate_uplink_duplicate_identity{lane=\"telemetry\"} 1\n"));
     assert_eq!((first.link().state, first.counter("connects")), (LinkState::Up, 1));
     first.disconnect().await;

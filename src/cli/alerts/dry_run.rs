@@ -4,6 +4,7 @@ use crate::shared::cloud_client::{CloudClient, print_cloud_warnings};
 use crate::shared::error::CliError;
 use crate::shared::table::table;
 use crate::shared::terminal::print;
+use tidegate_api::gateways::Names;
 use tidegate_api::rules::{DryRun, DryRunRequest, PastEpisode, RuleOutcome};
 use tidegate_common::event::Timestamp;
 use tidegate_readings::rules::Rule;
@@ -13,7 +14,9 @@ pub fn run(cloud: &CloudClient, rules: Vec<Rule>) -> Result<(), CliError> {
     let DryRun { from_ms, to_ms, events, items, warnings, .. } = result;
     print(&format!("nothing was changed; stored events from {} to {}: {events}\n\n", time(from_ms), time(to_ms)));
     print(&table(&["RULE", "EPISODES", "DEVICES", "TOTAL TIME"], &items.iter().map(outcome_row).collect::<Vec<_>>()));
-    let longest: Vec<_> = items.iter().flat_map(|outcome| &outcome.longest).map(episode_row).collect();
+    let names = cloud.names()?;
+    let longest: Vec<_> =
+        items.iter().flat_map(|outcome| &outcome.longest).map(|past| episode_row(past, &names)).collect();
     if !longest.is_empty() {
         print(&format!("\n{}", table(&["LONGEST", "GATEWAY", "DEVICE", "SINCE", "LASTED", "SUMMARY"], &longest)));
     }
@@ -25,10 +28,10 @@ fn outcome_row(RuleOutcome { rule, episodes, devices, total_ms, .. }: &RuleOutco
     vec![rule.clone(), episodes.to_string(), devices.to_string(), duration(*total_ms)]
 }
 
-fn episode_row(PastEpisode { gateway, duration_ms, episode }: &PastEpisode) -> Vec<String> {
+fn episode_row(PastEpisode { gateway, duration_ms, episode }: &PastEpisode, names: &Names) -> Vec<String> {
     let lasted = duration(*duration_ms) + if episode.is_open() { " so far" } else { "" };
     let since = time(episode.since.unix_ms());
-    vec![episode.rule.clone(), gateway.clone(), episode.device.clone(), since, lasted, episode.summary.clone()]
+    vec![episode.rule.clone(), names.name_of(gateway), episode.device.clone(), since, lasted, episode.summary.clone()]
 }
 
 fn time(unix_ms: i64) -> String {

@@ -93,7 +93,15 @@ enum AlertsCommand {
 pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
     let out = match &args.command {
         None if args.json => json_line(&args.at.client()?.get::<Value>("/v1/alerts")?),
-        None => list(&args.at.client()?.get("/v1/alerts")?),
+        None => {
+            let cloud = args.at.client()?;
+            let mut alerts: AlertsView = cloud.get("/v1/alerts")?;
+            let names = cloud.names()?;
+            for silence in &mut alerts.silences {
+                silence.gateway = names.name_of(&silence.gateway);
+            }
+            list(&alerts)
+        }
         Some(AlertsCommand::Ack { rule, gateway, device, series, at }) => {
             let request = AckRequest {
                 rule: rule.clone(),

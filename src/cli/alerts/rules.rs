@@ -187,10 +187,14 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
         print(&AlertsFile::text_of(&rules, &receivers::fetch_if_permitted(&cloud)?));
         return Ok(());
     }
-    let rules: FleetRules = cloud.get("/v1/alerts/rules")?;
+    let mut rules: FleetRules = cloud.get("/v1/alerts/rules")?;
     if args.json {
         print(&json_line(&rules));
         return Ok(());
+    }
+    let names = cloud.names()?;
+    for gateway in rules.items.iter_mut().flat_map(|status| &mut status.lacking.names) {
+        *gateway = names.name_of(gateway);
     }
     let rows: Vec<_> = rules.items.iter().map(row).collect();
     print(&table(&["RULE", "SEVERITY", "CONDITION", "WATCHES", "NOT YET ON"], &rows));
@@ -230,6 +234,7 @@ fn set(args: &SetArgs) -> Result<(), CliError> {
     }
     let rule = &mut rules[position];
     change_keys(rule, args);
+    rule.gateway = cloud.names()?.id_of(&rule.gateway);
     rule.check().map_err(|error| CliError::usage(format!("{} {error}", error.key())))?;
 
     print(&differences(&old.rules, &rules, line).concat());
@@ -293,13 +298,21 @@ fn remove(name: &str, cloud: &CloudClient) -> Result<(), CliError> {
 
 fn apply(ApplyArgs { file, yes, dry_run, at }: &ApplyArgs) -> Result<(), CliError> {
     let name = file.display().to_string();
-    let AlertsFile { rules, receivers: entries } = AlertsFile::parse(&name, read_file(file)?).map_err(config_error)?;
+    let AlertsFile { mut rules, receivers: entries } =
+        AlertsFile::parse(&name, read_file(file)?).map_err(config_error)?;
     let cloud = at.client()?;
     let old: DescriptionsView = cloud.get(PATH)?;
+    let names = cloud.names()?;
+    for rule in &mut rules {
+        rule.gateway = names.id_of(&rule.gateway);
+    }
     let mut lines = differences(&old.rules, &rules, line);
     let mut change = DescriptionsChange { rules: Some(rules), ..DescriptionsChange::default() };
     if let Some(entries) = entries {
-        let new = entries.into_iter().map(receivers::with_files).collect::<Result<Vec<_>, _>>()?;
+        let mut new = entries.into_iter().map(receivers::with_files).collect::<Result<Vec<_>, _>>()?;
+        for gateway in new.iter_mut().filter_map(|receiver| receiver.labels.get_mut("gateway")) {
+            *gateway = names.id_of(gateway);
+        }
         lines.extend(receivers::shown_differences(&receivers::fetch(&cloud)?, &new));
         change.receivers = Some(new);
     }

@@ -24,7 +24,7 @@ The directory holds one file per layer, and each is optional:
 
   fleet.toml             for all gateways
   groups/plant-7.toml    for a group
-  gateways/press-7.toml     for one gateway
+  gateways/press-7.toml     for one gateway, by its name or ID
 
 The command prints what differs, checks the result for every gateway, and then pushes the changed layers one after the
 other, waiting for each. A layer without a file is removed. It asks before it removes anything, unless you pass --yes.
@@ -61,7 +61,7 @@ pub struct Args {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
     layer: Layer,
-    /// The gateway's name if the layer is a gateway's own, and otherwise empty.
+    /// The gateway's ID if the layer is a gateway's own, and otherwise empty.
     gateway: String,
 }
 
@@ -106,7 +106,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     let mut gateways = cloud.all_gateways()?;
     gateways.retain(|gateway| gateway.last_seen_at.is_some() && gateway.standing != Standing::Revoked);
-    let files = read_files(&args.dir, &gateways)?;
+    let files = read_files(&cloud, &args.dir, &gateways)?;
     let mut removed = BTreeSet::new();
     for gateway in &gateways {
         check_result(&files, gateway)?;
@@ -158,7 +158,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     Ok(format!("{} changed\n", pluralize(changed.len(), "layer")))
 }
 
-fn find_files(dir: &Path) -> Result<BTreeMap<Place, PathBuf>, CliError> {
+fn find_files(cloud: &CloudClient, dir: &Path, gateways: &[GatewayView]) -> Result<BTreeMap<Place, PathBuf>, CliError> {
     let mut paths = BTreeMap::new();
     for folder in ["", "groups", "gateways"] {
         let entries = match std::fs::read_dir(dir.join(folder)) {
@@ -180,7 +180,16 @@ fn find_files(dir: &Path) -> Result<BTreeMap<Place, PathBuf>, CliError> {
                 "groups" => Layer::parse(&format!("group:{stem}")).map_err(CliError::usage)?,
                 _ => Layer::Gateway,
             };
-            paths.insert(Place::new(layer, &stem), path);
+            let id = match gateways.iter().find(|gateway| gateway.gateway == stem || gateway.name == stem) {
+                Some(gateway) => gateway.gateway.clone(),
+                // Skipping a file with a former name would remove that gateway's layer.
+                None if layer == Layer::Gateway => cloud.gateway(&stem)?.gateway,
+                None => stem,
+            };
+            if let Some(other) = paths.insert(Place::new(layer, &id), path.clone()) {
+                let text = format!("{} and {} are for the same gateway; remove one", path.display(), other.display());
+                return Err(CliError::usage(text));
+            }
         }
     }
     if paths.is_empty() {
@@ -192,8 +201,12 @@ fn find_files(dir: &Path) -> Result<BTreeMap<Place, PathBuf>, CliError> {
     Ok(paths)
 }
 
-fn read_files(dir: &Path, gateways: &[GatewayView]) -> Result<BTreeMap<Place, LayerFile>, CliError> {
-    let paths = find_files(dir)?;
+fn read_files(
+    cloud: &CloudClient,
+    dir: &Path,
+    gateways: &[GatewayView],
+) -> Result<BTreeMap<Place, LayerFile>, CliError> {
+    let paths = find_files(cloud, dir, gateways)?;
     let mut files = BTreeMap::new();
     for (place, path) in &paths {
         let name = path.display().to_string();

@@ -8,14 +8,13 @@ use std::path::Path;
 use std::process::Command;
 
 use super::layer_text::LayerText;
-use super::push::{Push, PushOptions, complete, store};
+use super::push::{Push, PushOptions};
 use super::{DocumentFile, document_in};
 use crate::shared::cloud_client::CloudClient;
 use crate::shared::error::CliError;
 use tidegate_api::gateways::GatewayView;
 use tidegate_common::sys::random;
 use tidegate_config::layers::{Layer, LayerDocument};
-use tidegate_config::overlay::Header;
 use tidegate_fleet::artifact::{PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustStore};
 
 pub(super) const AFTER: &str = "\
@@ -148,22 +147,6 @@ impl<'a> LayerChange<'a> {
     fn push(&self) -> Result<String, CliError> {
         self.push.send_text(&format!("{} layer", self.layer), &self.text.to_string(), None, &self.key)
     }
-}
-
-/// Uploads the layer that `gateway` has for itself, signed for the name `new_name`. Does nothing if it has none.
-pub(crate) fn sign_layer_for_new_name(
-    cloud: &CloudClient,
-    gateway: &GatewayView,
-    new_name: &str,
-    signer: impl FnOnce() -> Result<(SecretKey, TrustStore), CliError>,
-) -> Result<(), CliError> {
-    let Some(sha256) = document_in(gateway, &Layer::Gateway) else { return Ok(()) };
-    let (key, trust) = signer()?;
-    let current = verified_text(cloud, std::slice::from_ref(gateway), &Layer::Gateway, sha256, &trust)?;
-    let mut text = LayerText::parse(&current).map_err(CliError::usage)?;
-    text.remove_header_keys(&["version", "gateways"]);
-    let header = Header { gateways: vec![new_name.to_owned()], ..Header::default() };
-    store(cloud, &complete(cloud, header, "gateway layer", &text.to_string())?.signed_by(&key)).map(drop)
 }
 
 /// Returns the document to change. Some gateways of a group may lag behind, so the most common one counts.

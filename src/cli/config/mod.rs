@@ -1,7 +1,7 @@
 //! `tidegate config`: validates, signs, pushes, changes and rolls back configuration documents for gateways.
 
 mod apply;
-pub(crate) mod change;
+mod change;
 mod check;
 mod diff;
 mod difference;

@@ -59,7 +59,7 @@ impl<'c> Documents<'c> {
         // The tables that `new` starts to replace or remove, and that no lower layer has.
         let mut claims = BTreeSet::new();
         for ((current, lower), members) in by_documents {
-            let names: Vec<&str> = members.iter().map(|gateway| gateway.gateway.as_str()).collect();
+            let names: Vec<String> = members.iter().map(|gateway| gateway.name_and_id()).collect();
             let old = current.map(|sha256| self.get(sha256).cloned()).transpose()?;
             let change = match (&old, new) {
                 (None, None) => continue,
@@ -83,7 +83,7 @@ impl<'c> Documents<'c> {
                     notes
                         .entry(format!("{} {path} of the {layer} layer", verb(new, &path)))
                         .or_default()
-                        .extend(&names);
+                        .extend(members.iter().map(|gateway| gateway.name.as_str()));
                     // The difference then shows the keys that the table loses.
                     if let Value::Array(tables) = old_settings.entry(section).or_insert(Value::Array(Vec::new())) {
                         tables.push(table);
@@ -137,7 +137,7 @@ impl<'c> Documents<'c> {
                     notes
                         .entry(format!("the {layer} layer overrides {path}"))
                         .or_default()
-                        .insert(gateway.gateway.as_str());
+                        .insert(gateway.name.as_str());
                 }
             }
         }
@@ -157,7 +157,7 @@ impl<'c> Documents<'c> {
         all.has_removals |= !unmatched.is_empty();
         for (&gateway, tables) in gateways.iter().zip(ask(self.cloud, gateways)) {
             let mut note = |text: String| {
-                notes.entry(text).or_default().insert(gateway.gateway.as_str());
+                notes.entry(text).or_default().insert(gateway.name.as_str());
             };
             let Some(tables) = tables else {
                 note("local tables of the same names would no longer apply; the local file is unknown".to_owned());

@@ -198,7 +198,11 @@ impl<'o> Push<'o> {
         let needed_by_each = self.gateways.iter().map(|gateway| needed_layers(gateway, &layer));
         let common = needed_by_each.reduce(|common, needed| &common & &needed);
         let needs = common.iter().flatten().map(Layer::to_string).collect();
-        Ok(Header { group: to.group.first().cloned(), gateways: to.gateway.clone(), needs, ..Header::default() })
+        let mut gateways = Vec::new();
+        if layer == Layer::Gateway {
+            gateways.extend(self.gateways.iter().map(|gateway| gateway.gateway.clone()));
+        }
+        Ok(Header { group: to.group.first().cloned(), gateways, needs, ..Header::default() })
     }
 }
 
@@ -210,7 +214,7 @@ pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<StoredDo
     Ok(stored)
 }
 
-/// Returns the gateways that `to` selects. One that is named need not exist yet.
+/// Returns the gateways that `to` selects.
 fn targets(cloud: &CloudClient, to: &TargetArgs) -> Result<Vec<GatewayView>, CliError> {
     let mut gateways = if to.all { cloud.all_gateways()? } else { Vec::new() };
     for group in &to.group {
@@ -218,8 +222,7 @@ fn targets(cloud: &CloudClient, to: &TargetArgs) -> Result<Vec<GatewayView>, Cli
     }
     gateways.retain(|gateway| gateway.standing != Standing::Revoked);
     for name in &to.gateway {
-        let unknown = || GatewayView { gateway: name.clone(), ..GatewayView::default() };
-        gateways.push(cloud.find_gateway(name)?.unwrap_or_else(unknown));
+        gateways.push(cloud.gateway(name)?);
     }
     Ok(gateways)
 }

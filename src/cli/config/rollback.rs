@@ -152,13 +152,13 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<Rollback, 
     let mut by_document = BTreeMap::<(Layer, Option<Sha256Digest>), Vec<String>>::new();
     let mut to_close = BTreeSet::new();
     for gateway in &gateways {
-        let name = &gateway.gateway;
+        let name = &gateway.name;
         let in_layer = gateway.previous.iter().find(|entry| Some(&entry.layer) == selected_layer.as_ref());
         let Some(LayerView { layer, sha256, version }) = in_layer.or(gateway.previous.first()) else {
             eprintln!("{name}: skipped, because no previous document is known");
             continue;
         };
-        by_document.entry((layer.clone(), *sha256)).or_default().push(name.clone());
+        by_document.entry((layer.clone(), *sha256)).or_default().push(gateway.gateway.clone());
         if to.is_many() {
             to_close.extend(source_rollout(&completed, gateway, layer).map(|rollout| rollout.id.clone()));
         }
@@ -182,21 +182,17 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<Rollback, 
 
 /// Returns the selected gateways. Fails if one is unknown, or is in an unfinished rollout.
 fn idle_gateways(cloud: &CloudClient, to: &TargetArgs) -> Result<Vec<GatewayView>, CliError> {
+    let named: Vec<String> = cloud.gateways(&to.gateway, &[])?.into_iter().map(|view| view.gateway).collect();
     let mut gateways = cloud.all_gateways()?;
     gateways.retain(|gateway| {
-        to.all || to.gateway.contains(&gateway.gateway) || to.group.iter().any(|group| gateway.groups.contains(group))
+        to.all || named.contains(&gateway.gateway) || to.group.iter().any(|group| gateway.groups.contains(group))
     });
-    if let Some(missing) = to.gateway.iter().find(|name| !gateways.iter().any(|gateway| gateway.gateway == **name)) {
-        return Err(CliError::usage(format!(
-            "the gateway {missing:?} has never reported to the cloud; `tidegate gateways list` lists the known gateways"
-        )));
-    }
     for gateway in &gateways {
         if let Some(rollout) = &gateway.rollout {
             return Err(CliError::usage(format!(
                 "{} is in the unfinished rollout {rollout}; `tidegate rollout abort {rollout}` reverts all of its \
                  gateways",
-                gateway.gateway
+                gateway.name
             )));
         }
     }

@@ -58,9 +58,19 @@ pub struct CentralList {
 impl CentralArgs {
     /// Returns the list that the options name, if they name one.
     pub fn list(&self, config: Option<&Path>) -> Result<Option<CentralList>, CliError> {
-        let owner = self.gateway.clone().map(ListOwner::Gateway).or(self.group.clone().map(ListOwner::Group));
-        let Some(owner) = owner else { return Ok(None) };
         let at = self.at.with(config);
+        let owner = match (&self.gateway, &self.group) {
+            (Some(name), _) => {
+                let gateway = at.client()?.gateway(name)?;
+                // The list is signed for the ID, which only the cloud vouches for.
+                if gateway.gateway != *name || gateway.name != *name {
+                    print_note(&format!("this is the list of {}", gateway.name_and_id()));
+                }
+                ListOwner::Gateway(gateway.gateway)
+            }
+            (None, Some(group)) => ListOwner::Group(group.clone()),
+            (None, None) => return Ok(None),
+        };
         Ok(Some(CentralList { owner, args: self.clone(), cloud: at.client()?, at }))
     }
 }
@@ -220,5 +230,5 @@ fn unverified(envelope: &Envelope) -> Option<DeviceList> {
 /// Lists the names of the gateways that satisfy `is_listed`.
 fn names(gateways: &[GatewayView], is_listed: impl Fn(&GatewayView) -> bool) -> String {
     let listed = gateways.iter().filter(|gateway| is_listed(gateway));
-    listed.map(|gateway| gateway.gateway.as_str()).collect::<Vec<_>>().join(", ")
+    listed.map(|gateway| gateway.name.as_str()).collect::<Vec<_>>().join(", ")
 }

@@ -11,6 +11,7 @@ use crate::shared::table::table;
 use crate::shared::terminal::{confirm, print, print_error};
 use crate::shared::text::{escape_control, json_line, pluralize};
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureProgress, ErasureRequest, ErasureView};
+use tidegate_api::gateways::Names;
 use tidegate_api::history::DevicePage;
 use tidegate_api::status::Status;
 use tidegate_common::event::Timestamp;
@@ -79,25 +80,26 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
     if args.list {
         return list(&cloud, args.json);
     }
-    let mut request = request_of(args)?;
-    let devices = find_devices(&cloud, &request);
     // No erasure has this ID, so the response only names the places.
     let reach: ErasureList = cloud.get("/v1/erasures?id=none")?;
-    print_error(&describe(&request, &reach, &describe_devices(&devices)));
+    let names = cloud.names()?;
+    let mut request = request_of(args, &names)?;
+    let devices = find_devices(&cloud, &request);
+    print_error(&describe(&request, &names, &reach, &describe_devices(&devices)));
     if !args.yes && !confirm("Erase it?")? {
         return Err(CliError::usage("nothing was erased; confirm it, or pass --yes"));
     }
     if let Some(lead) = devices.ok().and_then(|page| lead_of_clocks(&page)) {
         print_error(&format!("waiting {} s, because a device's clock is ahead\n", lead.as_secs()));
         std::thread::sleep(lead);
-        request = request_of(args)?;
+        request = request_of(args, &names)?;
     }
     let erasure: Erasure = cloud.post_once("/v1/erasures", &request)?;
     print_error(&format!("ordered erasure {}; it goes on if you stop this command\n", erasure.id));
     wait(&cloud, &erasure, args.timeout)
 }
 
-fn request_of(args: &EraseArgs) -> Result<ErasureRequest, CliError> {
+fn request_of(args: &EraseArgs, names: &Names) -> Result<ErasureRequest, CliError> {
     let now = Timestamp::from_unix_ms(Clock::system().unix_ms());
     let from = args.from.map(Bound::in_local_zone);
     let to = args.to.map(Bound::in_local_zone).map_or(now, |to| to.min(now));
@@ -105,7 +107,7 @@ fn request_of(args: &EraseArgs) -> Result<ErasureRequest, CliError> {
         return Err(CliError::usage("the time range is empty; let it start before its end, and in the past"));
     }
     Ok(ErasureRequest {
-        gateway: args.gateway.clone(),
+        gateway: args.gateway.as_deref().map(|gateway| names.id_of(gateway)),
         device: args.device.clone(),
         from: from.map(|from| from.to_string()),
         to: Some(to.to_string()),
@@ -113,8 +115,9 @@ fn request_of(args: &EraseArgs) -> Result<ErasureRequest, CliError> {
     })
 }
 
-fn describe(request: &ErasureRequest, reach: &ErasureList, devices: &str) -> String {
+fn describe(request: &ErasureRequest, names: &Names, reach: &ErasureList, devices: &str) -> String {
     let ErasureRequest { gateway, device, from, to, .. } = request;
+    let gateway = gateway.as_deref().map(|id| names.name_and_id(id));
     let rows = [
         ("device", device.as_deref().unwrap_or("ALL DEVICES")),
         ("gateway", gateway.as_deref().unwrap_or("every gateway, and other producers")),
@@ -224,7 +227,8 @@ fn list(cloud: &CloudClient, is_json: bool) -> Result<(), CliError> {
         print("nothing has been erased\n");
     } else {
         let head = ["ID", "ORDERED", "BY", "GATEWAY", "DEVICE", "FROM", "UNTIL", "REASON", "STATE"];
-        print(&table(&head, &list.items.iter().map(row).collect::<Vec<_>>()));
+        let names = cloud.names()?;
+        print(&table(&head, &list.items.iter().map(|view| row(view, &names)).collect::<Vec<_>>()));
     }
     match list.items.iter().filter(|view| view.progress.iter().any(|place| !place.is_done)).count() {
         0 => Ok(()),
@@ -232,14 +236,14 @@ fn list(cloud: &CloudClient, is_json: bool) -> Result<(), CliError> {
     }
 }
 
-fn row(ErasureView { erasure, progress }: &ErasureView) -> Vec<String> {
+fn row(ErasureView { erasure, progress }: &ErasureView, names: &Names) -> Vec<String> {
     let time = |unix_ms: i64| Timestamp::from_unix_ms(unix_ms).to_string();
     let pending: Vec<String> = progress.iter().filter(|place| !place.is_done).map(describe_progress).collect();
     vec![
         erasure.id.clone(),
         time(erasure.at_ms),
         erasure.by.clone(),
-        erasure.gateway.clone().unwrap_or_else(|| "(all)".to_owned()),
+        erasure.gateway.as_deref().map_or_else(|| "(all)".to_owned(), |id| names.name_and_id(id)),
         erasure.device.clone().unwrap_or_else(|| "(all)".to_owned()),
         erasure.from_ms.map_or_else(|| "-".to_owned(), time),
         time(erasure.to_ms),

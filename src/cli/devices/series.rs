@@ -12,6 +12,7 @@ use crate::shared::descriptions::{PATH, differences, read_file, refuse_unasked_r
 use crate::shared::error::{CliError, config_error};
 use crate::shared::terminal::print;
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
+use tidegate_api::gateways::Names;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_config::descriptions::{DescriptionsFile, device_line};
@@ -58,7 +59,7 @@ pub struct Target {
     /// Name or pattern of their devices
     #[arg(long, default_value = "*")]
     device: String,
-    /// Name or pattern of their gateways
+    /// Name of their gateway, or a pattern for IDs
     #[arg(long, default_value = "*")]
     gateway: String,
     #[command(flatten)]
@@ -132,6 +133,7 @@ fn edit(
     let Target { series, device, gateway, at } = target.clone();
     let cloud = at.client()?;
     let old: DescriptionsView = cloud.get(PATH)?;
+    let gateway = cloud.names()?.id_of(&gateway);
     let mut tables = old.series.clone();
     change(&mut tables.0, SeriesTable { gateway, device, series, ..SeriesTable::default() })?;
     print(&table_differences(&old.series, &tables).concat());
@@ -181,10 +183,14 @@ fn no_such_table() -> CliError {
 
 fn apply(path: &Path, may_remove: bool, at: &CloudArgs) -> Result<(), CliError> {
     let name = path.display().to_string();
-    let file = DescriptionsFile::parse(&name, read_file(path)?).map_err(config_error)?;
+    let mut file = DescriptionsFile::parse(&name, read_file(path)?).map_err(config_error)?;
     let cloud = at.client()?;
     let old: DescriptionsView = cloud.get(PATH)?;
-    let labels = file.labels.map(|new| label_changes(&old.labels, &new)).unwrap_or_default();
+    let names = cloud.names()?;
+    for table in &mut file.tables.0 {
+        table.gateway = names.id_of(&table.gateway);
+    }
+    let labels = file.labels.map(|new| label_changes(&old.labels, &by_id(new, &names))).unwrap_or_default();
 
     let mut differences = table_differences(&old.series, &file.tables);
     differences.extend(label_differences(&old.labels, &labels));
@@ -231,6 +237,14 @@ fn markers(tables: &SeriesTables) -> Vec<impl PartialEq> {
 
 fn table_differences(old: &SeriesTables, new: &SeriesTables) -> Vec<String> {
     differences(&old.0, &new.0, |table| assignments(table).join(", "))
+}
+
+fn by_id(labels: DeviceLabels, names: &Names) -> DeviceLabels {
+    let mut resolved = DeviceLabels::new();
+    for (gateway, devices) in labels {
+        resolved.entry(names.id_of(&gateway)).or_default().extend(devices);
+    }
+    resolved
 }
 
 /// Returns the changes that turn `old` into `new`. An empty value deletes a label.

@@ -78,7 +78,7 @@ pub fn run(args: &FetchArgs) -> Result<(), CliError> {
 
 impl Fetch<'_> {
     fn run_online(&self, gateway: &GatewayView, range: RawRange) -> Result<(), CliError> {
-        let name = &gateway.gateway;
+        let name = &gateway.name;
         let times = self.describe_range();
         let reach = describe_reach(range.since_ms);
         if range.events == 0 {
@@ -120,7 +120,7 @@ impl Fetch<'_> {
     }
 
     fn run_offline(&self, gateway: &GatewayView, now_ms: i64) -> Result<(), CliError> {
-        let name = &gateway.gateway;
+        let name = &gateway.name;
         let raw = reported_raw(gateway);
         if raw.is_none() && gateway.health.is_some() {
             return Err(CliError::failed(format!(

@@ -44,7 +44,7 @@ pub struct ListArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct ShowArgs {
-    /// Name of the gateway
+    /// Name or ID of the gateway
     gateway: String,
     /// Print a JSON object
     #[arg(long)]
@@ -59,7 +59,8 @@ pub fn list(args: &ListArgs) -> Result<String, CliError> {
     if args.json {
         return Ok(cloud.get_all::<Value>("/v1/gateways", &group)?.iter().map(json_line).collect());
     }
-    let gateways: Vec<GatewayView> = cloud.get_all("/v1/gateways", &group)?;
+    let mut gateways: Vec<GatewayView> = cloud.get_all("/v1/gateways", &group)?;
+    gateways.sort_by(|one, other| one.name.cmp(&other.name));
     let unknown = if args.group.is_none() { unknown_keys(&cloud.get("/v1/unknown-keys")?) } else { String::new() };
     if gateways.is_empty() {
         return Ok(format!("no gateway has reported yet; add one with \"tidegate gateways token create\"\n{unknown}"));
@@ -84,7 +85,7 @@ pub fn show(args: &ShowArgs) -> Result<String, CliError> {
     let mut out = format!("{}\n{}", overview(gateways), health(gateways));
     if let Some(raw) = reported_raw(&gateway) {
         let reach = describe_reach(raw.since_ms);
-        out += &format!("\n{} keeps {} raw events in {}; {reach}\n", gateway.gateway, raw.kept, size(raw.bytes));
+        out += &format!("\n{} keeps {} raw events in {}; {reach}\n", gateway.name, raw.kept, size(raw.bytes));
     }
     Ok(out)
 }
@@ -128,7 +129,7 @@ fn health(gateways: &[GatewayView]) -> String {
     ];
     let mut out = table(&head, &gateways.iter().map(health_row).collect::<Vec<_>>());
     for gateway in gateways {
-        let name = &gateway.gateway;
+        let name = &gateway.name;
         for Problem { severity, summary, detail, lasted_s, .. } in &gateway.problems {
             out += &format!("\n{name}: {}: {summary}: {detail}{}\n", severity.text(), lasted(*lasted_s));
         }
@@ -153,7 +154,7 @@ fn health_row(gateway: &GatewayView) -> Vec<String> {
         time.to_string().chars().take("2026-12-22".len()).collect::<String>()
     };
     vec![
-        gateway.gateway.clone(),
+        gateway.name.clone(),
         or_dash(health.map(|_| gateway.lanes.iter().fold(0_u64, |sum, lane| sum.saturating_add(lane.events)))),
         or_dash(health.and_then(|health| health.free_bytes).map(size)),
         or_dash(health.and_then(|health| health.flash_bytes_per_day).map(size)),
@@ -184,9 +185,9 @@ pub(super) fn size(bytes: u64) -> String {
 
 /// Returns the gateway's row, and one row per machine if it has clones.
 fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
-    let name = &gateway.gateway;
+    let name = &gateway.name;
     let mut rows = vec![vec![
-        name.clone(),
+        gateway.name_and_id(),
         gateway.groups.join(","),
         labels(&gateway.labels),
         or_dash(gateway.join_token.as_ref()),
@@ -202,8 +203,8 @@ fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
     for (index, machine) in gateway.machines.iter().enumerate() {
         let hardware = if machine.hardware.is_empty() { "''" } else { &machine.hardware };
         let since = ago(Some(&machine.first_seen_at));
-        let state = match &machine.new_name {
-            Some(new_name) => format!("{hardware} becomes {new_name} at its next contact"),
+        let state = match &machine.new_id {
+            Some(new_id) => format!("{hardware} becomes {new_id} at its next contact"),
             None if index == 0 => format!("{hardware} is the original, first seen {since}"),
             None => {
                 format!("clone, first seen {since}: tidegate gateways approve {name} --machine {hardware} --as NEW")

@@ -1,10 +1,9 @@
-//! `tidegate gateways`: shows the fleet, asks its gateways, and decides which machine has which name.
+//! `tidegate gateways`: shows the fleet, asks its gateways, and decides which machine has which ID.
 
 mod fetch;
 mod list;
 mod logs;
 mod members;
-mod rename;
 mod restart;
 mod token;
 
@@ -18,7 +17,7 @@ const AFTER: &str = "\
   tidegate gateways list
   tidegate gateways show press-7
   tidegate gateways set press-7 --group plant-7 --label line=2
-  tidegate gateways rename press-7 press-8
+  tidegate gateways rename raspberrypi-3fa94c1e store-7
   tidegate gateways replace press-7
 
 Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";
@@ -41,9 +40,6 @@ pub enum GatewaysCommand {
     /// Restart the program on gateways
     #[command(after_long_help = restart::AFTER)]
     Restart(restart::RestartArgs),
-    /// Give a gateway another name
-    #[command(after_long_help = rename::AFTER)]
-    Rename(rename::RenameArgs),
     #[command(flatten)]
     Change(members::MemberCommand),
     /// Create, list or revoke the tokens with which gateways join
@@ -58,7 +54,6 @@ pub fn run(command: &GatewaysCommand) -> Result<(), CliError> {
         GatewaysCommand::Logs(args) => return logs::run(args),
         GatewaysCommand::Fetch(args) => return fetch::run(args),
         GatewaysCommand::Restart(args) => return restart::run(args),
-        GatewaysCommand::Rename(args) => rename::run(args)?,
         GatewaysCommand::Change(command) => members::change(command)?,
         GatewaysCommand::Token(command) => token::run(command)?,
     };

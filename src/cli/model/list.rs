@@ -106,7 +106,7 @@ fn score_rows(gateway: &GatewayView, name: &ModelName) -> Vec<Vec<String>> {
         let scores = scores.filter(|scores| scores.version == version);
         let latency_us = scores.and_then(|scores| scores.held_us.checked_div(scores.scored + scores.failed));
         vec![
-            gateway.gateway.clone(),
+            gateway.name.clone(),
             mode.to_owned(),
             version.to_string(),
             or_dash(scores.map(|scores| scores.scored)),

@@ -77,7 +77,7 @@ fn check_newer(gateways: &[GatewayView], limit: Version, remedy: &str) -> Result
     let running = gateways.iter().filter_map(|view| Some((view, Version::parse(view.software.as_ref()?).ok()?)));
     let newer: Vec<_> = running.filter(|(_, running)| *running > limit).collect();
     let Some((first, running)) = newer.first() else { return Ok(()) };
-    let problem = format!("{} runs {running}, which is newer than {limit}; {remedy}", first.gateway);
+    let problem = format!("{} runs {running}, which is newer than {limit}; {remedy}", first.name);
     if newer.len() == gateways.len() {
         return Err(CliError::usage(problem));
     }

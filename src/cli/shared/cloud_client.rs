@@ -22,7 +22,7 @@ use super::error::{CliError, EXIT_TEMPORARY};
 use super::login::Login;
 use super::target::Target;
 use super::{endpoint, files, http_agent, server_files, standalone_files};
-use tidegate_api::gateways::GatewayView;
+use tidegate_api::gateways::{GatewayView, Names};
 use tidegate_api::{Page, ProblemDocument};
 use tidegate_common::security::tls;
 use tidegate_config::Mode;
@@ -422,19 +422,18 @@ impl CloudClient {
         }
     }
 
-    /// Returns all gateways, ordered by name.
+    /// Returns all gateways, ordered by ID.
     pub fn all_gateways(&self) -> Result<Vec<GatewayView>, CliError> {
         self.get_all("/v1/gateways", "")
     }
 
-    pub fn find_gateway(&self, name: &str) -> Result<Option<GatewayView>, CliError> {
-        self.find(&format!("/v1/gateways/{}", encode(name)))
+    /// Returns the gateway with this name or ID.
+    pub fn gateway(&self, name: &str) -> Result<GatewayView, CliError> {
+        self.get(&format!("/v1/gateways/{}", encode(name)))
     }
 
-    /// Like [`find_gateway`](Self::find_gateway), but an unknown name is an error.
-    pub fn gateway(&self, name: &str) -> Result<GatewayView, CliError> {
-        let unknown = || CliError::usage(format!("there is no gateway {name}; `tidegate gateways list` lists them"));
-        self.find_gateway(name)?.ok_or_else(unknown)
+    pub fn names(&self) -> Result<Names, CliError> {
+        self.get("/v1/names")
     }
 
     pub fn gateways_in_group(&self, group: &str) -> Result<Vec<GatewayView>, CliError> {

@@ -65,11 +65,11 @@ pub fn last_known_problems(gateway: &GatewayView) -> &[Problem] {
 
 /// Describes a gateway that is not a regular member of the fleet. Nothing else about it matters then.
 fn membership_state(gateway: &GatewayView) -> Option<String> {
-    let name = &gateway.gateway;
+    let name = &gateway.name;
     if let [only] = gateway.machines.as_slice()
-        && let Some(new_name) = &only.new_name
+        && let Some(new_id) = &only.new_id
     {
-        return Some(format!("becomes {new_name} at its next contact"));
+        return Some(format!("becomes {new_id} at its next contact"));
     }
     if gateway.standing == Standing::Pending {
         let then = if gateway.assignment.is_some() { ", then gets what is assigned to its name" } else { "" };
@@ -94,7 +94,7 @@ fn identity_conflicts(gateway: &GatewayView) -> Vec<String> {
     if let Some(conflict) = &gateway.key_conflict {
         conflicts.push(format!(
             "untrusted key {} also signs its reports (after a disk swap: tidegate gateways replace {})",
-            conflict.key, gateway.gateway
+            conflict.key, gateway.name
         ));
     }
     if gateway.machines.len() > 1 {

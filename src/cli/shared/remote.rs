@@ -69,10 +69,10 @@ impl RemoteArgs {
         let mut errors = Vec::new();
         for gateway in cloud.gateways(&self.gateway, &self.group)? {
             if let Some(id) = &self.request {
-                open.push(Request::new(&gateway.gateway, id));
+                open.push(Request::new(&gateway.name, id));
                 continue;
             }
-            match Request::send(cloud, &gateway.gateway, action) {
+            match Request::send(cloud, &gateway.name, action) {
                 Ok(request) => {
                     note_if_offline(&gateway);
                     open.push(request);
@@ -176,6 +176,6 @@ pub fn ask(cloud: &CloudClient, gateway: &str, action: &Action, within: Duration
 pub fn note_if_offline(gateway: &GatewayView) {
     if !gateway.present {
         let last_seen = ago(gateway.last_seen_at.as_deref());
-        eprintln!("tidegate: {} is offline (last seen: {last_seen}); waiting for it", gateway.gateway);
+        eprintln!("tidegate: {} is offline (last seen: {last_seen}); waiting for it", gateway.name);
     }
 }

@@ -46,8 +46,8 @@ fn describe_record(Record { by, change, .. }: &Record) -> Option<String> {
         Change::GatewaysRevoked { token, .. } => format!("revoked the gateways of the join token {}", token_id(token)),
         Change::Approved { key, .. } | Change::ClaimApproved { key, .. } => format!("approved the key {}", key.id()),
         Change::KeyApproved { join, .. } => format!("approved the key {}", join.key.id()),
-        Change::Renamed(token) => format!("gave the name {} to a machine", token.gateway.as_ref()?),
-        Change::Described { gateway, .. } => format!("changed the groups or labels of {gateway}"),
+        Change::Moved(token) => format!("gave the ID {} to a machine", token.gateway.as_ref()?),
+        Change::Described { gateway, .. } => format!("changed the name, groups or labels of {gateway}"),
         Change::Joined(_)
         | Change::MachineSeen { .. }
         | Change::CleanedUp(_)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tidegate_api::gateways::Names;
 use tidegate_api::history::RuleLimit;
 use tidegate_common::sys::text::escape;
 use tidegate_config::labels::{self, DeviceLabels, Labels};
@@ -13,6 +14,7 @@ use tidegate_readings::series::SeriesKey;
 /// It is empty while the fleet is not known, so that history also answers without the broker.
 #[derive(Default)]
 pub struct FleetContext {
+    pub names: Names,
     pub labels: Arc<DeviceLabels>,
     pub rules: Arc<Vec<Rule>>,
     pub gateways: BTreeMap<String, GatewayContext>,

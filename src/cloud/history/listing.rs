@@ -176,14 +176,17 @@ impl<'s> Search<'s> {
         let is_in_label = |(name, value): (&String, &String)| {
             if self.text.contains('=') { is_in(&format!("{name}={value}")) } else { is_in(value) }
         };
-        is_in(outline.name) || is_in(outline.gateway) || labels.iter().any(is_in_label)
+        is_in(outline.name)
+            || is_in(outline.gateway)
+            || is_in(&self.fleet.names.name_of(outline.gateway))
+            || labels.iter().any(is_in_label)
     }
 
     fn rank(&self, outline: &DeviceOutline<'_>, title: &str, state: DeviceState) -> Option<Rank> {
         match &self.query.order {
             Order::Device => Some(Rank::Text(outline.name.to_owned())),
             Order::Name => Some(Rank::Text(title.to_lowercase())),
-            Order::Gateway => Some(Rank::Text(outline.gateway.to_owned())),
+            Order::Gateway => Some(Rank::Text(self.fleet.names.name_of(outline.gateway))),
             Order::State => Some(Rank::Number(f64::from(state as u8))),
             Order::Age => Some(Rank::Number(self.now_ms.saturating_sub(outline.reading_ms) as f64)),
             Order::Value(series) => {

@@ -5,7 +5,7 @@
 //! The service's user can write to that directory, and commands that run as root read it. The service must not be able
 //! to lead root to other files. So no symbolic link is followed, and no setting is a path.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 
@@ -43,6 +43,9 @@ pub struct Joined {
     /// The secrets with which the gateway tags its batches, in hexadecimal. There is one for its current name, and one
     /// for each former name under which events may still be buffered.
     pub tag_secrets: BTreeMap<String, String>,
+    /// Former IDs that a restored cloud does not know. Their events are delivered again, under the current ID.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub forgotten_ids: BTreeSet<String>,
     /// Changes whenever the cloud replaces all tag secrets.
     pub tag_generation: String,
     /// This field and the next three are the values for the keys of `[uplink]` with the same names. Empty means unset.
@@ -105,7 +108,10 @@ impl Joined {
     pub fn has_identity_of(&self, other: &Self) -> bool {
         let has_former_names = self.tag_secrets.len() > 1;
         let loses_former_names = has_former_names && self.tag_generation != other.tag_generation;
-        self.gateway == other.gateway && self.key == other.key && !loses_former_names
+        self.gateway == other.gateway
+            && self.key == other.key
+            && !loses_former_names
+            && other.forgotten_ids.is_subset(&self.forgotten_ids)
     }
 
     /// Returns whether the cloud has granted credentials. Only then does the gateway report and take instructions.

@@ -11,12 +11,25 @@ export const FOR_ADMINS = { "data-needs": "admin" };
 /** Returns whether the user has at least the role operator. */
 export const mayChange = () => ["operator", "admin"].includes(document.body.dataset.role);
 
+/** @type {Map<string, string>} */
+let names = new Map();
+
+export async function loadNames() {
+  names = new Map(Object.entries((await ask("/v1/names")).by_id));
+}
+
+/**
+ * Returns the name of a gateway.
+ * @param {string} id
+ */
+export const nameOf = (id) => names.get(id) ?? id;
+
 /**
  * @param {string} page
  * @param {string} name
  * @param {Values} [query]
  */
-export const link = (page, name, query, text = name) =>
+export const link = (page, name, query, text = page === "gateways" ? nameOf(name) : name) =>
   h(
     "a",
     { class: "name", href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` },
@@ -145,7 +158,7 @@ export async function answerOf(gateway, id) {
     if (error) throw new Error(error);
     if (text !== null) return text;
   }
-  throw new Refused(408, `${gateway} has not answered within a minute. Is it online?`);
+  throw new Refused(408, `${nameOf(gateway)} has not answered within a minute. Is it online?`);
 }
 
 /**

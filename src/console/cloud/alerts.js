@@ -1,7 +1,7 @@
 // Alerts with their silences and receivers.
 
 import { ago, ask, h, localTimes, moment, number, show, state, table } from "./common.js";
-import { FOR_OPERATORS, again, button, confirm, explain, field, link, mayChange, onAction } from "./actions.js";
+import { FOR_OPERATORS, again, button, confirm, explain, field, link, mayChange, nameOf, onAction } from "./actions.js";
 import { addRule } from "./rule.js";
 
 /** The severities, the most urgent first, and the mark of each. */
@@ -118,7 +118,7 @@ export function alerts(view) {
     }));
     const silences = all.silences.map((entry) => [
       entry.rule,
-      entry.gateway,
+      nameOf(entry.gateway),
       entry.device,
       moment(entry.until_ms),
       `${entry.by}${entry.reason && `: ${entry.reason}`}`,

@@ -17,6 +17,7 @@ import {
   state,
   token,
 } from "./common.js";
+import { loadNames } from "./actions.js";
 import { alerts } from "./alerts.js";
 import { compare } from "./compare.js";
 import { devices } from "./device-list.js";
@@ -125,7 +126,7 @@ async function look() {
   const mine = page;
   let current = null;
   try {
-    current = await status();
+    [current] = await Promise.all([status(), loadNames()]);
     mine.knowsOperator ||= await identify();
     if (mine === page) await mine.look?.(current);
     if (mine !== page) return;

@@ -27,6 +27,7 @@ import {
   field,
   labelText,
   link,
+  nameOf,
   notes,
   onAction,
   showAnswer,
@@ -378,7 +379,7 @@ function drawHead(chart) {
       state(STATE_KINDS[alert.severity], alert.severity),
       ` ${alert.rule}${handling(alert)}, since `,
       moment(alert.since_ms),
-      `. At its start: ${alert.summary.replace(`${alert.device} on ${alert.gateway}: `, "")}`,
+      `. At its start: ${alert.summary.replace(`${alert.device} on ${nameOf(alert.gateway)}: `, "")}`,
     );
   show(
     $("notes"),

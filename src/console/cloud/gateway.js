@@ -28,6 +28,7 @@ import {
   confirm,
   labelText,
   link,
+  nameOf,
   onAction,
   showAnswer,
 } from "./actions.js";
@@ -110,7 +111,7 @@ export function gateway(view, [name]) {
    * @param {() => Promise<unknown>} send
    */
   const confirmed = (label, text, danger, send) => () =>
-    confirm({ title: `${label} ${name}`, text, label, danger, send: async () => void (await send()) });
+    confirm({ title: `${label} ${nameOf(name)}`, text, label, danger, send: async () => void (await send()) });
   onAction(page, {
     ...Object.fromEntries(
       Object.entries(QUESTIONS).map(([action, [, request, render]]) => [
@@ -260,7 +261,7 @@ function assignment(change) {
 
 /** @param {Gateway} gateway */
 function about(gateway) {
-  const { gateway: name, machines, labels, rollout, key_conflict: conflict } = gateway;
+  const { name, machines, labels, rollout, key_conflict: conflict } = gateway;
   return h(
     "section",
     {},
@@ -277,18 +278,19 @@ function about(gateway) {
       ],
       problems(gateway).length > 0 && ["Problems", problems(gateway, true)],
       gateway.health?.raw && ["Raw events", rawEvents(gateway.health.raw)],
+      name !== gateway.gateway && ["ID", h("span", { class: "id" }, gateway.gateway)],
       ["Software", gateway.software ? `version ${gateway.software}` : "unknown"],
       ["Groups", gateway.groups.join(", ") || "none"],
       labelText(labels) && ["Labels", labelText(labels)],
-      (machines.length > 1 || machines[0]?.new_name) && [
+      (machines.length > 1 || machines[0]?.new_id) && [
         "Machines",
         machines.map((machine, at) =>
           h(
             "div",
             {},
             h("span", { class: "id" }, machine.hardware),
-            machine.new_name
-              ? ` becomes ${machine.new_name}`
+            machine.new_id
+              ? ` becomes ${machine.new_id}`
               : at
                 ? ` is a clone. Run: tidegate gateways approve ${name} --machine ${machine.hardware} --as NEW`
                 : "",

@@ -1,7 +1,7 @@
 // The form for a new alert rule. It tries the rule on the stored events before it saves it.
 
 import { ask, count, duration, h, hint, moment, number, state } from "./common.js";
-import { confirm, field, notes } from "./actions.js";
+import { confirm, field, nameOf, notes } from "./actions.js";
 
 /** The cloud ends a dry run after 45 seconds, and then counts the series. */
 const DRY_RUN_PATIENCE_MS = 70e3;
@@ -46,7 +46,7 @@ export function addRule({ gateway, device, series = [] } = {}) {
     field("Value", { name: "limit", required: true }),
     field("For, in minutes", { name: "minutes", type: "number", min: 0, step: "any", value: 5, required: true }),
     field("Device", { name: "device", value: device || "*", required: true }),
-    field("Gateway", { name: "gateway", value: gateway || "*", required: true }),
+    field("Gateway", { name: "gateway", value: nameOf(gateway) || "*", required: true }),
     field("Name of the rule", { name: "name", pattern: "[a-z0-9\\-]+", maxlength: NAME_MAX, required: true }),
     choice("Severity", "severity", SEVERITIES),
     h("datalist", { id: "series-names" }, names),
@@ -67,7 +67,7 @@ export function addRule({ gateway, device, series = [] } = {}) {
   adapt();
   confirm({
     title: device ? `Alert for ${device}` : "Add an alert rule",
-    text: "In the names of series, device and gateway, * matches any characters.",
+    text: "In the names of series and device, and in the ID of a gateway, * matches any characters.",
     fields: [fields],
     preview: { label: "Try on the last week", run: (values) => tryRule(ruleOf(values)) },
     label: "Save the rule",

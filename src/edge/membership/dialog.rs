@@ -15,7 +15,7 @@ use tidegate_fleet::artifact::{BundleChain, CaCertificate};
 use tidegate_fleet::join::{Greeting, JoinReply};
 
 /// Maximum number of requests in one contact. Each former key may need one. The other three are one for the current
-/// key, one for the new key of a rename, and one in reserve.
+/// key, one for the new key of a move, and one in reserve.
 const REQUESTS_MAX: usize = PREDECESSORS_MAX + 3;
 
 /// The network, the disk and the machine of a gateway.
@@ -89,7 +89,7 @@ async fn exchange(
         }
         let request = state.request(challenge, io.hardware()).map_err(ContactError::new)?;
         let reply = io.send(connection, request).await?;
-        // After a rename, a name that is taken or a key that the cloud does not know, another request follows.
+        // After a move, an ID that is taken or a key that the cloud does not know, another request follows.
         let Some(outcome) = state.handle(reply, io.new_key()) else { continue };
         match io.save(state).await {
             // `send` has saved the renewed broker token, which works without the rest of the state.

@@ -120,8 +120,8 @@ fn gateway_keeps_asking_the_addresses_of_the_spare_root() {
 #[test]
 fn new_generation_of_tag_secrets_ends_those_of_former_names() {
     let mut state = joined();
-    let renamed = JoinReply::Renamed { gateway: "b".to_owned(), secret: SharedSecret::new([5; 32]), retires_key: true };
-    state.handle(renamed, new_key());
+    let moved = JoinReply::Moved { gateway: "b".to_owned(), secret: SharedSecret::new([5; 32]), retires_key: true };
+    state.handle(moved, new_key());
     state.handle(granted("b", 2), new_key());
     let before = state.settings();
     let JoinReply::Granted(credentials) = granted("b", 3) else { unreachable!() };
@@ -144,17 +144,17 @@ fn taken_name_is_replaced_only_if_nobody_chose_it() {
 }
 
 #[test]
-fn renamed_gateway_keeps_its_identity_until_the_new_one_is_granted() {
+fn moved_gateway_keeps_its_identity_until_the_new_one_is_granted() {
     let (mut state, secret) = (joined(), SharedSecret::new([5; 32]));
-    let (old, rename) =
-        (request(&state), JoinReply::Renamed { gateway: "b".to_owned(), secret: secret.clone(), retires_key: false });
+    let (old, moved) =
+        (request(&state), JoinReply::Moved { gateway: "b".to_owned(), secret: secret.clone(), retires_key: false });
     assert_eq!((&old.secret, old.receipt.as_deref()), (&None, Some("receipt")));
-    state.handle(rename.clone(), new_key());
+    state.handle(moved.clone(), new_key());
     state.handle(refused(JoinRefusal::Token), new_key());
     assert!(request(&state) == old && state.status("a", None).state == "refused");
     state.handle(granted("a", 1), new_key());
     assert!(state.settings().is_admitted);
-    assert_eq!(state.handle(rename, new_key()), None);
+    assert_eq!(state.handle(moved, new_key()), None);
     let new = request(&state);
     assert!(new.key != old.key && new.secret == Some(secret) && state.settings().gateway == "a");
     state.handle(granted("b", 2), new_key());
@@ -163,9 +163,9 @@ fn renamed_gateway_keeps_its_identity_until_the_new_one_is_granted() {
     assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["b"]);
 }
 
-fn rename(state: &mut State, gateway: &str) {
+fn move_to(state: &mut State, gateway: &str) {
     let secret = SharedSecret::new([5; 32]);
-    state.handle(JoinReply::Renamed { gateway: gateway.to_owned(), secret, retires_key: true }, new_key());
+    state.handle(JoinReply::Moved { gateway: gateway.to_owned(), secret, retires_key: true }, new_key());
     state.handle(granted(gateway, 2), new_key());
 }
 
@@ -179,23 +179,24 @@ fn askers(state: &mut State) -> Vec<String> {
 }
 
 #[test]
-fn no_number_of_renames_makes_a_gateway_forget_its_first_key() {
+fn no_number_of_moves_makes_a_gateway_forget_its_first_key() {
     let mut state = joined();
     let first = request(&state);
     for number in 1..=9 {
-        rename(&mut state, &format!("thief-{number}"));
+        move_to(&mut state, &format!("thief-{number}"));
     }
     assert_eq!(askers(&mut state), ["thief-9", "thief-3", "thief-2", "thief-1", "a"]);
     while request(&state) != first {
         assert_eq!(state.handle(refused(JoinRefusal::UnknownKey), new_key()), None);
     }
     state.handle(granted("a", 1), new_key());
-    assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["a"], "the owner knows no other name");
+    assert_eq!(state.settings().tag_secrets.into_keys().collect::<Vec<_>>(), ["a"], "the owner knows no other ID");
+    assert_eq!(Vec::from_iter(state.settings().forgotten_ids), ["thief-1", "thief-2", "thief-3", "thief-9"]);
     assert_eq!((request(&state), askers(&mut state)), (first, vec!["a".to_owned()]));
 }
 
 #[test]
-fn backlog_keeps_no_name_that_a_thief_gave_without_a_rename() {
+fn backlog_keeps_no_name_that_a_thief_gave_without_a_move() {
     let mut state = joined();
     state.handle(granted("loot", 2), new_key());
     state.handle(granted("a", 1), new_key());
@@ -205,7 +206,7 @@ fn backlog_keeps_no_name_that_a_thief_gave_without_a_rename() {
 #[test]
 fn former_key_neither_undoes_a_revocation_nor_outlasts_a_new_ca() {
     let mut state = joined();
-    rename(&mut state, "b");
+    move_to(&mut state, "b");
     assert!(state.handle(refused(JoinRefusal::Revoked), new_key()).is_some());
     assert_eq!(askers(&mut state), ["b", "a"]);
     state.fleet.as_mut().unwrap().bundle.cas = vec![CaCertificate(b"new".to_vec())];
@@ -227,7 +228,7 @@ async fn token_without_a_ca_is_never_sent_over_the_network() {
 fn backup_finds_the_same_new_key_only_if_no_other_machine_keeps_the_old_one() {
     let key = |mut state: State, secret, retires_key| {
         let (gateway, secret) = ("b".to_owned(), SharedSecret::new([secret; 32]));
-        state.handle(JoinReply::Renamed { gateway, secret, retires_key }, new_key());
+        state.handle(JoinReply::Moved { gateway, secret, retires_key }, new_key());
         request(&state).key
     };
     let backup = joined();

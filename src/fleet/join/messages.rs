@@ -46,7 +46,7 @@ pub struct JoinRequest {
     pub challenge: String,
     /// The gateway's key, which also signs its reports.
     pub key: PublicKey,
-    /// The name that the gateway has or asks for.
+    /// The ID that the gateway has or asks for.
     pub gateway: String,
     /// ID of the machine, which differs between clones of a disk: at most 64 letters, digits, `-` and `_`. Empty if the
     /// machine has none.
@@ -76,8 +76,8 @@ pub enum JoinReply {
         /// Seconds until the gateway should ask again.
         retry_in_s: u64,
     },
-    /// An operator gave this machine another name. It must create a new key, and join with it and `secret`.
-    Renamed {
+    /// An operator gave this machine another ID. It must create a new key, and join with it and `secret`.
+    Moved {
         gateway: String,
         #[cfg_attr(feature = "testing", schemars(with = "String"))]
         secret: SharedSecret,
@@ -97,7 +97,7 @@ pub enum JoinReply {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinRefusal {
-    /// The token is unknown, revoked, expired, used up or meant for another name.
+    /// The token is unknown, revoked, expired, used up or meant for another ID.
     Token,
     NameTaken,
     /// The key was revoked, replaced or removed.
@@ -114,7 +114,7 @@ pub enum JoinRefusal {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayCredentials"))]
 pub struct Credentials {
-    /// The name under which the key is registered.
+    /// The ID under which the key is registered.
     pub gateway: String,
     /// The token for the broker, unless the broker uses none.
     #[serde(default, skip_serializing_if = "Option::is_none")]

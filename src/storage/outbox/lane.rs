@@ -65,6 +65,8 @@ pub struct Settings {
     /// For a gateway that joins, the names whose batches it can tag. The cloud would dead-letter the waiting events of
     /// any other name, so they take this gateway's name.
     pub tagged_names: Option<Vec<String>>,
+    /// Former IDs of the gateway whose events the cloud has lost.
+    pub forgotten_ids: Vec<String>,
     pub codec: Arc<Codec>,
     /// Whether commits sync to disk before they are acknowledged.
     pub durable: bool,

@@ -77,7 +77,7 @@ pub fn open_lane(
     }
     budget.add(LANE_BYTES + state.segments.iter().map(|s| s.disk).sum::<u64>());
     let (window, last) = rebuild_window(&state, &settings, &lane_clock, fingerprints);
-    let runs = start_run(&settings, &state).map_err(|e| failed("read", e))?;
+    let runs = start_run(&settings, &mut state).map_err(|e| failed("read", e))?;
     // The file exists twice while it is replaced.
     budget.add(2 * runs.old_bytes());
     let clock = clock.clone();
@@ -106,7 +106,7 @@ pub fn open_lane(
     Ok(RecoveredLane { lane: Arc::new(lane), window, last })
 }
 
-fn start_run(settings: &Settings, state: &LaneState) -> io::Result<Runs> {
+fn start_run(settings: &Settings, state: &mut LaneState) -> io::Result<Runs> {
     let mut segments = Vec::new();
     for segment in &state.segments {
         let head = match block_index::any_header(&settings.dir.join(segment::dir_name(segment.first)), settings.tag) {
@@ -117,8 +117,14 @@ fn start_run(settings: &Settings, state: &LaneState) -> io::Result<Runs> {
     }
     let mut runs =
         Runs::start(read_runs(&settings.dir), &segments, state.last, RunId(random::bits()), &settings.gateway);
+    let confirmed = state.cursor.confirmed();
+    if let Some(first) = runs.reclaim(&settings.forgotten_ids) {
+        // The cloud asks for what it misses, but its request reaches only one of several clones.
+        let first = first.max(state.oldest());
+        state.redelivery.rewind_to(first, confirmed);
+    }
     if let Some(names) = &settings.tagged_names {
-        runs.adopt(state.cursor.confirmed() + 1, names);
+        runs.adopt(confirmed + 1, names);
     }
     Ok(runs)
 }

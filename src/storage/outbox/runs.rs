@@ -14,7 +14,7 @@ use super::Seq;
 /// Number of newest runs that a lane keeps and reports. It keeps an older one only as long as that has a segment.
 const RECENT_MAX: usize = 32;
 
-/// Upper bound for the size of a saved run without its gateway's name, in bytes.
+/// Upper bound for the size of a saved run without its gateway's ID, in bytes.
 const SAVED_BYTES_MAX: usize = 120;
 
 /// The random ID of a run, written as 16 hexadecimal digits.
@@ -31,11 +31,11 @@ impl fmt::Display for RunId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     pub id: RunId,
-    /// The gateway's name during the run. The events keep it, so that copies with other names deliver the same events.
+    /// The gateway's ID during the run. The events keep it, so that copies with other IDs deliver the same events.
     pub gateway: String,
     /// Sequence number of the run's first event.
     pub first: Seq,
-    /// The run that holds the event before `first`, if the gateway had the same name then.
+    /// The run that holds the event before `first`, if the gateway had the same ID then.
     pub after: Option<RunId>,
     /// Whether the outbox was closed cleanly. Otherwise this may be a copy, and the run may have continued elsewhere.
     pub closed: bool,
@@ -83,8 +83,8 @@ impl Runs {
         }
     }
 
-    /// Gives the current name to the events from `from` on, unless their name is in `kept`. A run that also has earlier
-    /// events is split, so that neither name has a gap.
+    /// Gives the current gateway ID to the events from `from` on, unless theirs is in `kept`. A run that also has
+    /// earlier events is split, so that neither ID has a gap.
     pub fn adopt(&mut self, from: Seq, kept: &[String]) {
         let gateway = self.current().gateway.clone();
         let is_adopted = |run: &Run| run.gateway != gateway && !kept.contains(&run.gateway);
@@ -92,6 +92,24 @@ impl Runs {
         if let Some(rest) = self.at(from).filter(|run| run.first < from && is_adopted(run)).cloned() {
             self.0.insert(start, Run { first: from, ..rest });
         }
+        self.relabel(start, is_adopted);
+    }
+
+    /// Gives the current gateway ID to all events of the `forgotten` IDs, also to delivered ones. If there are any,
+    /// returns the event since which the gateway has had no other ID.
+    pub fn reclaim(&mut self, forgotten: &[String]) -> Option<Seq> {
+        let gateway = self.current().gateway.clone();
+        let is_forgotten = |run: &Run| run.gateway != gateway && forgotten.contains(&run.gateway);
+        if !self.0.iter().any(is_forgotten) {
+            return None;
+        }
+        self.relabel(0, is_forgotten);
+        self.0.iter().rev().take_while(|run| run.gateway == gateway).last().map(|run| run.first)
+    }
+
+    /// Gives the current gateway ID to the adopted runs from the index `start` on, and links them anew.
+    fn relabel(&mut self, start: usize, is_adopted: impl Fn(&Run) -> bool) {
+        let gateway = self.current().gateway.clone();
         let Some(first) = (start..self.0.len()).find(|index| is_adopted(&self.0[*index])) else { return };
         for index in first..self.0.len() {
             if is_adopted(&self.0[index]) {
@@ -100,9 +118,11 @@ impl Runs {
             let before = self.0[..index].last().filter(|before| before.gateway == self.0[index].gateway);
             self.0[index].after = before.map(|before| before.id);
         }
+        // The two parts of a split run may have the same gateway again.
+        self.0.dedup_by(|later, earlier| later.id == earlier.id && later.gateway == earlier.gateway);
     }
 
-    /// Returns whether a run with the name `gateway` holds the event `from` or a later one.
+    /// Returns whether a run of `gateway` holds the event `from` or a later one.
     pub fn has_name_from(&self, gateway: &str, from: Seq) -> bool {
         let start = self.0.partition_point(|run| run.first <= from).saturating_sub(1);
         self.0[start..].iter().any(|run| run.gateway == gateway)
@@ -113,7 +133,7 @@ impl Runs {
         self.0.get(self.0.partition_point(|run| run.first <= seq).checked_sub(1)?)
     }
 
-    /// Returns the sequence numbers of the run `id` under the gateway's current name. Those of the current run have no
+    /// Returns the sequence numbers of the run `id` under the gateway's current ID. Those of the current run have no
     /// end.
     pub fn numbers_of(&self, id: &str) -> Option<RangeInclusive<Seq>> {
         let index = self.0.iter().rposition(|run| run.id.to_string() == id && run.gateway == self.current().gateway)?;
@@ -124,7 +144,7 @@ impl Runs {
         &self.0[self.0.len() - 1]
     }
 
-    /// Returns the newest runs that have events under the gateway's current name, oldest first, each with its last
+    /// Returns the newest runs that have events under the gateway's current ID, oldest first, each with its last
     /// sequence number. `last` is that of the lane.
     pub fn recent(&self, last: Seq) -> Vec<(&Run, Seq)> {
         let mut end = last;
@@ -182,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_events_keep_old_gateway_name_after_gateway_rename() {
+    fn waiting_events_keep_their_gateway_id_after_a_move() {
         let runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
         assert_eq!([60, 61].map(|seq| &*runs.at(seq).unwrap().gateway), ["a", "b"]);
         assert_eq!((runs.current().after, runs.recent(61).len()), (None, 1));
@@ -210,6 +230,18 @@ mod tests {
         runs.adopt(1, &[]);
         assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1)), (3, 61, Some(2))]);
         assert!(!runs.has_name_from("a", 1));
+    }
+
+    #[test]
+    fn delivered_events_of_a_forgotten_id_join_the_current_chain() {
+        let mut moved = Runs::start(two_runs().to_save(true), &[], 60, RunId(3), "b");
+        moved.adopt(55, &[]);
+        let mut runs = Runs::start(moved.to_save(true), &[], 80, RunId(4), "a");
+        let forgotten = ["b".to_owned()];
+        assert_eq!(runs.reclaim(&forgotten), Some(1));
+        assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1)), (3, 61, Some(2)), (4, 81, Some(3))]);
+        assert_eq!(runs.recent(80).len(), 3);
+        assert_eq!(runs.reclaim(&forgotten), None);
     }
 
     /// Returns the saved runs and the segments after 100 runs with one event each.

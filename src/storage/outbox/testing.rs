@@ -49,6 +49,7 @@ impl HungLane {
             annotator: Arc::default(),
             gateway: String::new(),
             tagged_names: None,
+            forgotten_ids: Vec::new(),
             dir: dir.path().join(name),
             tag: 1,
             codec: Arc::default(),

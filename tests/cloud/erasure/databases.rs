@@ -47,6 +47,7 @@ fn order_erasure(site: &Site, readings: &Readings) {
 fn erase_the_rest(site: &Site, rows: impl Fn() -> String) {
     assert_eq!(site.cli(0, &["devices", "erase", METER, "--from", "50min", "--reason", "clock", "--yes"]).0, 0);
     assert_eq!(rows(), (KEPT - 1).to_string());
+    site.reserve("press-8");
     assert_eq!(site.cli(0, &["devices", "erase", "--all", "--gateway", "press-8", "--reason", "other", "--yes"]).0, 0);
     assert_eq!(rows(), (KEPT - 1).to_string());
     assert_eq!(site.cli(0, &["devices", "erase", "--all", "--gateway", "press-7", "--reason", "sold", "--yes"]).0, 0);

@@ -66,7 +66,7 @@ fn tables_and_labels_apply_to_the_past_and_survive_a_kill() {
 #[test]
 fn mistakes_in_commands_do_not_pass_silently() {
     let site = site_with_freezer("descriptions-mistakes");
-    assert!(site.devices("set oven --gateway typo --label a=b", 0).contains("history has no such device"));
+    assert!(site.devices("set ovne --gateway press-7 --label a=b", 0).contains("history has no such device"));
     assert!(!site.devices("set oven --gateway press-7 --label a=b", 0).contains("warning"));
     assert!(site.devices("series set t --device oven --unset counter", 64).contains("no table has exactly"));
     assert!(site.devices("series set t --counter=false", 0).contains("counter = false"));

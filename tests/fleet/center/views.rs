@@ -1,6 +1,6 @@
 //! What the center says about gateways and about its own work, and the renaming of a gateway.
 
-use serde_json::Value;
+use serde_json::json;
 
 use super::{Site, post};
 
@@ -50,16 +50,14 @@ fn renamed_gateway_keeps_its_document_and_its_devices() {
     site.fails("gateways rename nobody store-7", 64, "there is no gateway nobody");
 
     site.ok("gateways rename gw-0 store-7");
-    let view = site.wait_gateway("store-7", |view| {
-        view["assignment"]["outstanding"] == false && view["parts"]["device-list:gateway:store-7"] == "current"
-    });
-    assert_eq!((&view["groups"][0], &view["committed"]["version"]), (&"plant".into(), &2.into()), "{view}");
-    assert_eq!((&view["refused"], &view["committed"]["sha256"]), (&Value::Null, &view["assignment"]["sha256"]));
-    site.ok("config set log.level=warn --gateway store-7 --wait");
+    site.fails("config set log.level=warn --gateway store-7 --wait", 0, "for store-7 (ID gw-0)");
+    site.fails("devices add valve --gateway store-7 --wait", 0, "the list of store-7 (ID gw-0)");
+    site.ok("devices set valve --gateway store-7 --label place=roof");
     let statuses = [Some(token.as_str()), None].map(|token| post(&site.gateways[0].url(), "pump", token, "{}"));
     assert_eq!(statuses, [Some(202), Some(401)]);
     site.wait_config_states("store-7", &["waits-for-device"]);
-    assert_eq!(site.server.get("/v1/descriptions").unwrap()["labels"]["store-7"]["pump"]["place"], "cellar");
+    let labels = site.server.get("/v1/descriptions").unwrap()["labels"].take();
+    assert_eq!(labels, json!({ "gw-0": { "pump": { "place": "cellar" }, "valve": { "place": "roof" } } }));
 }
 
 #[test]

@@ -54,7 +54,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     let gateways = site.cli(0, &["gateways", "list", "--group", "plant-7"]);
     told(&gateways, 0, &["press-1", "group:plant-7 1 + gateway 2", "ok"]);
     assert_eq!(gateways.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", gateways.1);
-    told(&site.cli(0, &["gateways", "show", "press-9"]), 64, &["press-9", "never reported"]);
+    told(&site.cli(0, &["gateways", "show", "press-9"]), 64, &["there is no gateway press-9", "did you mean press-"]);
 
     let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["first", "created version 1", "aborted", "(unverified)", "controller"]);
@@ -96,7 +96,7 @@ async fn device_command_is_signed_and_written_to_gateway_topic() {
         site.cli(0, &[&["devices", "command", "send", "sensor-3", "reboot", "--gateway", "press-7"], more].concat())
     };
     told(&send(&[]), 64, &["there is no gateway press-7"]);
-    told(&site.cli(0, &["gateways", "set", "press-7", "--group", "new"]), 0, &[]);
+    told(&site.cli(0, &["gateways", "set", "press-7", "--reserve"]), 0, &[]);
     told(&send(&["--id", "c1", "--data", "{\"in\":1.0}", "--expires", "1h"]), 0, &["c1"]);
     told(&send(&["--id", "c 1"]), 64, &["422"]);
     told(&send(&["--expires", "10000d"]), 64, &["at most 365d"]);
@@ -139,8 +139,9 @@ async fn operator_log_names_operator_identified_by_token() {
     let key = site.path("anna.key").display().to_string();
     let file = site.file("press.toml", "[http]\nmax_batch = 5\n").display().to_string();
     let push = ["config", "push", &file, "--sign", &key, "--gateway", "press-1", "--id", "one"];
-    told(&site.cli(0, &push), 64, &["needs a token", "--token-file"]);
     let token = token.display().to_string();
+    told(&site.cli(0, &["gateways", "set", "press-1", "--reserve", "--token-file", &token]), 0, &[]);
+    told(&site.cli(0, &push), 64, &["needs a token", "--token-file"]);
     let with_token = [&push[..], &["--token-file", &token]].concat();
     told(&site.cli(0, &with_token), 0, &["one", "never reported"]);
     told(&site.cli(0, &with_token), 0, &["one"]);

@@ -131,7 +131,7 @@ async fn cloud_api_splits_gateway_list_into_pages_when_status_reports_are_large(
             key: key_of(&gateway, false).public().clone(),
             hardware: String::new(),
             tag_secret: SharedSecret::new([0; 32]),
-            permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None },
+            permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None, has_moved: false },
             cut: None,
             is_assigned: false,
             shard: names::Shard::FIRST,

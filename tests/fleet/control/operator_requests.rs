@@ -56,6 +56,8 @@ async fn document_upload_is_idempotent_and_rejects_invalid_documents() {
         let request = json!({ "id": id, "document": sha256(&good), "gateways": [gateway], "plan": plan(&[100], 0) });
         site.request(0, "POST", "/v1/rollouts", &request.to_string())
     };
+    site.reserve("press-7");
+    site.reserve("press-8");
     assert_eq!(create("draft", "press-7").0, 201);
     let veto = "package tidegate\n\ndeny contains \"not today\" if { input.http.max_batch == 5 }\n";
     std::fs::write(&policy, veto).unwrap();
@@ -83,8 +85,10 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
         assert_eq!(is, status, "{answer:#}");
         assert!(answer["detail"].as_str().unwrap().contains(words), "{answer:#}");
     };
+    refused(json!({}), 404, "there is no gateway press-7");
+    site.reserve("press-7");
     refused(json!({ "gateways": [] }), 422, "selects no gateway");
-    refused(json!({ "gateways": ["press 7"] }), 422, "invalid gateway name");
+    refused(json!({ "gateways": ["press 7"] }), 404, "invalid gateway name");
     refused(json!({ "id": "a b" }), 422, "invalid rollout ID");
     refused(json!({ "document": sha256("x") }), 404, "there is no document");
     refused(json!({ "document": "x" }), 400, "invalid request body");
@@ -137,7 +141,7 @@ const GIVEN_UP: usize = 5;
 async fn operator_request_completes_and_is_logged_after_client_disconnects() {
     let site = start_site("requests-gone", "");
     site.wait_ready(0);
-    assert_eq!(site.request(0, "POST", "/v1/gateways/press-7/set", r#"{"groups":["new"]}"#).0, 200);
+    site.reserve("press-7");
     let (path, body) = ("/v1/gateways/press-7/devices/sensor-3/commands", r#"{"name":"reboot"}"#);
     let url = site.clouds[0].url();
     let address = url.strip_prefix("http://").unwrap();

@@ -137,6 +137,7 @@ async fn expiry_of_all_reports_keeps_the_state() {
 async fn start_from_a_snapshot_survives_the_deletion_of_old_events() {
     let mut site = Site::with_cloud(Broker::shared_pulsar(), "trimmed", CloudOptions::default());
     site.wait_leader();
+    (0..400).for_each(|n| site.reserve(&format!("{n:064}")));
     let gateways = Vec::from_iter((0..200).map(|n| format!("{n:064}")));
     let first = site.store(0, &document(1, "max_batch = 11"));
     site.push(0, "running", Some(&first), &json!({ "gateways": gateways }), &plan(&[1, 100], 0));

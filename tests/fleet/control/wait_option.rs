@@ -61,8 +61,9 @@ async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
     assert_eq!(created(&site), 0, "nothing of them is in the log");
     let (code, text) = site.push_of(2, "max_batch = 6", &["--gateway", "press-1"]);
     assert_eq!(code, 0, "{text}");
-    // Rollouts to unknown gateways use up all rollout slots.
+    // Rollouts to absent gateways use up all rollout slots.
     for n in 0..8 {
+        site.reserve(&format!("far-{n}"));
         assert_eq!(create(&format!("far-{n}"), json!({ "gateways": [format!("far-{n}")] })).0, 201);
     }
     let (status, answer) = create("one-more", json!({ "gateways": ["press-1"] }));

@@ -316,7 +316,7 @@ fn restored_cloud_takes_back_later_gateways_unless_they_are_revoked_again() {
     server.stop();
     copy(&server.path("backup"), &server.path("data"));
     server.restart();
-    server.succeed(&["gateways", "revoke", "press-8"]);
+    server.succeed(&["gateways", "revoke", "press-8", "--reserve"]);
     stolen.start_again();
     wait_state(&mut stolen, "revoked");
     post(&stolen, 5);
@@ -340,7 +340,7 @@ fn receipt_neither_approves_another_name_nor_displaces_a_key_by_itself() {
     copy(&server.path("backup"), &server.path("data"));
     server.restart();
 
-    server.succeed(&["gateways", "revoke", "press-8"]);
+    server.succeed(&["gateways", "revoke", "press-8", "--reserve"]);
     let is_revoked = |reply| matches!(reply, JoinReply::Refused { reason: JoinRefusal::Revoked, .. });
     assert!(is_revoked(server.ask(3, "fresh", Some(&doubted), Some(&stolen))));
     for receipt in [None, Some(&stolen)] {
@@ -362,6 +362,7 @@ fn name_with_a_pushed_document_needs_approval() {
     let server = Server::init();
     let file = server.path("press.toml");
     fs::write(&file, "[http]\nmax_batch = 5\n").unwrap();
+    server.succeed(&["gateways", "set", "future", "--reserve"]);
     server.succeed(&["config", "push", file.to_str().unwrap(), "--gateway", "future"]);
     assert!(matches!(server.ask(1, "future", Some(&server.join_token(&[])), None), JoinReply::Pending { .. }));
     assert!(server.succeed(&["gateways", "list"]).contains("tidegate gateways approve future"));
@@ -412,12 +413,12 @@ fn removed_gateway_loses_topics_and_permissions_and_frees_its_name() {
 }
 
 #[test]
-fn card_restored_from_before_a_rename_takes_the_new_name_again() {
+fn card_restored_from_before_a_move_takes_the_new_id_again() {
     let mut server = Server::init();
     let mut gateway = start(machine("a").name("spare").join(&server.join_token(&[])));
     gateway.stop();
     copy(&gateway.data_dir(), &gateway.path("backup"));
-    server.succeed(&["gateways", "rename", "spare", "press-7"]);
+    server.succeed(&["gateways", "replace", "press-7", "--reserve", "--with", "spare"]);
     for round in 1..=2 {
         copy(&gateway.path("backup"), &gateway.data_dir());
         gateway.start_again();

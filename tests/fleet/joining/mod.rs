@@ -8,6 +8,7 @@ mod gateways;
 mod kill_nine;
 mod pulsar;
 mod recovery;
+mod restores;
 mod server;
 mod theft;
 

@@ -1,4 +1,4 @@
-//! What an owner can undo from the center after a join token has leaked, or a stolen server has renamed gateways.
+//! What an owner can undo from the center after a join token has leaked, or a stolen server has moved gateways.
 
 use std::fs;
 use std::path::Path;
@@ -29,14 +29,14 @@ fn gateways_name_their_token_and_one_command_revokes_them_all() {
     let listed = server.succeed(&["gateways", "list"]);
     let names = listed.lines().filter(|row| row.contains(&id_of(&leaked))).filter_map(|row| row.split(' ').next());
     assert_eq!(names.collect::<Vec<_>>(), ["first", "second"], "{listed}");
-    server.succeed(&["gateways", "rename", "second", "renamed"]);
-    wait_membership(&mut second, "renamed", "joined");
+    server.succeed(&["gateways", "replace", "moved", "--reserve", "--with", "second"]);
+    wait_membership(&mut second, "moved", "joined");
 
     assert!(server.succeed(&["gateways", "token", "revoke", &id_of(&leaked)]).contains("--gateways"));
     assert_eq!(server.get("/v1/gateways/first").unwrap()["standing"], "joined");
     server.succeed(&["gateways", "token", "revoke", &id_of(&leaked), "--gateways"]);
     wait_membership(&mut first, "first", "revoked");
-    wait_membership(&mut second, "renamed", "revoked");
+    wait_membership(&mut second, "moved", "revoked");
     post(&honest, 1);
     server.wait_delivered(1);
 }
@@ -70,12 +70,12 @@ fn assert_delivers_as(server: &mut Server, gateway: &mut Gateway, name: &str) {
 }
 
 #[test]
-fn gateway_that_a_stolen_server_renamed_returns_by_itself() {
+fn gateway_that_a_stolen_server_moved_returns_by_itself() {
     let mut server = Server::init();
     let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
     steal_and_recover(&mut server, &mut gateway, |server, gateway| {
         for (from, to) in [("press-7", "loot-1"), ("loot-1", "loot-2")] {
-            server.succeed(&["gateways", "rename", from, to]);
+            server.succeed(&["gateways", "replace", to, "--reserve", "--with", from]);
             gateway.signal("HUP");
             wait_membership(gateway, to, "joined");
         }
@@ -87,7 +87,7 @@ fn gateway_that_a_stolen_server_renamed_returns_by_itself() {
 fn key_that_the_server_does_not_know_is_listed_and_can_be_approved() {
     let mut server = Server::init();
     let token = server.join_token(&[]);
-    server.succeed(&["gateways", "set", "press-7", "--group", "plant"]);
+    server.succeed(&["gateways", "set", "press-7", "--group", "plant", "--reserve"]);
     let mut gateway = Gateway::builder().hardware("board-7").name("loot").start();
     steal_and_recover(&mut server, &mut gateway, |_, gateway| {
         assert_eq!(gateway.cli(&["join", &token]).0, 0);

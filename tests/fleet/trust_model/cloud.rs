@@ -151,12 +151,12 @@ impl Server {
         self.record(Change::Excluded(Box::new(Exclusion { gateway: gateway.clone(), kind, cut: Cut::default() })));
     }
 
-    /// `tidegate gateways rename FROM TO`. Returns the secret with which the machine takes its new name.
-    pub fn rename(&mut self, from: &GatewayName, to: &str) -> Option<SharedSecret> {
+    /// Moves a machine to an unused ID. Returns the secret with which it takes that ID.
+    pub fn move_to(&mut self, from: &GatewayName, to: &str) -> Option<SharedSecret> {
         let key = self.members().key(from)?.clone();
         let mover = Mover { gateway: from.clone(), key, hardware: None, nonce: to.to_owned() };
-        let secret = self.seal().rename_secret(&mover.nonce);
-        self.record(Change::Renamed(TokenSpec { mover: Some(mover), ..token_spec(&secret, Some(to)) }));
+        let secret = self.seal().move_secret(&mover.nonce);
+        self.record(Change::Moved(TokenSpec { mover: Some(mover), ..token_spec(&secret, Some(to)) }));
         Some(secret)
     }
 

@@ -31,7 +31,7 @@ pub enum Step {
     /// A new gateway gets a token. It may stay in stock for years.
     Ship,
     ReplaceGateway,
-    Rename,
+    Move,
     RevokeByMistake,
     Assign,
     Rotate(Role),
@@ -60,7 +60,7 @@ pub enum Step {
 pub const STEPS: [(Step, u64); 27] = [
     (Step::Ship, 4),
     (Step::ReplaceGateway, 1),
-    (Step::Rename, 3),
+    (Step::Move, 3),
     (Step::RevokeByMistake, 1),
     (Step::Assign, 1),
     (Step::Rotate(Role::Root), 2),
@@ -181,9 +181,9 @@ impl History {
                 let broken = gateways.remove(at);
                 self.ship(Some(broken.names));
             }
-            Step::Rename => {
+            Step::Move => {
                 let name = format!("{}-{}", gateways[at].names[0], self.log.len());
-                owner.server.rename(&gateways[at].gateway(), &name);
+                owner.server.move_to(&gateways[at].gateway(), &name);
                 gateways[at].names.push(name);
             }
             Step::RevokeByMistake => {
@@ -316,9 +316,9 @@ impl History {
             state.standing
         ));
         let is_misled = gateway.bundle().is_some_and(|bundle| bundle.cas[0] == thief.cas[0]);
-        let is_renamed = state.identity.gateway.starts_with(LOOT);
+        let is_moved = state.identity.gateway.starts_with(LOOT);
         self.note(is_misled, "a gateway follows the thief's bundle");
-        self.note(is_renamed, "a gateway has a name from the thief");
+        self.note(is_moved, "a gateway has a name from the thief");
     }
 
     fn note(&mut self, has_happened: bool, situation: &str) {

@@ -219,7 +219,12 @@ impl Owner {
             key: asker.key,
             hardware: asker.hardware,
             tag_secret: self.new_secret(),
-            permit: Permit::Receipt { profile: Default::default(), joined_ms: self.server.now_ms, token: None },
+            permit: Permit::Receipt {
+                profile: Default::default(),
+                joined_ms: self.server.now_ms,
+                token: None,
+                has_moved: false,
+            },
             cut: None,
             is_assigned: false,
             shard: Default::default(),

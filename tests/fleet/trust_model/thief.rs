@@ -113,7 +113,7 @@ impl Thief {
         let gateway = match self.random.below(10) {
             0..4 => {
                 let retires_key = one_in(&mut self.random, 2);
-                return Ok(JoinReply::Renamed { gateway: self.new_name(), secret, retires_key });
+                return Ok(JoinReply::Moved { gateway: self.new_id(), secret, retires_key });
             }
             4 => {
                 let reason = *pick(&mut self.random, &refusals).unwrap();
@@ -121,7 +121,7 @@ impl Thief {
             }
             5 if one_in(&mut self.random, 2) => return Ok(JoinReply::Pending { retry_in_s: u64::MAX }),
             5 => return Err(ContactError { retry_after: Duration::MAX, ..ContactError::new("") }),
-            6 => self.new_name(),
+            6 => self.new_id(),
             _ => request.gateway.clone(),
         };
         Ok(JoinReply::Granted(Credentials {
@@ -153,15 +153,15 @@ impl Thief {
 
     /// Changes the keys topic of the stolen server to the harm of `gateway`.
     pub fn vandalize(&mut self, gateway_name: &GatewayName) {
-        let name = self.new_name();
+        let name = self.new_id();
         let Some(server) = &mut self.server else { return };
         match self.random.below(5) {
             0 => server.exclude(gateway_name, ExclusionKind::Revoke),
             1 => server.exclude(gateway_name, ExclusionKind::Remove),
-            2 => drop(server.rename(gateway_name, &name)),
+            2 => drop(server.move_to(gateway_name, &name)),
             // The thief takes the new name, which retires the gateway's key.
             3 => {
-                let secret = server.rename(gateway_name, &name);
+                let secret = server.move_to(gateway_name, &name);
                 server.join(&stranger(&mut self.random, name, secret), [203, 0, 113, 1].into());
             }
             _ => {
@@ -178,7 +178,7 @@ impl Thief {
         server.join(&stranger(&mut self.random, gateway.to_owned(), Some(secret.clone())), [203, 0, 113, 1].into());
     }
 
-    fn new_name(&mut self) -> String {
+    fn new_id(&mut self) -> String {
         format!("{LOOT}-{}", self.random.below(1 << 32))
     }
 }

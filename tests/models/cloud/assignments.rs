@@ -41,6 +41,7 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
         let file = weights(50_000, version);
         assert_eq!(site.upload(name, &signed(name, version, &file), &file).0, 201);
     }
+    site.reserve("press-7");
     let assign = |args: &[&str]| site.model_cli(&[&["assign"], args].concat());
     let (code, _, err) = assign(&["press", "--version", "1", "--gateway", "press-7"]);
     assert!(code == 0 && err.contains("1 of the gateways have never reported: press-7;"), "{code} {err}");

@@ -189,12 +189,17 @@ fn unset(args: &UnsetArgs) -> Result<(), CliError> {
 }
 
 fn list(args: &ListArgs) -> Result<(), CliError> {
-    let found = args.on.find_configs(&args.at.client()?, &args.devices)?;
+    let cloud = args.at.client()?;
+    let mut found = args.on.find_configs(&cloud, &args.devices)?;
     if args.json {
         print(&found.iter().map(json_line).collect::<String>());
     } else if found.is_empty() {
         print("no such device has a configuration from the center; set one with `tidegate devices config set`\n");
     } else {
+        let names = cloud.names()?;
+        for view in &mut found {
+            view.gateway = names.name_of(&view.gateway);
+        }
         print(&format!("{}{}\n", states::rows(&found), states::summary(&found)));
     }
     Ok(())

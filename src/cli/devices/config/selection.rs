@@ -30,15 +30,18 @@ impl GatewayArgs {
     /// Returns the devices that match `patterns`. A pattern without any is an error.
     pub fn find_devices(&self, cloud: &CloudClient, patterns: &[String]) -> Result<Devices, CliError> {
         let views = if self.is_given() { cloud.gateways(&self.gateway, &self.group)? } else { cloud.all_gateways()? };
-        // History also has the devices of gateways that were renamed or removed.
+        let named =
+            views.iter().filter(|view| self.gateway.contains(&view.name) || self.gateway.contains(&view.gateway));
+        let named: Vec<String> = named.map(|view| view.gateway.clone()).collect();
+        // History also has the devices of gateways that were removed.
         let joined = views.into_iter().filter(|view| view.standing == Standing::Joined);
-        let gateways: BTreeSet<String> = joined.map(|view| view.gateway).chain(self.gateway.clone()).collect();
+        let gateways: BTreeSet<String> = joined.map(|view| view.gateway).chain(named.clone()).collect();
         let mut devices = Devices::new();
         for pattern in patterns {
             let mut found = Vec::new();
             if !pattern.contains('*') {
                 check_device(pattern).map_err(CliError::usage)?;
-                found.extend(self.gateway.iter().map(|gateway| (gateway.clone(), pattern.clone())));
+                found.extend(named.iter().map(|gateway| (gateway.clone(), pattern.clone())));
             }
             if found.is_empty() || !self.group.is_empty() {
                 found.extend(search_history(cloud, pattern, &gateways)?);
@@ -58,9 +61,8 @@ impl GatewayArgs {
 
     /// Returns the configurations of the devices that match `patterns`, by gateway.
     pub fn find_configs(&self, cloud: &CloudClient, patterns: &[String]) -> Result<Vec<GatewayConfigsView>, CliError> {
-        // A gateway that was renamed is no longer known, but its former name can still be cleaned up.
-        let members = cloud.gateways(&[], &self.group)?.into_iter().map(|view| view.gateway);
-        let gateways: BTreeSet<String> = members.chain(self.gateway.clone()).collect();
+        let members = cloud.gateways(&self.gateway, &self.group)?;
+        let gateways: BTreeSet<String> = members.into_iter().map(|view| view.gateway).collect();
         let only = gateways.first().filter(|_| gateways.len() == 1);
         fetch_configs(cloud, only, |gateway, device| {
             (!self.is_given() || gateways.contains(gateway)) && patterns.iter().any(|pattern| matches(pattern, device))

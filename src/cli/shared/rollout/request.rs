@@ -19,7 +19,7 @@ use tidegate_fleet::plan::{ALL_PPM, OnFailure, Ppm, RolloutPlan, Wave};
 #[derive(clap::Args, Clone, Debug, Default)]
 #[command(group(ArgGroup::new("gateways").required(true).multiple(true).args(["gateway", "group", "all"])))]
 pub struct TargetArgs {
-    /// Target this gateway (gateway.id); can be repeated
+    /// Target the gateway with this name or ID; can be repeated
     #[arg(long, value_name = "GATEWAY")]
     pub gateway: Vec<String>,
     /// Target the gateways in this group; can be repeated

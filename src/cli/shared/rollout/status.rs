@@ -155,7 +155,7 @@ pub fn describe_pending(rollout: &RolloutView, gateway: &WaitingView) -> String 
             (None, _) => "online; it has not reported a finished download".to_owned(),
         }
     };
-    format!("waiting for {}: {state}", gateway.gateway)
+    format!("waiting for {}: {state}", gateway.name)
 }
 
 pub fn progress_line(rollout: &RolloutView) -> String {

@@ -285,6 +285,7 @@ mod tests {
                 progress: Progress { stage: Stage::Running, waits_for_approval: true, ..Progress::default() },
                 waiting: vec![WaitingView {
                     gateway: "press-7".to_owned(),
+                    name: "press-7".to_owned(),
                     present: true,
                     refused,
                     model: None,

@@ -46,7 +46,7 @@ struct CheckedEpisode {
 }
 
 impl CheckedEpisode {
-    fn of(gateway: &str, episode: &Episode) -> Option<Self> {
+    fn of(gateway: &str, condition: &GatewayCondition, episode: &Episode) -> Option<Self> {
         let bounded = |text: &str, bytes_max| truncate(&escape(truncate(text, bytes_max)), bytes_max).to_owned();
         let id = u64::from_str_radix(&episode.id, 16).ok()?;
         let key = Key {
@@ -58,7 +58,12 @@ impl CheckedEpisode {
         if key.rule.is_empty() {
             return None;
         }
-        let summary = format!("{}: {}", key.subject(), shorten(&escape(&episode.summary), SUMMARY_BYTES_MAX));
+        let summary = format!(
+            "{} on {}: {}",
+            key.device,
+            condition.name_or(gateway),
+            shorten(&escape(&episode.summary), SUMMARY_BYTES_MAX)
+        );
         let unit = episode.unit.as_deref().map(|unit| bounded(unit, UNIT_BYTES_MAX));
         Some(Self { id, key, episode: Episode { summary, unit, ..episode.clone() } })
     }
@@ -67,7 +72,7 @@ impl CheckedEpisode {
 impl Engine {
     /// Applies a start or an end. One that comes again changes nothing.
     pub fn apply(&mut self, transition: &Transition, gateway: &GatewayCondition, now: Now) {
-        let Some(checked) = CheckedEpisode::of(&transition.gateway, &transition.episode) else { return };
+        let Some(checked) = CheckedEpisode::of(&transition.gateway, gateway, &transition.episode) else { return };
         let table = self.saved.tables.entry(transition.gateway.clone()).or_default();
         if firing_record(table, &checked).is_none() {
             if table.ended.contains(checked.id) {
@@ -95,9 +100,11 @@ impl Engine {
     /// Compares the alerts with each gateway's last status. `has_read_lane` says whether this process receives the
     /// episodes, and has read all that are stored.
     pub fn heal(&mut self, gateways: &Gateways, has_read_lane: bool, now: Now) {
+        self.names.by_id =
+            gateways.iter().filter_map(|(id, gateway)| Some((id.clone(), gateway.name.clone()?))).collect();
         for (name, gateway) in gateways {
             let listed = gateway.alerts.iter().flat_map(|reported| &reported.status.open);
-            let listed: Vec<_> = listed.filter_map(|episode| CheckedEpisode::of(name, episode)).collect();
+            let listed: Vec<_> = listed.filter_map(|episode| CheckedEpisode::of(name, gateway, episode)).collect();
             self.close_missing(name, gateway, &listed, has_read_lane, now);
             self.open_listed(name, gateway, listed, now);
         }

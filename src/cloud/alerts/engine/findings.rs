@@ -142,8 +142,9 @@ impl<'c> Check<'c> {
         let mut ended = Vec::new();
         for (gateway, table) in &mut self.engine.saved.tables {
             let Some(drops) = table.drops else { continue };
+            let name = self.engine.names.name_of(gateway);
             let summary = format!(
-                "{gateway}: {} alerts were dropped, because a gateway can have {PER_GATEWAY_MAX} and a device \
+                "{name}: {} alerts were dropped, because a gateway can have {PER_GATEWAY_MAX} and a device \
                  {PER_DEVICE_MAX} that fire or wait for a receiver; narrow the rules, or fix the receiver",
                 drops.count
             );
@@ -199,7 +200,7 @@ fn reason_to_unwatch(
     gateway: Option<&GatewayCondition>,
     now: Now,
 ) -> Option<&'static str> {
-    const NO_GATEWAY: &str = "the gateway was removed, revoked, renamed or replaced";
+    const NO_GATEWAY: &str = "the gateway was removed, revoked or replaced";
     const NO_RULE: &str = "its rule was removed or changed";
     let Alert { key, severity, .. } = &record.alert;
     match (&record.cause, gateway) {

@@ -22,6 +22,7 @@ pub use self::notices::{Notice, is_for_people};
 use self::record::{Cause, Record};
 use self::table::GatewayTable;
 use tidegate_api::alerts::{AckRequest, Alert, Key, OpenAlert, Silence, State};
+use tidegate_api::gateways::Names;
 use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_config::receivers::Receiver;
 use tidegate_control::state::descriptions::Descriptions;
@@ -61,6 +62,7 @@ pub struct Engine {
     /// Not saved, because nobody checks a condition while the process is down.
     pending: BTreeMap<Key, PendingAlert>,
     device_labels: Arc<DeviceLabels>,
+    names: Names,
     pub needs_saving: bool,
 }
 
@@ -106,7 +108,13 @@ impl Default for SavedState {
 
 impl Engine {
     pub fn restore(saved: SavedState) -> Self {
-        Self { saved, pending: BTreeMap::new(), device_labels: Arc::default(), needs_saving: false }
+        Self {
+            saved,
+            pending: BTreeMap::new(),
+            device_labels: Arc::default(),
+            names: Names::default(),
+            needs_saving: false,
+        }
     }
 
     /// Returns the state to save at `now`.

@@ -8,6 +8,7 @@ use super::record::{Delivery, Record, SentState};
 use super::table::GatewayTable;
 use super::{Engine, Now};
 use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_api::gateways::Names;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_readings::rules::Severity;
 
@@ -60,7 +61,7 @@ impl Notice {
         self.covered.iter().map(|covered| covered.number).max().unwrap_or(0)
     }
 
-    fn of(records: &[&Record], receiver: &str) -> Option<Self> {
+    fn of(records: &[&Record], receiver: &str, names: &Names) -> Option<Self> {
         let first = records.first()?;
         let cover = |record: &&Record| CoveredRecord {
             device: record.alert.key.device.clone(),
@@ -69,7 +70,7 @@ impl Notice {
             episodes: record.alert.episodes,
         };
         Some(Self {
-            alert: if records.len() == 1 { first.alert.clone() } else { sum_up(records, &first.alert) },
+            alert: if records.len() == 1 { first.alert.clone() } else { sum_up(records, &first.alert, names) },
             is_known_to_fire: records.len() == 1 && first.is_known_to_fire(receiver),
             rejections: rejections(first, receiver),
             covered: records.iter().map(cover).collect(),
@@ -92,7 +93,7 @@ impl Engine {
             }
         }
         ranked.sort_unstable_by_key(|(rank, _)| *rank);
-        ranked.iter().take(limit).filter_map(|(_, records)| Notice::of(records, &receiver.name)).collect()
+        ranked.iter().take(limit).filter_map(|(_, records)| Notice::of(records, &receiver.name, &self.names)).collect()
     }
 
     /// Counts the alerts whose news `receiver` has not accepted yet.
@@ -203,11 +204,12 @@ fn rejections(record: &Record, receiver: &str) -> u32 {
 }
 
 /// Returns the line that stands for the unlisted `records` of a flood.
-fn sum_up(records: &[&Record], first: &Alert) -> Alert {
+fn sum_up(records: &[&Record], first: &Alert, names: &Names) -> Alert {
     let gateway = first.key.gateway.clone();
+    let name = names.name_of(&gateway);
     let firing = records.iter().filter(|record| record.is_firing()).count();
     let summary = format!(
-        "{gateway}: {} more alerts are not listed, of which {firing} fire and {} have ended; run \"tidegate alerts\"",
+        "{name}: {} more alerts are not listed, of which {firing} fire and {} have ended; run \"tidegate alerts\"",
         records.len(),
         records.len() - firing
     );

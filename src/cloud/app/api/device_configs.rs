@@ -8,7 +8,6 @@ use super::response::{Problem, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use tidegate_api::device_configs::{ChangedConfigs, Devices, SetConfigRequest, UnsetConfigRequest};
 use tidegate_control::state::device_configs::ConfigsChange;
-use tidegate_control::state::rollout::GatewayName;
 use tidegate_control::{Control, Topic};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::parts::Part;
@@ -32,7 +31,6 @@ pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[
         }
         ("POST", [_]) => {
             let SetConfigRequest { devices, content } = parse_json(body)?;
-            require_gateways(control, &devices)?;
             // A configuration may contain credentials, and every viewer can read the operator log.
             let hash = Sha256Digest::of(&content.data).to_string();
             let summary = format!("set the configuration {hash:.12} for {}", in_words(&devices));
@@ -48,16 +46,6 @@ pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[
     let changed = control.device_configs.change(change, request.by).await?;
     control.replica.with(|state| gateways.retain(|id| state.parts(&id.as_str().into()).is_ahead(&Part::DeviceConfigs)));
     Ok(json_with_summary(StatusCode::OK, &ChangedConfigs { changed, ahead: gateways }, summary))
-}
-
-fn require_gateways(control: &Control, devices: &Devices) -> Result<(), Problem> {
-    let is_known = |gateway: &str| control.replica.with(|state| state.is_known(&GatewayName::from(gateway)));
-    match devices.keys().find(|gateway| !is_known(gateway)) {
-        Some(gateway) => {
-            Err(Problem::not_found(format!("there is no gateway {gateway:?}; \"tidegate gateways list\" lists them")))
-        }
-        None => Ok(()),
-    }
 }
 
 fn in_words(devices: &Devices) -> String {

@@ -8,13 +8,13 @@ use warp::reply::Response;
 
 use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary, typed};
-use super::{ApiContext, AuthorizedRequest, no_handler};
+use super::{ApiContext, AuthorizedRequest, names, no_handler};
 use tidegate_api::List;
 use tidegate_api::documents::{StoredDeviceList, StoredDocument};
+use tidegate_api::members::SetRequest;
 use tidegate_api::requests::{Answer, AnswerText, CommandRequest, GatewayActionRequest, SentCommand};
 use tidegate_api::rollouts::{CreatedRollout, RolloutActionRequest, RolloutActionResult, RolloutRequest};
 use tidegate_clusters::KeysCopies;
-use tidegate_control::state::is_gateway;
 use tidegate_control::state::rollout::GatewayName;
 use tidegate_control::views::gateway_filter::{GatewayFilter, GatewayStateFilter};
 use tidegate_control::{Control, RequestError, Topic, TopicState};
@@ -44,7 +44,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
             let view = control
                 .views
                 .gateway(gateway)
-                .ok_or_else(|| Problem::not_found(format!("the gateway {gateway:?} has never reported")))?;
+                .ok_or_else(|| Problem::not_found(format!("the gateway {gateway} is not in the fleet")))?;
             Ok(json(StatusCode::OK, &view))
         }
         ["gateways", gateway, "requests", id] => {
@@ -150,7 +150,7 @@ async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
         (_, ["gateways", gateway, action @ ..]) => {
-            let gateway = GatewayName::from(valid_gateway_name(gateway)?);
+            let gateway = GatewayName::from(*gateway);
             Box::pin(change_gateway(shared, &gateway, action, body, by)).await
         }
         _ => Err(no_handler(request)),
@@ -169,7 +169,13 @@ async fn change_gateway(
         ["approve"] => control.gateways.approve(gateway, &parse_json(body)?, by).await?,
         ["revoke"] => control.gateways.revoke(gateway, by).await?,
         ["replace"] => control.gateways.replace(gateway, &parse_json(body)?, by).await?,
-        ["set"] => control.gateways.set(gateway, parse_json(body)?, by).await?,
+        ["set"] => {
+            let request: SetRequest = parse_json(body)?;
+            if let Some(name) = &request.name {
+                names::check_unused(shared, gateway, name)?;
+            }
+            control.gateways.set(gateway, request, by).await?
+        }
         [] => control.gateways.remove(gateway, by).await?,
         _ => return Err(Problem::not_found("unknown action")),
     };
@@ -195,12 +201,6 @@ fn require_loaded(control: &Control, topic: Topic) -> Result<(), Problem> {
         }
         TopicState::Problem(why) => Err(Problem::unavailable(why)),
     }
-}
-
-/// Returns `gateway`, or fails with 404 if it is not a valid gateway name.
-fn valid_gateway_name(gateway: &str) -> Result<&str, Problem> {
-    let none = || Problem::not_found(format!("there is no gateway named {gateway:?}"));
-    Some(gateway).filter(|gateway| is_gateway(gateway)).ok_or_else(none)
 }
 
 fn gateway_filter(query: &Query) -> Result<GatewayFilter, Problem> {

@@ -30,7 +30,7 @@ pub async fn handle(
         ("POST", ["join"]) => {
             let reply = control.joining.join(body, from).await?;
             let status = match reply {
-                JoinReply::Granted(_) | JoinReply::Renamed { .. } => StatusCode::OK,
+                JoinReply::Granted(_) | JoinReply::Moved { .. } => StatusCode::OK,
                 JoinReply::Pending { .. } => StatusCode::ACCEPTED,
                 JoinReply::Refused { reason: JoinRefusal::NameTaken, .. } => StatusCode::CONFLICT,
                 JoinReply::Refused { .. } => StatusCode::FORBIDDEN,
@@ -43,9 +43,7 @@ pub async fn handle(
             Ok(json_with_summary(StatusCode::CREATED, &token, token_summary(&token)))
         }
         ("DELETE", ["join-tokens", id]) => {
-            let with_gateways = request.query.get("gateways").map_or(Ok(false), str::parse);
-            let with_gateways =
-                with_gateways.map_err(|_| Problem::bad_request("the parameter gateways must be true or false"))?;
+            let with_gateways = request.query.flag("gateways")?;
             let mut revocation = control.tokens.revoke(id, with_gateways, request.by).await?;
             let KeysCopies { clusters, warnings } = shared.clusters.confirm_keys().await;
             revocation.clusters = clusters;

@@ -6,6 +6,7 @@
 //!         response ◄─ operator_log (changes only) ◄────────┼─► models
 //!                                                          └─► replays
 //! ```
+//! `names` gives the handlers IDs in the place of gateways' names.
 //! The `openapi` module generates `openapi.json`, which describes every route.
 
 use std::convert::Infallible;
@@ -70,6 +71,7 @@ mod forecast;
 mod history;
 mod join;
 mod models;
+mod names;
 #[cfg(test)]
 mod openapi;
 mod operator_log;
@@ -319,20 +321,25 @@ async fn respond<B: Buf + Send + 'static>(
     {
         return Ok(file.map(Into::into));
     }
-    let (route, path) = routes::find(&request.method, path)?;
+    let (route, mut path) = routes::find(&request.method, path)?;
     let by = shared.access.authorize(route, &request)?;
     if route.role != operators::Role::Guest {
         request.slot.trust();
     }
-    let query = Query::parse(&request.query)?;
+    let mut query = Query::parse(&request.query)?;
     query.reject_unknown(route.query)?;
     let tasks = shared.tasks.clone();
     // Boxed because some handlers' futures are too large for a thread's stack, and stream subscribers do not need that
     // memory.
     let answered = Box::pin(async move {
+        wait_for_start(&shared, &path, &query).await;
+        let resolved = names::resolve_address(&shared, route, &mut path, &mut query);
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         let authorized = AuthorizedRequest { method: route.method, path: &path, query: &query, by: &by };
-        let answer = dispatch(&shared, &request, route, &authorized, body).await;
+        let answer = match resolved {
+            Ok(()) => dispatch(&shared, &request, route, &authorized, body).await,
+            Err(problem) => Err(problem),
+        };
         if route.method != "GET" && route.role != operators::Role::Guest {
             shared.operator_log.write(&request, &by, &answer).await;
         }
@@ -357,11 +364,12 @@ async fn respond<B: Buf + Send + 'static>(
 }
 
 /// Holds an operator's request briefly while this process reads the topics that it needs for the first time.
-async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
+async fn wait_for_start(shared: &ApiContext, path: &[String], query: &Query) {
     /// Enough for a small fleet. After that, the handlers respond with 503.
     const WAIT_MAX: Duration = Duration::from_secs(5);
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
-    let is_starting = || match path {
+    let path: Vec<&str> = path.iter().map(String::as_str).collect();
+    let is_starting = || match path.as_slice() {
         ["models" | "in-use", ..] => {
             shared.control.models.catalog.is_starting() || shared.control.replica.is_starting()
         }
@@ -370,7 +378,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[&str]) {
         }
         ["device-configs" | "operators", ..] => shared.control.replica.is_starting(),
         ["descriptions" | "erasures" | "export"] | ["alerts", _] => shared.control.replica.is_starting(),
-        _ => false,
+        _ => query.get("gateway").is_some() && shared.control.replica.is_starting(),
     };
     let until = tokio::time::Instant::now() + WAIT_MAX;
     while is_starting() && tokio::time::Instant::now() < until {
@@ -385,7 +393,6 @@ async fn dispatch<B: Buf>(
     authorized: &AuthorizedRequest<'_>,
     body: impl Stream<Item = Result<B, warp::Error>>,
 ) -> Result<warp::reply::Response, Problem> {
-    wait_for_start(shared, authorized.path).await;
     let body = match route.body {
         BodyKind::Nothing => Body::default(),
         BodyKind::Json(bytes_max) => {
@@ -402,25 +409,27 @@ async fn dispatch<B: Buf>(
             return Box::pin(models::accept_upload(&shared.control, authorized, body)).await;
         }
     };
+    let resolved = names::resolve_body(shared, route, &body.bytes)?;
+    let bytes = resolved.as_deref().unwrap_or(&body.bytes);
     match authorized.path {
-        ["models" | "in-use", ..] => Box::pin(models::handle(&shared.control, authorized, &body.bytes)).await,
-        ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, &body.bytes, authorized.by).await,
-        ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, &body.bytes, authorized.by).await,
+        ["models" | "in-use", ..] => Box::pin(models::handle(&shared.control, authorized, bytes)).await,
+        ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, bytes, authorized.by).await,
+        ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, bytes, authorized.by).await,
         ["join" | "join-tokens" | "unknown-keys", ..] => {
-            Box::pin(join::handle(shared, authorized, request.peer.from, &body.bytes)).await
+            Box::pin(join::handle(shared, authorized, request.peer.from, bytes)).await
         }
-        ["alerts", "rules" | "receivers" | "dry-run"] => Box::pin(rules::handle(shared, authorized, &body.bytes)).await,
+        ["alerts", "rules" | "receivers" | "dry-run"] => Box::pin(rules::handle(shared, authorized, bytes)).await,
         ["devices" | "series" | "comparison" | "events" | "export" | "exports" | "alerts", ..] => {
-            Box::pin(history::handle(shared, authorized, &body.bytes)).await
+            Box::pin(history::handle(shared, authorized, bytes)).await
         }
         ["forecast"] => Box::pin(forecast::handle(shared)).await,
-        ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, &body.bytes)).await,
-        ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, &body.bytes)).await,
-        ["operators", ..] => Box::pin(roster::handle(shared, authorized, &body.bytes)).await,
-        ["erasures"] => Box::pin(erasures::handle(shared, authorized, &body.bytes)).await,
-        ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, &body.bytes),
+        ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, bytes)).await,
+        ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, bytes)).await,
+        ["operators", ..] => Box::pin(roster::handle(shared, authorized, bytes)).await,
+        ["erasures"] => Box::pin(erasures::handle(shared, authorized, bytes)).await,
+        ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
-            Box::pin(fleet::handle(shared, authorized, &body.bytes)).await
+            Box::pin(fleet::handle(shared, authorized, bytes)).await
         }
         _ => get(shared, request, authorized),
     }
@@ -434,6 +443,7 @@ fn get(
     match authorized.path {
         ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
         ["stream"] => stream::subscribe(shared, request, authorized),
+        ["names"] => Ok(json(StatusCode::OK, &shared.control.descriptions.gateway_names())),
         ["status"] => Ok(json(StatusCode::OK, &status(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
         ["operator-log"] => Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?)),

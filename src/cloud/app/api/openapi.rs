@@ -155,7 +155,7 @@ fn gateway_operations() -> Vec<Operation> {
         Operation::new("POST /v1/gateways/{gateway}/replace", "Locks a gateway out, and reserves its name for another")
             .takes::<members::ReplaceRequest>()
             .returns::<members::GatewayChange>(200),
-        Operation::new("POST /v1/gateways/{gateway}/set", "Changes a gateway's groups and labels")
+        Operation::new("POST /v1/gateways/{gateway}/set", "Changes a gateway's name, groups and labels")
             .takes::<members::SetRequest>()
             .returns::<members::GatewayChange>(200),
         Operation::new(
@@ -181,6 +181,7 @@ fn gateway_operations() -> Vec<Operation> {
             .returns::<members::TokenRevocation>(200),
         Operation::new("GET /v1/unknown-keys", "Lists the keys that have asked this process, and are not registered")
             .returns::<members::UnknownKeyList>(200),
+        Operation::new("GET /v1/names", "Returns the names of gateways").returns::<gateways::Names>(200),
         Operation::new("POST /v1/gateways/{gateway}/devices/{device}/commands", "Sends a command to a device")
             .takes::<requests::CommandRequest>()
             .returns::<requests::SentCommand>(201),
@@ -422,7 +423,7 @@ fn query_parameter(name: &str) -> Value {
             schema["maximum"] = PAGE_MAX.into();
             schema
         }
-        "gateways" => parameter_schema::<bool>(),
+        "gateways" | "reserve" => parameter_schema::<bool>(),
         "partition" | "offset" | "bundle" => parameter_schema::<u64>(),
         _ => parameter_schema::<String>(),
     };
@@ -451,7 +452,7 @@ fn common_statuses(route: &Route) -> BTreeSet<&'static str> {
     if route.role != Role::Guest || route.path == OPERATOR {
         all.extend(["401", "403", "429", "503"]);
     }
-    if route.path.contains('{') {
+    if route.path.contains('{') || route.query.contains(&"gateway") {
         all.insert("404");
     }
     if route.method != "GET" {

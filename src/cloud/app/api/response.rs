@@ -170,6 +170,16 @@ impl Query {
         self.0.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 
+    pub fn get_mut(&mut self, name: &str) -> Option<&mut String> {
+        self.0.iter_mut().find(|(n, _)| n == name).map(|(_, value)| value)
+    }
+
+    /// Returns the value of a parameter that is false by default.
+    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
+        let flag = self.get(name).map_or(Ok(false), str::parse);
+        flag.map_err(|_| Problem::bad_request(format!("the parameter {name} must be true or false")))
+    }
+
     /// Returns the page size from the `limit` parameter, or the default.
     pub fn limit(&self) -> Result<usize, Problem> {
         let Some(text) = self.get("limit") else { return Ok(PAGE) };

@@ -72,6 +72,11 @@ const fn post(path: &'static str, bytes_max: usize) -> Route {
     change(Operator, "POST", path, BodyKind::Json(bytes_max))
 }
 
+/// Lets `route` take the ID of a gateway that the cloud does not know, with `?reserve=true`.
+const fn reserving(route: Route) -> Route {
+    Route { query: &["reserve"], ..route }
+}
+
 /// All routes except the pages of the web console (`tidegate_console`).
 pub static ROUTES: &[Route] = &[
     open("/healthz"),
@@ -115,13 +120,14 @@ pub static ROUTES: &[Route] = &[
     change(Admin, "POST", "/v1/join-tokens", BodyKind::Json(ACTION_BYTES_MAX)),
     Route { query: &["gateways"], ..change(Admin, "DELETE", "/v1/join-tokens/{token}", BodyKind::Nothing) },
     view("/v1/unknown-keys", &[]),
+    view("/v1/names", &[]),
     view("/v1/gateways", &["group", "name", "state", "after", "limit"]),
     view("/v1/gateways/{gateway}", &[]),
-    change(Admin, "DELETE", "/v1/gateways/{gateway}", BodyKind::Nothing),
-    change(Admin, "POST", "/v1/gateways/{gateway}/approve", BodyKind::Json(ACTION_BYTES_MAX)),
-    change(Admin, "POST", "/v1/gateways/{gateway}/revoke", BodyKind::Nothing),
-    change(Admin, "POST", "/v1/gateways/{gateway}/replace", BodyKind::Json(ACTION_BYTES_MAX)),
-    post("/v1/gateways/{gateway}/set", ACTION_BYTES_MAX),
+    reserving(change(Admin, "DELETE", "/v1/gateways/{gateway}", BodyKind::Nothing)),
+    reserving(change(Admin, "POST", "/v1/gateways/{gateway}/approve", BodyKind::Json(ACTION_BYTES_MAX))),
+    reserving(change(Admin, "POST", "/v1/gateways/{gateway}/revoke", BodyKind::Nothing)),
+    reserving(change(Admin, "POST", "/v1/gateways/{gateway}/replace", BodyKind::Json(ACTION_BYTES_MAX))),
+    reserving(post("/v1/gateways/{gateway}/set", ACTION_BYTES_MAX)),
     post("/v1/gateways/{gateway}/devices/{device}/commands", ENVELOPE_BYTES_MAX),
     post("/v1/gateways/{gateway}/requests", ACTION_BYTES_MAX),
     // Logs name devices and addresses.

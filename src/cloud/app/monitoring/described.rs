@@ -123,7 +123,7 @@ impl DescribedHistory {
     }
 
     fn fleet(&self) -> FleetContext {
-        let mut fleet = FleetContext::default();
+        let mut fleet = FleetContext { names: self.topic.gateway_names(), ..FleetContext::default() };
         if let Ok(current) = self.topic.current() {
             fleet.labels = current.labels;
             fleet.rules = current.rules;

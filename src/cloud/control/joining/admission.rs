@@ -1,7 +1,7 @@
 //! Decides whether a key is registered, and what a registered key gets.
 //!
 //! A new key shows a join token or a *receipt*. A receipt is the gateway's copy of its registration, sealed by the
-//! cloud. With it, the gateway registers again at a cloud that was restored from a backup without that key. If the name
+//! cloud. With it, the gateway registers again at a cloud that was restored from a backup without that key. If the ID
 //! is not free there, the receipt is only a *claim*, which waits for an operator's approval.
 
 use std::time::Duration;
@@ -61,8 +61,13 @@ pub fn admit(
     };
     match (receipt, &request.secret) {
         // The receipt decides, even if the request also has a token. A gateway that gets a new token sends no receipt.
-        (Some(Receipt { gateway, hardware, profile, joined_ms, token, .. }), _) => {
-            let permit = Permit::Receipt { profile: profile.clone(), joined_ms: *joined_ms, token: *token };
+        (Some(Receipt { gateway, hardware, profile, joined_ms, token, has_moved, .. }), _) => {
+            let permit = Permit::Receipt {
+                profile: profile.clone(),
+                joined_ms: *joined_ms,
+                token: *token,
+                has_moved: *has_moved,
+            };
             let join = checked_join(gateway.clone(), hardware, permit)?;
             let is_claim_pending = members.claim(gateway, key).is_some();
             Ok(if is_claim_pending { None } else { Some(join) })
@@ -93,17 +98,17 @@ impl Verdict {
         let ask_in = |since_ms| (Duration::from_millis(now_ms.saturating_sub(since_ms)) / 4).clamp(ASK_MIN, ASK_MAX);
         let pending = |since_ms| Verdict::Reply(JoinReply::Pending { retry_in_s: ask_in(since_ms).as_secs() });
         let Some((gateway_name, gateway, registration)) = state.members.of_key(key) else {
-            // The key is not registered: it only claims a name, or was revoked after `admit`.
+            // The key is not registered: it only claims an ID, or was revoked after `admit`.
             return match shown.and_then(|receipt| state.members.claim(&receipt.gateway, key)) {
                 Some(claim) => pending(claim.first_seen_ms),
                 None => Verdict::Reply(Refused::revoked().into()),
             };
         };
-        // An operator has given this machine another name. Without a `hardware`, the whole gateway is renamed.
-        if let Some((name, mover)) = state.members.rename_of(registration, hardware, now_ms) {
-            let secret = seal.rename_secret(&mover.nonce);
+        // An operator has given this machine another ID. Without a `hardware`, the whole gateway is moved.
+        if let Some((name, mover)) = state.members.move_of(registration, hardware, now_ms) {
+            let secret = seal.move_secret(&mover.nonce);
             let retires_key = mover.hardware.is_none();
-            return Verdict::Reply(JoinReply::Renamed { gateway: name.to_string(), secret, retires_key });
+            return Verdict::Reply(JoinReply::Moved { gateway: name.to_string(), secret, retires_key });
         }
         if gateway.standing == Standing::Retired {
             return Verdict::Reply(Refused::revoked().into());
@@ -124,7 +129,7 @@ impl Verdict {
         let is_clone = registration.is_clone(hardware);
         let mut renew_in = token_lifetime / 3;
         if is_clone {
-            // A clone asks sooner, to learn the name that an operator gives it.
+            // A clone asks sooner, to learn the ID that an operator gives it.
             let first_seen_ms = registration.machine(hardware).map_or(0, |machine| machine.first_seen_ms);
             renew_in = renew_in.min(ask_in(first_seen_ms));
         }
@@ -136,6 +141,7 @@ impl Verdict {
             hardware: registration.machines.first().map(|first| first.hardware.clone()).unwrap_or_default(),
             joined_ms: registration.joined_ms,
             token: gateway.token,
+            has_moved: registration.has_moved,
         };
         Verdict::Credentials { receipt, role, is_clone, renew_in }
     }

@@ -1,4 +1,4 @@
-//! Shows operators the keys that the cloud does not know, and gives a name to the one that they approve.
+//! Shows operators the keys that the cloud does not know, and gives an ID to the one that they approve.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl KeyApprovals {
         UnknownKeyList { items, dropped }
     }
 
-    /// Returns the change that gives the name `gateway` to the unknown or revoked key with the ID `id`.
+    /// Returns the change that gives the ID `gateway` to the unknown or revoked key with the ID `id`.
     pub(super) async fn approval_of_key(&self, gateway: &GatewayName, id: &str) -> Result<Change, RequestError> {
         let unknown = self.unregistered_keys().into_iter().find(|unknown| unknown.key.id().to_string() == id);
         let Some(UnknownKey { key, hardware, .. }) = unknown else {
@@ -70,7 +70,12 @@ impl KeyApprovals {
             hardware,
             tag_secret: SharedSecret::new(random::bytes()),
             // The key has no valid token, so it joins as if it had shown a receipt that was made just now.
-            permit: Permit::Receipt { profile: Default::default(), joined_ms: self.replica.now_ms(), token: None },
+            permit: Permit::Receipt {
+                profile: Default::default(),
+                joined_ms: self.replica.now_ms(),
+                token: None,
+                has_moved: false,
+            },
             cut: self.keys.may_have_untagged_events(gateway).then(|| cut.clone()),
             is_assigned: false,
             shard,
@@ -78,7 +83,7 @@ impl KeyApprovals {
         Ok(Change::KeyApproved { join: Box::new(join), cut })
     }
 
-    /// Returns how to undo a revocation, if a revoked key still asks for the name `gateway`.
+    /// Returns how to undo a revocation, if a revoked key still asks for the ID `gateway`.
     pub(super) fn revoked_key_hint(&self, gateway: &GatewayName) -> Option<String> {
         let is_revoked = |unknown: &UnknownKey| self.replica.with(|state| state.members.is_revoked(&unknown.key));
         let asker = self

@@ -1,8 +1,8 @@
-//! Handles the operators' requests about which machine has which name.
+//! Handles the operators' requests about which machine has which ID.
 //!
-//! - A *claim* is a key's request for a name that is not free, as after a restore of the cloud. It needs approval.
-//! - A *mover* is a machine that takes another name. The cloud hands it a join token for that name.
-//! - To *exclude* is to take a name from its key. Revoking, replacing and removing all do that.
+//! - A *claim* is a key's request for an ID that is not free, as after a restore of the cloud. It needs approval.
+//! - A *mover* is a machine that takes another ID. The cloud hands it a join token for that ID.
+//! - To *exclude* is to take an ID from its key. Revoking, replacing and removing all do that.
 //! - A *cut* is the current end of all lanes. The events that an excluded key has sent before it stay valid.
 
 use std::sync::Arc;
@@ -17,12 +17,8 @@ use super::{JoinError, JoinSecrets};
 use crate::state::device_configs::ConfigsChange;
 use crate::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, TokenSpec};
 use crate::state::membership::{Registration, Standing};
-use crate::state::rollout::{EventKind, GatewayName, Stack, TargetDigest};
-use crate::state::target;
-use crate::topics::{
-    ControlTopics, DescriptionsTopic, DeviceConfigsTopic, KeysTopic, Replica, RequestError, RolloutLog,
-};
-use tidegate_api::descriptions::DescriptionsChange;
+use crate::state::rollout::{EventKind, GatewayName, Stack};
+use crate::topics::{ControlTopics, DeviceConfigsTopic, KeysTopic, Replica, RequestError, RolloutLog};
 use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
 use tidegate_audit::AuditAction;
 use tidegate_common::sys::duration::millis;
@@ -41,7 +37,6 @@ pub struct GatewayChanges {
     replica: Arc<Replica>,
     log: Arc<RolloutLog>,
     keys: Arc<KeysTopic>,
-    descriptions: Arc<DescriptionsTopic>,
     device_configs: Arc<DeviceConfigsTopic>,
     secrets: Option<Arc<JoinSecrets>>,
     permissions: Arc<Permissions>,
@@ -61,7 +56,6 @@ impl GatewayChanges {
             replica: topics.replica.clone(),
             log: topics.log.clone(),
             keys: topics.keys.clone(),
-            descriptions: topics.descriptions.clone(),
             device_configs: topics.device_configs.clone(),
             secrets,
             permissions,
@@ -76,17 +70,17 @@ impl GatewayChanges {
         request: SetRequest,
         by: &str,
     ) -> Result<GatewayChange, RequestError> {
-        let SetRequest { groups, labels } = request;
+        let SetRequest { name, groups, labels } = request;
+        let name = name.as_deref().map(gateway_name).transpose().map_err(RequestError::invalid)?;
         Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::invalid)?;
         self.keys.catch_up().await?;
-        let mut warnings = self.unknown_name_warning(gateway);
-        self.keys.change(by, Change::Described { gateway: gateway.clone(), groups, labels }).await?;
+        self.keys.change(by, Change::Described { gateway: gateway.clone(), name, groups, labels }).await?;
         let problem = self.replica.with(|state| state.layers().next_change(gateway).err());
-        warnings.extend(problem.map(|reason| format!("{gateway} keeps its configuration, because {reason}")));
-        Ok(gateway_change(gateway, warnings))
+        let warning = problem.map(|reason| format!("{gateway} keeps its configuration, because {reason}"));
+        Ok(gateway_change(gateway, Vec::from_iter(warning)))
     }
 
-    /// Approves an unknown key, a claim, a pending gateway or one of its machines, or gives a machine another name.
+    /// Approves an unknown key, a claim, a pending gateway or one of its machines, or gives a machine another ID.
     pub async fn approve(
         &self,
         name: &GatewayName,
@@ -94,7 +88,7 @@ impl GatewayChanges {
         by: &str,
     ) -> Result<GatewayChange, RequestError> {
         self.keys.catch_up().await?;
-        let is_about_machine = request.machine.is_some() || request.new_name.is_some();
+        let is_about_machine = request.machine.is_some() || request.new_id.is_some();
         let warnings = if let Some(key_id) = &request.key {
             if is_about_machine {
                 return Err(RequestError::invalid("key excludes machine and as; send only one of them"));
@@ -109,7 +103,7 @@ impl GatewayChanges {
     }
 
     async fn approve_key(&self, name: &GatewayName, key_id: &str, by: &str) -> Result<Vec<String>, RequestError> {
-        let mut warnings = self.unknown_name_warning(name);
+        let mut warnings = Vec::new();
         self.keys.change(by, self.approvals.approval_of_key(name, key_id).await?).await?;
         if self.replica.with(|state| state.members.groups(name).is_empty()) {
             warnings.push(format!(
@@ -121,7 +115,7 @@ impl GatewayChanges {
         Ok(warnings)
     }
 
-    /// Returns the key that claims the name, unless the name's own key waits for approval.
+    /// Returns the key that claims the ID, unless the ID's own key waits for approval.
     fn claimant(&self, name: &GatewayName) -> Option<PublicKey> {
         self.replica.with(|state| {
             let gateway = state.members.get(name).filter(|gateway| gateway.standing != Standing::Pending)?;
@@ -137,7 +131,7 @@ impl GatewayChanges {
         Ok(warnings)
     }
 
-    /// Approves a pending gateway, or keeps only one of its machines. With a new name, renames the machine instead.
+    /// Approves a pending gateway, or keeps only one of its machines. With a new ID, moves the machine instead.
     async fn approve_machine(
         &self,
         name: &GatewayName,
@@ -146,63 +140,53 @@ impl GatewayChanges {
     ) -> Result<Vec<String>, RequestError> {
         let (standing, registration) = self.registered(name)?;
         let has_clones = registration.machines.len() > 1;
-        let needs_choice = has_clones && (request.new_name.is_some() || standing == Standing::Joined);
+        let needs_choice = has_clones && (request.new_id.is_some() || standing == Standing::Joined);
         if needs_choice && request.machine.is_none() {
             return Err(RequestError::Conflict(format!(
                 "{name} has several machines; choose one with --machine (see \"tidegate gateways show {name}\")"
             )));
         }
-        if let Some(new_name) = &request.new_name {
-            // To rename the only machine is to rename the whole gateway.
-            let is_only_machine = |hardware: &String| !has_clones && registration.machine(hardware).is_some();
-            let hardware = request.machine.clone().filter(|hardware| !is_only_machine(hardware));
-            let new_name = GatewayName::from(gateway_name(new_name).map_err(RequestError::invalid)?);
-            return self.rename(name, &registration, hardware, &new_name, by).await;
+        if let Some(new_id) = &request.new_id {
+            let new_id = GatewayName::from(gateway_name(new_id).map_err(RequestError::invalid)?);
+            let Some(hardware) = request.machine.clone().filter(|_| has_clones) else {
+                return Err(RequestError::Conflict(format!(
+                    "{name} has no clone, and a gateway keeps its ID; change its name with \"tidegate gateways rename\""
+                )));
+            };
+            return self.split_off(name, &registration, hardware, &new_id, by).await;
         }
         let cut = if self.keys.may_have_untagged_events(name) { Some(self.keys.cut().await?) } else { None };
         self.keys.change(by, Change::Approved { key: registration.key, machine: request.machine.clone(), cut }).await?;
         Ok(Vec::new())
     }
 
-    /// Gives `new_name` to the machine `hardware`, or to the whole gateway if that is `None`. Returns warnings.
-    async fn rename(
+    /// Makes the machine `hardware` a gateway of its own. Returns warnings.
+    async fn split_off(
         &self,
         name: &GatewayName,
         registration: &Registration,
-        hardware: Option<String>,
-        new_name: &GatewayName,
+        hardware: String,
+        new_id: &GatewayName,
         by: &str,
     ) -> Result<Vec<String>, RequestError> {
-        let mut warnings = Vec::new();
-        if hardware.is_some() {
-            warnings.push(format!(
-                "that machine has had the key of {name}, and can go on using a copy; unless you trust it, run \
-                 \"tidegate gateways replace {name}\" once it has its new name"
-            ));
-        }
-        let is_whole_gateway = hardware.is_none();
-        let mut stack = self.stack_to_inherit(name, new_name)?;
+        let mut warnings = vec![format!(
+            "that machine has had the key of {name}, and can go on using a copy; unless you trust it, run \
+             \"tidegate gateways replace {name}\" once it has its new ID"
+        )];
+        let mut stack = self.stack_to_inherit(name, new_id)?;
         if let Some(stack) = stack.as_mut().filter(|stack| stack.get(&Layer::Gateway).is_some()) {
-            // A gateway's own layer is signed for its name.
-            let layer = if is_whole_gateway {
-                Some(self.layer_for_new_name(name, new_name)?)
-            } else {
-                warnings
-                    .push(format!("the layer of {name} stays with that name; push one for {new_name} if it needs it"));
-                None
-            };
-            *stack = stack.clone().with(Some(&Layer::Gateway), layer);
+            // A gateway's own layer is signed for its ID.
+            warnings.push(format!("the layer of {name} stays with that ID; push one for {new_id} if it needs it"));
+            *stack = stack.clone().with(Some(&Layer::Gateway), None);
         }
-        if let Some(token) = self.move_token(name, registration, hardware, new_name)? {
-            self.keys.change(by, Change::Renamed(token)).await?;
+        if let Some(token) = self.move_token(name, registration, Some(hardware), new_id)? {
+            self.keys.change(by, Change::Moved(token)).await?;
         }
-        if is_whole_gateway {
-            warnings.extend(self.hand_over(name, new_name, stack, by).await?);
-        } else if let Some(target) = stack {
+        if let Some(target) = stack {
             // The clone runs these documents already. Without an assignment, they would count as unknown ones.
-            let assigned = EventKind::Assigned { gateways: vec![new_name.clone()], target };
+            let assigned = EventKind::Assigned { gateways: vec![new_id.clone()], target };
             if let Err(rejection) = self.log.append_as_operator(by, assigned).await? {
-                warnings.push(format!("{new_name} does not get the documents of {name}: {rejection}"));
+                warnings.push(format!("{new_id} does not get the documents of {name}: {rejection}"));
             }
         }
         warnings.extend(self.permissions.wait_for_cleanup().await);
@@ -225,57 +209,6 @@ impl GatewayChanges {
         })
     }
 
-    /// Returns the newest document that is signed for `to`.
-    fn layer_for_new_name(&self, from: &GatewayName, to: &GatewayName) -> Result<TargetDigest, RequestError> {
-        self.replica.with(|state| {
-            let mut documents = state.documents.newest_first();
-            let Some(layer) = documents.find(|known| known.scope.gateways.iter().any(|name| name == to.as_str())) else {
-                return Err(RequestError::Conflict(format!(
-                    "{from} has a layer of its own, and no document is signed for {to}; use \"tidegate gateways rename\""
-                )));
-            };
-            Ok(target(layer.sha256))
-        })
-    }
-
-    /// Gives the name `to` the documents `stack`, the models of `from`, and the labels and configurations of its
-    /// devices. What operators have prepared for `to` stays. Returns warnings.
-    async fn hand_over(
-        &self,
-        from: &GatewayName,
-        to: &GatewayName,
-        stack: Option<Stack>,
-        by: &str,
-    ) -> Result<Vec<String>, RequestError> {
-        let copy = ConfigsChange::Copy { from: from.to_string(), to: to.to_string() };
-        let mut warnings = Vec::from_iter(self.device_configs.follow_gateway(from, copy, by).await);
-        let (events, labels) = self.replica.with(|state| {
-            let mut events = Vec::new();
-            if let Some(target) = stack
-                && let Some(assigned) = state.rollouts.assignment(from)
-            {
-                events.push(EventKind::Assigned { gateways: vec![to.clone()], target });
-                for model in assigned.models {
-                    events.push(EventKind::ModelAssigned { gateways: vec![to.clone()], model, reason: String::new() });
-                }
-            }
-            let labels = &state.descriptions.labels;
-            (events, labels.get(from.as_str()).filter(|_| !labels.contains_key(to.as_str())).cloned())
-        });
-        for event in events {
-            if let Err(rejection) = self.log.append_as_operator(by, event).await? {
-                warnings.push(format!("{to} does not get all that was assigned to {from}: {rejection}"));
-            }
-        }
-        if let Some(labels) = labels {
-            let change = DescriptionsChange { labels: [(to.to_string(), labels)].into(), ..Default::default() };
-            if let Err(error) = self.descriptions.change(&change, by).await {
-                warnings.push(format!("the labels of its devices stay with {from}: {error}"));
-            }
-        }
-        Ok(warnings)
-    }
-
     pub async fn revoke(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
         self.keys.catch_up().await?;
         self.exclude(gateway, ExclusionKind::Revoke, by).await
@@ -293,7 +226,7 @@ impl GatewayChanges {
         Ok(change)
     }
 
-    /// Takes the name `gateway` from its key, and reserves it for a successor.
+    /// Takes the ID `gateway` from its key, and reserves it for a successor.
     ///
     /// The successor is the gateway `request.with`, or else the machine that joins with the returned token.
     pub async fn replace(
@@ -346,16 +279,14 @@ impl GatewayChanges {
         kind: ExclusionKind,
         by: &str,
     ) -> Result<GatewayChange, RequestError> {
-        let mut warnings = self.unknown_name_warning(gateway);
         let exclusion = Exclusion { gateway: gateway.clone(), kind, cut: self.keys.cut().await? };
         self.keys.change(by, Change::Excluded(Box::new(exclusion))).await?;
-        warnings.extend(self.permissions.wait_for_cleanup().await);
-        Ok(gateway_change(gateway, warnings))
+        Ok(gateway_change(gateway, self.permissions.wait_for_cleanup().await))
     }
 
-    /// Returns the token with which a machine of `from` takes the name `to`, or `None` if it has one already.
+    /// Returns the token with which a machine of `from` takes the ID `to`, or `None` if it has one already.
     ///
-    /// `hardware` selects one of several machines. `None` renames the whole gateway.
+    /// `hardware` selects one of several machines. `None` moves the whole gateway.
     fn move_token(
         &self,
         from: &GatewayName,
@@ -364,27 +295,16 @@ impl GatewayChanges {
         to: &GatewayName,
     ) -> Result<Option<TokenSpec>, RequestError> {
         let is_moving = self.replica.with(|state| {
-            let mut renames = state.members.renames(registration, self.replica.now_ms());
-            renames.any(|(name, mover)| name == to && mover.hardware == hardware)
+            let mut moves = state.members.moves(registration, self.replica.now_ms());
+            moves.any(|(name, mover)| name == to && mover.hardware == hardware)
         });
         let secrets = self.secrets.as_ref().ok_or_else(|| RequestError::conflict(JoinError::Off))?;
         if is_moving {
             return Ok(None);
         }
         let mover = Mover { gateway: from.clone(), key: registration.key.clone(), hardware, nonce: random::hex16() };
-        let secret = secrets.seal.rename_secret(&mover.nonce);
+        let secret = secrets.seal.move_secret(&mover.nonce);
         Ok(Some(TokenSpec { mover: Some(mover), ..name_token(&secret, to) }))
-    }
-
-    fn unknown_name_warning(&self, gateway: &GatewayName) -> Vec<String> {
-        let is_known = self.replica.with(|state| {
-            state.members.get(gateway).is_some()
-                || state.fleet.get(gateway).is_some()
-                || state.rollouts.assignment(gateway).is_some()
-        });
-        let text =
-            format!("the cloud did not know the name {gateway}, and has applied the change to it; check the spelling");
-        if is_known { Vec::new() } else { vec![text] }
     }
 
     fn registered(&self, name: &GatewayName) -> Result<(Standing, Registration), RequestError> {

@@ -8,7 +8,7 @@ use super::JoinError;
 use tidegate_common::observe::metrics::family;
 use tidegate_fleet::join::JoinReply;
 
-const RESULTS: [&str; 6] = ["granted", "pending", "renamed", "refused", "limited", "failed"];
+const RESULTS: [&str; 6] = ["granted", "pending", "moved", "refused", "limited", "failed"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ResultLabel {
@@ -28,7 +28,7 @@ impl JoinMetrics {
         let result = match answer {
             Ok(JoinReply::Granted(_)) => "granted",
             Ok(JoinReply::Pending { .. }) => "pending",
-            Ok(JoinReply::Renamed { .. }) => "renamed",
+            Ok(JoinReply::Moved { .. }) => "moved",
             Ok(JoinReply::Refused { .. }) | Err(JoinError::Off | JoinError::Invalid(_)) => "refused",
             Err(JoinError::TooMany(_)) => "limited",
             Err(JoinError::Unavailable(_)) => "failed",

@@ -147,7 +147,7 @@ impl Joining {
         answer
     }
 
-    /// Like [`Self::join`], for the gateway in this process. It needs no operator, so any token is valid for its name.
+    /// Like [`Self::join`], for the gateway in this process. It needs no operator, so any token is valid for its ID.
     pub async fn join_in_process(&self, body: &[u8]) -> Result<JoinReply, JoinError> {
         let started = Instant::now();
         while self.replica.is_starting() && started.elapsed() < START_WAIT_MAX {

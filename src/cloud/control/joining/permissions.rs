@@ -191,7 +191,7 @@ impl Permissions {
         Ok(last)
     }
 
-    /// Makes sure that `role` has the permissions of gateway `gateway`, unless the role has lost that name.
+    /// Makes sure that `role` has the permissions of gateway `gateway`, unless the role has lost that ID.
     pub(super) async fn grant(&self, gateway: &GatewayName, role: &str, is_new: bool) -> Result<(), GrantFailure> {
         if !self.is_granting {
             return Ok(());
@@ -369,7 +369,7 @@ impl Permissions {
         self.replica.with(|state| state.members.shard(gateway))
     }
 
-    /// Returns whether the name is known, and `role` does not have it. An unknown name may still bring a receipt.
+    /// Returns whether the ID is known, and `role` does not have it. An unknown ID may still bring a receipt.
     fn is_stale(&self, name: &GatewayName, role: &str) -> bool {
         self.replica
             .with(|state| state.members.get(name).is_some_and(|gateway| gateway.role(name).as_deref() != Some(role)))
@@ -398,7 +398,7 @@ impl ClusterAdmin {
 
 /// Withdraws the permissions of `role`.
 ///
-/// The role of a gateway that has not joined is its name, which it chooses itself. That may be the name of a role with
+/// The role of a gateway that has not joined is its ID, which it chooses itself. That may be the name of a role with
 /// other duties, so such a role is withdrawn only if its permissions are those of a gateway.
 fn withdraw(config: &CloudConfig, (shard, gateway): access::Gateway<'_>, role: &str) -> Result<(), ProvisionError> {
     if role != gateway {

@@ -1,7 +1,7 @@
 //! Tracks the machines that have not reported since the server was restored.
 //!
-//! Only a gateway's own report says how many events it has sent since the backup. If its machine is dead or was
-//! replaced meanwhile, nobody knows, and the audit says so until an operator accepts that.
+//! Only a gateway's own report says how many events it has sent since the backup. If its machine is dead, or was
+//! replaced or moved meanwhile, nobody knows, and the audit says so until an operator accepts that.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Makes the values that every cloud process can verify with `join.secret_file` alone. `[pure]`
 //!
 //! To *seal* a value is to append its HMAC, which does not hide it. Challenges and receipts are sealed. Secrets for
-//! renames and for generations of tag secrets are derived with the same key.
+//! moves and for generations of tag secrets are derived with the same key.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -20,7 +20,7 @@ const CHALLENGE_MS: u64 = 300_000;
 /// The purposes of the HMAC, with the versions of their formats. No value of one kind passes as another.
 const CHALLENGE: &str = "challenge1";
 const RECEIPT: &str = "receipt1";
-const RENAME: &str = "rename1";
+const MOVE: &str = "move1";
 const GENERATION: &str = "generation1";
 const OPERATOR: &str = "operator1";
 
@@ -40,6 +40,9 @@ pub struct Receipt {
     pub joined_ms: u64,
     /// The join token with which the gateway came.
     pub token: Option<Sha256Digest>,
+    /// Whether the machine had another ID before.
+    #[serde(default)]
+    pub has_moved: bool,
 }
 
 impl Seal {
@@ -66,9 +69,9 @@ impl Seal {
         serde_json::from_slice(&self.open(RECEIPT, text)?).ok().filter(|receipt: &Receipt| receipt.key == *key)
     }
 
-    /// Returns the secret of the token with which a machine takes another name.
-    pub fn rename_secret(&self, nonce: &str) -> SharedSecret {
-        self.secret(RENAME, nonce)
+    /// Returns the secret of the token with which a machine takes another ID.
+    pub fn move_secret(&self, nonce: &str) -> SharedSecret {
+        self.secret(MOVE, nonce)
     }
 
     /// Returns the generation of tag secrets for this join secret and the key that signs broker tokens.
@@ -131,6 +134,7 @@ mod tests {
             hardware: "a".into(),
             joined_ms: 5,
             token: None,
+            has_moved: false,
         };
         let seal = Seal::new(b"ours");
         let text = seal.seal_receipt(&receipt);
@@ -153,7 +157,7 @@ mod tests {
         let values = [
             seal.seal_receipt(&receipt),
             seal.challenge(5),
-            seal.rename_secret("nonce").reveal(),
+            seal.move_secret("nonce").reveal(),
             generation.join_secret.into(),
             generation.seed.reveal(),
             operator.credential_id().to_string(),

@@ -105,7 +105,7 @@ impl JoinTokens {
     }
 }
 
-/// Returns a token for one use under the name `gateway`, which never expires.
+/// Returns a token for one use under the ID `gateway`, which never expires.
 pub(super) fn name_token(secret: &SharedSecret, gateway: &GatewayName) -> TokenSpec {
     TokenSpec {
         digest: secret.digest(),

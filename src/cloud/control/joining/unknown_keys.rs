@@ -1,6 +1,6 @@
 //! Lists the keys that this cloud has refused, so that an operator can let a gateway in without a visit. `[pure]`
 //!
-//! A gateway has such a key after a stolen server has renamed it, after a restore, or after its token or its key was
+//! A gateway has such a key after a stolen server has moved it, after a restore, or after its token or its key was
 //! revoked. But anybody can send one. The list is therefore only in the memory of the process that was asked, and is
 //! apart from the gateways, their alerts and their limits.
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::catalog_topic::CatalogTopic;
-use crate::rollouts::operator_requests::{NAMED_MAX, check_names};
+use crate::rollouts::operator_requests::NAMED_MAX;
 use crate::state::ControlState;
 use crate::state::rollout::{Audience, BATCH_MAX, EventKind, GatewayName};
 use crate::topics::{ControlTopics, Replica, RequestError, RolloutLog, Topic, Trust};
@@ -150,8 +150,7 @@ impl ModelAssignments {
             return None;
         }
         Some(format!(
-            "{} of the gateways have never reported: {}; they get the model when they connect, so check their names \
-             (\"tidegate gateways list\" lists the known ones)",
+            "{} of the gateways have never reported: {}; they get the model when they connect",
             unknown.len(),
             first_names(&unknown)
         ))
@@ -163,7 +162,6 @@ impl ModelAssignments {
             let text = format!("the request names {} gateways, the limit is {NAMED_MAX}", request.gateways.len());
             return Err(RequestError::Invalid(text));
         }
-        check_names(&request.gateways)?;
         let audience = Audience { all: request.all, groups: request.groups.clone() };
         let selected: BTreeSet<GatewayName> = self.replica.with(|state| {
             let members = state.audience(&audience);

@@ -9,7 +9,7 @@ use crate::state::reports::sanitize;
 use crate::state::rollout::{
     Audience, BATCH_MAX, EventKind, EventRejection, GatewayName, MEMBERS_MAX, Progress, RolloutId, Stage,
 };
-use crate::state::{ControlState, is_gateway, target};
+use crate::state::{ControlState, target};
 use crate::topics::{ControlTopics, Replica, RequestError, RolloutLog, Topic};
 use tidegate_api::rollouts::{RolloutActionRequest, RolloutRequest};
 use tidegate_config::layers::Layer;
@@ -236,18 +236,10 @@ fn check_rollout(request: &RolloutRequest) -> Result<(), RequestError> {
             request.gateways.len()
         ));
     }
-    check_names(&request.gateways)?;
     if request.gateways.is_empty() && request.groups.is_empty() && !request.all {
         return refused("the request selects no gateway; specify gateways, groups, or all".to_owned());
     }
     Ok(())
-}
-
-/// Fails unless all `names` are valid names of gateways.
-pub(crate) fn check_names(names: &[String]) -> Result<(), RequestError> {
-    let Some(name) = names.iter().find(|name| !is_gateway(name)) else { return Ok(()) };
-    let shown: String = name.chars().take(64).collect();
-    Err(RequestError::Invalid(format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _")))
 }
 
 fn select_gateways(state: &ControlState, request: &RolloutRequest) -> Result<ResolvedGateways, RequestError> {
@@ -269,7 +261,7 @@ fn select_gateways(state: &ControlState, request: &RolloutRequest) -> Result<Res
     let never_reported = named.iter().filter(|gateway| state.fleet.get(gateway).is_none()).count();
     if never_reported > 0 {
         warnings.push(format!(
-            "{never_reported} of the named gateways have never reported; check their names, or whether they are \
+            "{never_reported} of the named gateways have never reported; check whether they are \
              installed"
         ));
     }

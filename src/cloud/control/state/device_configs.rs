@@ -41,11 +41,6 @@ pub enum ConfigsChange {
     Unset {
         devices: Devices,
     },
-    /// A gateway is renamed. The devices that have a configuration under the new name keep that.
-    Copy {
-        from: String,
-        to: String,
-    },
     /// A gateway is removed.
     Forget {
         gateway: String,
@@ -222,12 +217,6 @@ impl DeviceConfigs {
                     new.retain(|device, _| !names.contains(&**device));
                     effect.replace(gateway, &old, Assigned::new(new))?;
                 }
-            }
-            ConfigsChange::Copy { from, to } => {
-                let old = self.of(to);
-                let mut new = self.of(from).devices.clone();
-                new.extend(old.devices.clone());
-                effect.replace(to, &old, Assigned::new(new))?;
             }
             ConfigsChange::Forget { gateway } => effect.replace(gateway, &self.of(gateway), Assigned::default())?,
         }

@@ -259,7 +259,7 @@ impl ControlState {
     /// Returns whether the machine that had the name before a restore has reported its progress since.
     pub fn has_returned(&self, gateway: &GatewayName) -> bool {
         let machine = self.members.unheard().get(gateway);
-        machine.is_some_and(|machine| self.members.key(gateway) == Some(&machine.key))
+        machine.and_then(|machine| machine.key.as_ref()).is_some_and(|key| self.members.key(gateway) == Some(key))
             && self.fleet.get(gateway).is_some_and(|reported| reported.health.is_some())
     }
 
@@ -409,7 +409,7 @@ impl ControlState {
             key: tidegate_fleet::artifact::SecretKey::from_seed(&[seed; 32]).unwrap().public().clone(),
             hardware: String::new(),
             tag_secret: tidegate_fleet::join::SharedSecret::new([0; 32]),
-            permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None },
+            permit: Permit::Receipt { profile: Default::default(), joined_ms: 1, token: None, has_moved: false },
             cut: None,
             is_assigned: false,
             shard: Shard::FIRST,

@@ -18,6 +18,7 @@ use crate::state::membership::Standing;
 use crate::state::parts::record_id;
 use crate::state::reports::ReportedState;
 use tidegate_api::descriptions::DescriptionsChange;
+use tidegate_api::gateways::Names;
 use tidegate_common::sys::random;
 use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
 
@@ -96,6 +97,10 @@ impl DescriptionsTopic {
         let is_current =
             |reported: &ReportedState| reported.is_online(now_ms, self.replica.present_ms) && !reported.has_backlog();
         Ok(self.replica.with(|state| state.alert_rules().targets(|name| state.fleet.get(name).is_some_and(is_current))))
+    }
+
+    pub fn gateway_names(&self) -> Names {
+        self.replica.with(|state| state.members.names())
     }
 
     /// Returns the gateways that have joined or reported, and are not online now. A restored server has no reports.

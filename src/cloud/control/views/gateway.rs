@@ -19,7 +19,7 @@ fn machine_views(state: &ControlState, gateway: Option<&Gateway>, now_ms: u64) -
     let view = |machine: &Machine| MachineView {
         hardware: machine.hardware.clone(),
         first_seen_at: time(machine.first_seen_ms),
-        new_name: state.members.rename_of(registration, &machine.hardware, now_ms).map(|(to, _)| to.to_string()),
+        new_id: state.members.move_of(registration, &machine.hardware, now_ms).map(|(to, _)| to.to_string()),
     };
     registration.machines.iter().map(view).collect()
 }
@@ -81,6 +81,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
     let duplicate_identity = reported.is_some_and(|reported| reported.has_duplicate_identity(now_ms));
     GatewayView {
         gateway: name.as_str().to_owned(),
+        name: state.members.name_of(name).to_owned(),
         present: reported.is_some_and(|reported| reported.is_online(now_ms, present_ms)),
         standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
         groups: state.members.groups(name).to_vec(),

@@ -10,7 +10,7 @@ use tidegate_fleet::report::{ModelOutcome, Outcome};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayFilter {
     pub group: Option<String>,
-    /// A lowercase substring of the gateway's name.
+    /// A lowercase substring of the gateway's name or ID.
     pub name: Option<String>,
     pub state: Option<GatewayStateFilter>,
 }
@@ -38,7 +38,8 @@ impl GatewayStateFilter {
 impl GatewayFilter {
     /// Returns whether `gateway` passes the filter. `now_ms` and `present_ms` determine whether it is online.
     pub fn matches(&self, state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> bool {
-        if self.name.as_ref().is_some_and(|part| !name.as_str().to_lowercase().contains(part)) {
+        let texts = [name.as_str(), state.members.name_of(name)];
+        if self.name.as_ref().is_some_and(|part| !texts.iter().any(|text| text.to_lowercase().contains(part))) {
             return false;
         }
         if self.group.as_ref().is_some_and(|group| !state.members.groups(name).contains(group)) {

@@ -13,6 +13,8 @@ use tidegate_fleet::health::Problem;
 /// What alerts need to know about a gateway that has joined, and so is expected to report.
 #[derive(Clone, Debug, Default)]
 pub struct GatewayCondition {
+    /// The name that people see, unless that is the ID.
+    pub name: Option<String>,
     pub is_online: bool,
     /// When it joined, in Unix milliseconds.
     pub joined_ms: i64,
@@ -35,11 +37,16 @@ pub struct GatewayCondition {
 }
 
 impl GatewayCondition {
-    /// Returns `None` unless the gateway has joined, and is neither locked out nor renamed.
+    pub fn name_or<'c>(&'c self, id: &'c str) -> &'c str {
+        self.name.as_deref().unwrap_or(id)
+    }
+
+    /// Returns `None` unless the gateway has joined, and is neither locked out nor retired.
     pub(super) fn of(state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> Option<Self> {
         let gateway = state.members.get(name).filter(|gateway| gateway.standing == Standing::Joined)?;
         let joined_ms = timestamp(gateway.registration.as_ref()?.joined_ms).unix_ms();
         let unreported = Self {
+            name: gateway.name.clone(),
             joined_ms,
             offline_since_ms: Some(joined_ms),
             is_unheard: state.members.unheard().contains_key(name) && !state.has_returned(name),

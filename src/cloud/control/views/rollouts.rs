@@ -29,6 +29,11 @@ pub fn rollout_view(
         problems.extend(state.ahead().problem(waiting.iter().copied(), now_ms));
         problems.extend(state.trust_check().rejected_in_rollout(id, timestamp(now_ms)));
     }
+    let mut progress = state.rollouts.progress(id)?;
+    for (gateway, _) in &mut progress.failures {
+        let failed = GatewayName::from(gateway.as_str());
+        state.members.name_of(&failed).clone_into(gateway);
+    }
     Some(RolloutView {
         id: id.to_string(),
         document: named_document(state, created.target),
@@ -38,7 +43,7 @@ pub fn rollout_view(
         rollback: created.rollback,
         plan: created.plan.clone(),
         number: created.index,
-        progress: state.rollouts.progress(id)?,
+        progress,
         waiting: waiting
             .iter()
             .map(|gateway| waiting_view(state, gateway, created.model, now_ms, present_ms))
@@ -87,6 +92,7 @@ fn waiting_view(
 ) -> WaitingView {
     let mut view = WaitingView {
         gateway: gateway.to_string(),
+        name: state.members.name_of(gateway).to_owned(),
         present: false,
         refused: current_rejection(state, gateway).map(|rejected| rejected.reason.clone()),
         model: None,

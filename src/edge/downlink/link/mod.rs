@@ -262,7 +262,7 @@ impl Link {
     }
 
     /// Reports the broker's denials to `links`, which renews the credentials. In a large fleet, a gateway that was
-    /// revoked or renamed loses only its inbox.
+    /// revoked or moved loses only its inbox.
     pub fn report_denials_to(&self, links: Links) {
         let _ = self.status.1.set(links);
     }

@@ -1,16 +1,17 @@
 //! What a gateway knows about its membership, and how a token, a trust bundle or a reply changes it. `[pure]`
 //!
 //! A join token starts an *application*, which ends when the cloud *grants* the first credentials. Later requests
-//! renew them. An operator may rename the gateway. It then asks with a new identity, the *successor*. Once that is
-//! granted, the old identity becomes a *predecessor*. If the cloud does not know the current key, as after a restore,
-//! the predecessors ask in turn, newest first.
+//! renew them. An operator may *move* the machine to another ID, as a replacement or because it is a clone.
+//! It then asks with a new identity, the *successor*. Once that is granted, the old identity becomes a *predecessor*.
+//! If the cloud does not know the current key, as after a restore, the predecessors ask in turn, newest first.
 //!
 //! A *tag secret* proves which gateway has sent a batch. A gateway that delivers without having joined is *on its own*,
 //! and its batches are untagged.
 
+mod forgotten;
 mod saved;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -55,14 +56,16 @@ pub struct State {
     pub standing: Standing,
     /// Present until the first credentials arrive.
     application: Option<Application>,
-    /// The identity that replaces this one after a rename, with its one-use secret, until the cloud has granted it.
+    /// The identity that replaces this one after a move, with its one-use secret, until the cloud has granted it.
     successor: Option<(Identity, SharedSecret)>,
-    /// The identities from before renames, oldest first.
+    /// The identities from before moves, oldest first.
     predecessors: Vec<Predecessor>,
     /// The index of the predecessor that asks in this contact, because the cloud does not know the later keys.
     asking_predecessor: Option<usize>,
-    /// The tag secrets of earlier names whose events may still wait.
+    /// The tag secrets of earlier IDs whose events may still wait.
     former: BTreeMap<String, SharedSecret>,
+    /// See [`Joined::forgotten_ids`].
+    forgotten_ids: BTreeSet<String>,
     /// The generation of the tag secrets that the running lanes use, or empty.
     pub lanes_generation: String,
     /// The digests of the latest tokens, oldest first.
@@ -79,14 +82,14 @@ pub struct Identity {
     grant: Option<Grant>,
 }
 
-/// An identity that a rename has replaced.
+/// An identity that a move has replaced.
 ///
-/// A stolen server can rename a gateway, and grant the new key too. That key has therefore only proved to work once a
+/// A stolen server can move a gateway, and grant the new key too. That key has therefore only proved to work once a
 /// server with another CA has granted it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Predecessor {
     identity: Identity,
-    /// The CA at the time of the rename.
+    /// The CA at the time of the move.
     ca: Option<Fingerprint>,
 }
 
@@ -95,10 +98,10 @@ struct Predecessor {
 enum Asker {
     /// The gateway's current identity, which applies or renews.
     Current,
-    /// The identity to which the cloud has renamed the current one.
+    /// The identity to which the cloud has moved the current one.
     Successor,
     Predecessor(usize),
-    /// The identity to which the cloud has renamed a predecessor that asked.
+    /// The identity to which the cloud has moved a predecessor that asked.
     SuccessorOfPredecessor(usize),
 }
 
@@ -135,7 +138,7 @@ struct Application {
     host: String,
     /// Whether a request was sent and not refused, so that the cloud may have registered the key.
     has_asked: bool,
-    /// The name under which the gateway has delivered without ever joining.
+    /// The ID under which the gateway has delivered without ever joining.
     delivered_as: Option<String>,
 }
 
@@ -143,7 +146,7 @@ struct Application {
 #[serde(rename_all = "kebab-case")]
 pub enum NameChoice {
     Fixed(String),
-    /// This name, or a generated one if it is taken.
+    /// This ID, or a generated one if it is taken.
     Preferred(String),
     /// The host name and the start of the key ID.
     Generated,
@@ -195,7 +198,7 @@ impl State {
         let Applicant { name, names, hardware, delivered_as, new_key } = applicant;
         let reusable_key = before.as_ref().and_then(|before| before.reusable_key(hardware));
         let (key, has_asked) = reusable_key.unwrap_or((new_key, false));
-        // The outbox knows the name only for the first token. A gateway that has joined once was not on its own.
+        // The outbox knows the ID only for the first token. A gateway that has joined once was not on its own.
         let delivered_as = match &before {
             Some(before) => before.application.as_ref().and_then(|application| application.delivered_as.clone()),
             None => delivered_as,
@@ -208,7 +211,8 @@ impl State {
             has_asked,
             delivered_as,
         };
-        // The earlier key may be revoked, so its tag secret is dropped. The outbox gives its events the new name.
+        let forgotten_ids = before.as_ref().map(|before| before.ids_forgotten_by(token.root)).unwrap_or_default();
+        // The earlier key may be revoked, so its tag secret is dropped. The outbox gives its events the new ID.
         let (mut tokens, fleet) = before.map(|before| (before.tokens, before.fleet)).unwrap_or_default();
         tokens.retain(|digest| *digest != token.secret.digest());
         tokens.push(token.secret.digest());
@@ -222,6 +226,7 @@ impl State {
             predecessors: Vec::new(),
             asking_predecessor: None,
             former: BTreeMap::new(),
+            forgotten_ids,
             lanes_generation: String::new(),
             tokens,
             fleet,
@@ -250,7 +255,7 @@ impl State {
         hardware.clone_into(&mut application.hardware);
     }
 
-    /// Returns whether the gateway has delivered on its own, still has that name, and has never joined.
+    /// Returns whether the gateway has delivered on its own, still has that ID, and has never joined.
     pub fn was_on_its_own(&self) -> bool {
         let Some(application) = &self.application else { return false };
         application.delivered_as.as_ref() == Some(&self.identity.gateway)
@@ -400,7 +405,7 @@ impl State {
     /// Handles the reply to [`Self::request`]. Returns `None` if another request must follow at once.
     pub fn handle(&mut self, reply: JoinReply, new_key: String) -> Option<Outcome> {
         match reply {
-            JoinReply::Granted(Credentials { gateway, .. }) | JoinReply::Renamed { gateway, .. }
+            JoinReply::Granted(Credentials { gateway, .. }) | JoinReply::Moved { gateway, .. }
                 if gateway_name(&gateway).is_err() =>
             {
                 Some(Outcome::Refused("the cloud sent an invalid name; check the server".to_owned()))
@@ -412,7 +417,7 @@ impl State {
                 }
                 Some(Outcome::Pending(Duration::from_secs(retry_in_s)))
             }
-            JoinReply::Renamed { gateway, secret, retires_key } => {
+            JoinReply::Moved { gateway, secret, retires_key } => {
                 let key = if retires_key { successor_key(&self.asking_identity().key, &secret) } else { new_key };
                 self.successor = Some((Identity { gateway, key, grant: None }, secret));
                 None
@@ -435,7 +440,8 @@ impl State {
         } = credentials;
         let asker = self.asker();
         let key = self.asking_identity().key.clone();
-        // Both read the state from before the grant, which is only replaced below.
+        // These read the state from before the grant, which is only replaced below.
+        self.update_forgotten_ids(asker, &gateway);
         self.update_former_secrets(asker, &gateway, &tag_generation);
         self.update_predecessors(asker);
         let grant = Some(Grant {
@@ -455,10 +461,10 @@ impl State {
         Outcome::Granted(Duration::from_secs(renew_in_s))
     }
 
-    /// Keeps the tag secrets of earlier names that still work, now that the cloud grants the name `gateway`.
+    /// Keeps the tag secrets of earlier IDs that still work, now that the cloud grants the ID `gateway`.
     fn update_former_secrets(&mut self, asker: Asker, gateway: &str, tag_generation: &str) {
-        // The cloud may not know the tags of a key that it has refused, or of a name that came without a rename. The
-        // outbox gives such events the new name.
+        // The cloud may not know the tags of a key that it has refused, or of an ID that came without a move. The
+        // outbox gives such events the new ID.
         if self.is_refused() {
             self.former.clear();
         } else if matches!(asker, Asker::Successor | Asker::SuccessorOfPredecessor(_)) {
@@ -487,7 +493,7 @@ impl State {
     /// Handles a refusal, whose meaning depends on who has asked. Returns `None` if another request must follow.
     fn refused(&mut self, reason: JoinRefusal, detail: &str) -> Option<Outcome> {
         let asker = self.asker();
-        // A refusal ends a rename, so the old key asks from now on.
+        // A refusal ends a move, so the old key asks from now on.
         self.successor = None;
         match asker {
             Asker::Current => self.current_refused(reason, detail),
@@ -496,7 +502,7 @@ impl State {
         }
     }
 
-    /// Handles a refusal of the current identity. Returns `None` if another name or a predecessor asks next.
+    /// Handles a refusal of the current identity. Returns `None` if another ID or a predecessor asks next.
     fn current_refused(&mut self, reason: JoinRefusal, detail: &str) -> Option<Outcome> {
         if let Some(application) = &mut self.application {
             application.has_asked = false;
@@ -532,9 +538,10 @@ impl State {
         Outcome::Refused(detail.to_owned())
     }
 
-    /// Deletes the secrets of former names for which `has_events` is false.
+    /// Deletes the secrets of former IDs for which `has_events` is false.
     pub fn forget_former(&mut self, has_events: impl Fn(&str) -> bool) {
         self.former.retain(|gateway, _| has_events(gateway));
+        self.forgotten_ids.retain(|gateway| has_events(gateway));
     }
 
     /// Returns the generation of the saved tag secrets, or an empty string if there are none.
@@ -561,6 +568,7 @@ impl State {
             shard: self.identity.grant.as_ref().map_or(0, |grant| grant.shard),
             retry_min_ms: self.identity.grant.as_ref().map_or(0, |grant| grant.retry_min_ms),
             tag_secrets: self.tag_secrets().into_iter().map(|(gateway, secret)| (gateway, secret.reveal())).collect(),
+            forgotten_ids: self.forgotten_ids.clone(),
             tag_generation: self.tag_generation().to_owned(),
             has_token: self.identity.grant.as_ref().is_none_or(|grant| grant.has_token),
             ..self.fleet.as_ref().map(Fleet::settings).unwrap_or_default()
@@ -641,7 +649,7 @@ fn texts(keys: &[PublicKey]) -> Vec<String> {
     keys.iter().map(ToString::to_string).collect()
 }
 
-/// Derives the key after a rename, so that a restored disk finds the same one. Every release must derive it this way.
+/// Derives the key after a move, so that a restored disk finds the same one. Every release must derive it this way.
 fn successor_key(pem: &str, secret: &SharedSecret) -> String {
     SecretKey::pem_of_seed(&sha256(format!("tidegate successor {} {pem}", secret.reveal()).as_bytes())).to_string()
 }

@@ -69,7 +69,7 @@ const MIGRATED: &str = "the configured cluster has migrated";
 /// Warning shown after the lane has left its producer name to another running gateway.
 const DUPLICATE_IDENTITY: &str = "duplicate identity: another machine delivers under this gateway's name, so this one \
                                   continues under a new producer name and nothing is lost; `tidegate gateways list` \
-                                  on the server shows how to rename one of them";
+                                  on the server shows how to give one its own ID";
 
 /// Time for which [`DUPLICATE_IDENTITY`] is shown. After that, the cloud tells the machines apart by their reports.
 const DUPLICATE_IDENTITY_SHOWN: Duration = Duration::from_secs(300);

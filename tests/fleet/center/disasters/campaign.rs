@@ -50,7 +50,7 @@ fn server_that_is_destroyed_at_random_moments_loses_no_event_and_no_change() {
 fn change(plant: &mut BackedUpSite, changes: &mut Changes, round: usize, gateway: usize) {
     let site = &mut plant.site;
     let name = site.gateways[gateway].name.clone();
-    let (new_name, token) = match round % 3 {
+    let (new_id, token) = match round % 3 {
         0 => {
             site.ok(&site.push_line(&format!("[http]\nmax_batch = {}\n", 7 + round), &format!("--gateway {name}")));
             let view = site.wait_gateway(&name, |view| view["committed"]["sha256"] == view["assignment"]["sha256"]);
@@ -68,10 +68,10 @@ fn change(plant: &mut BackedUpSite, changes: &mut Changes, round: usize, gateway
             (format!("new-{round}"), site.server.join_token(&[]))
         }
     };
-    let builder = Gateway::builder().name(&new_name).hardware(&format!("board-{round}")).join(token.trim());
+    let builder = Gateway::builder().name(&new_id).hardware(&format!("board-{round}")).join(token.trim());
     site.gateways[gateway] = builder.sections(QUICK_RETURN).start();
     let key = site.gateways[gateway].status()["membership"]["key"].take();
-    site.wait_gateway(&new_name, |view| {
+    site.wait_gateway(&new_id, |view| {
         let runs_assigned = view["committed"]["sha256"] == view["assignment"]["sha256"];
         view["key"] == key && view["present"] == true && runs_assigned && view["rollout"].is_null()
     });

@@ -29,13 +29,13 @@ impl Refused {
 
     pub fn name_taken(gateway: &GatewayName) -> Self {
         let text = format!(
-            "the name {gateway} is taken; choose another one with --id, or get a token for it from \"tidegate gateways \
+            "the ID {gateway} is taken; choose another one with --id, or get a token for it from \"tidegate gateways \
              replace {gateway}\""
         );
         Self::new(JoinRefusal::NameTaken, text)
     }
 
-    fn other(detail: impl Into<String>) -> Self {
+    pub(super) fn other(detail: impl Into<String>) -> Self {
         Self::new(JoinRefusal::Other, detail)
     }
 }
@@ -57,19 +57,22 @@ impl Members {
             Change::Approved { key, machine, .. } => self.check_machine(key, machine.as_deref()).map(drop),
             Change::ClaimApproved { gateway, key, .. } => self.check_claim(gateway, key),
             Change::KeyApproved { join, .. } => self.check_approved_key(join),
-            Change::Renamed(spec) => match &spec.gateway {
+            Change::Moved(spec) => match &spec.gateway {
                 Some(name) if !self.is_free(name) => {
-                    Err(Refused::other(format!("the name {name} is taken; choose another one")))
+                    Err(Refused::other(format!("the ID {name} is taken; choose another one")))
                 }
                 _ => self.check_token(spec, at_ms),
             },
-            Change::Described { gateway: name, groups, labels } => {
-                self.check_capacity(name)?;
-                if self.get(name).is_some_and(|gateway| gateway.standing == Standing::Retired) {
-                    return Err(Refused::other(format!("{name} has taken another name; use that one")));
+            Change::Described { gateway: id, name, groups, labels } => {
+                self.check_capacity(id)?;
+                if let Some(name) = name {
+                    self.check_name(id, name)?;
+                }
+                if self.get(id).is_some_and(|gateway| gateway.standing == Standing::Retired) {
+                    return Err(Refused::other(format!("{id} has replaced another gateway; use that one")));
                 }
                 let empty = Profile::default();
-                let profile = self.get(name).map_or(&empty, |gateway| &gateway.profile);
+                let profile = self.get(id).map_or(&empty, |gateway| &gateway.profile);
                 profile.changed(groups.as_deref(), labels).check().map_err(|e| Refused::other(e.to_string()))
             }
             // A full table must not prevent a revocation.
@@ -86,13 +89,13 @@ impl Members {
         if self.is_revoked(key) {
             return Err(Refused::revoked());
         }
-        if self.names.contains_key(key) {
+        if self.ids_by_key.contains_key(key) {
             return Ok(());
         }
         let is_registered = self.get(name).is_some_and(|gateway| gateway.registration.is_some());
         let is_available = match permit {
             Permit::Token(digest) => match self.valid_token(digest, name, at_ms)?.gateway {
-                // A token for this very name may also take it while it is reserved or revoked.
+                // A token for this very ID may also take it while it is reserved or revoked.
                 Some(_) => !is_registered && !self.is_being_removed(name),
                 None => self.is_free(name),
             },
@@ -110,17 +113,17 @@ impl Members {
         self.check_capacity(name)
     }
 
-    /// Returns whether a receipt from `joined_ms` may take or claim the name. Fails if its key was excluded since.
+    /// Returns whether a receipt from `joined_ms` may take or claim the ID. Fails if its key was excluded since.
     fn is_open_to_receipt(&self, name: &GatewayName, key: &PublicKey, joined_ms: u64) -> Result<bool, Refused> {
         if let Some(gateway) = self.get(name) {
-            // The name has changed hands since the receipt was made.
+            // The ID has changed hands since the receipt was made.
             if joined_ms <= gateway.since_ms {
                 return match gateway.standing {
                     Standing::Joined | Standing::Retired => Ok(false),
                     _ => Err(Refused::revoked()),
                 };
             }
-            // Of two keys that claim the name, the one that joined later wins.
+            // Of two keys that claim the ID, the one that joined later wins.
             if gateway.claim.as_ref().is_some_and(|rival| rival.join.key != *key && rival.joined_ms >= joined_ms) {
                 return Ok(false);
             }
@@ -129,7 +132,7 @@ impl Members {
     }
 
     fn check_claim(&self, name: &GatewayName, key: &PublicKey) -> Result<(), Refused> {
-        if self.claim(name, key).is_none() || self.is_revoked(key) || self.names.contains_key(key) {
+        if self.claim(name, key).is_none() || self.is_revoked(key) || self.ids_by_key.contains_key(key) {
             return Err(Refused::other(format!("that key no longer claims {name}; see \"tidegate gateways list\"")));
         }
         Ok(())
@@ -151,7 +154,7 @@ impl Members {
     }
 
     fn check_approved_key(&self, Join { gateway, key, .. }: &Join) -> Result<(), Refused> {
-        if self.names.contains_key(key) {
+        if self.ids_by_key.contains_key(key) {
             return Err(Refused::other("that key has joined meanwhile; see \"tidegate gateways list\""));
         }
         if self.is_being_removed(gateway) {
@@ -160,9 +163,11 @@ impl Members {
         self.check_capacity(gateway)
     }
 
-    /// Returns whether a gateway may take the name without a token for it.
+    /// Returns whether a gateway may take the ID without a token for it.
     fn is_free(&self, name: &GatewayName) -> bool {
-        self.get(name).is_none_or(|gateway| gateway.standing == Standing::Free) && !self.is_being_removed(name)
+        self.get(name).is_none_or(|gateway| gateway.standing == Standing::Free)
+            && !self.is_being_removed(name)
+            && self.named(name.as_str()).is_none()
     }
 
     fn is_being_removed(&self, gateway: &GatewayName) -> bool {
@@ -172,7 +177,7 @@ impl Members {
 
     fn check_capacity(&self, gateway: &GatewayName) -> Result<(), Refused> {
         if self.is_full() && self.get(gateway).is_none() {
-            return Err(Refused::other(format!("the fleet has used {GATEWAYS_MAX} names; reuse a removed one")));
+            return Err(Refused::other(format!("the fleet has used {GATEWAYS_MAX} IDs; reuse a removed one")));
         }
         Ok(())
     }
@@ -182,35 +187,35 @@ impl Members {
             return Err(Refused::other(format!("there are {TOKENS_MAX} valid join tokens; revoke some")));
         }
         match &spec.mover {
-            Some(mover) => self.check_rename(mover, spec.gateway.as_ref(), at_ms),
+            Some(mover) => self.check_move(mover, spec.gateway.as_ref(), at_ms),
             None => Ok(()),
         }
     }
 
-    fn check_rename(&self, mover: &Mover, new_name: Option<&GatewayName>, at_ms: u64) -> Result<(), Refused> {
+    fn check_move(&self, mover: &Mover, new_id: Option<&GatewayName>, at_ms: u64) -> Result<(), Refused> {
         let registration = self.check_machine(&mover.key, mover.hardware.as_deref())?;
         let from = &mover.gateway;
-        let mut renames = self.renames(registration, at_ms);
-        let text = if new_name == Some(from) {
-            format!("{from} cannot take its own name; name another gateway")
+        let mut moves = self.moves(registration, at_ms);
+        let text = if new_id == Some(from) {
+            format!("{from} cannot replace itself; name another gateway")
         } else if mover.is_whole_gateway() && registration.machines.len() > 1 {
-            format!("{from} has several machines; give each its own name first (\"tidegate gateways show {from}\")")
+            format!("{from} has several machines; give each its own ID first (\"tidegate gateways show {from}\")")
         } else if let Some((to, _)) =
-            renames.find(|(_, other)| other.is_whole_gateway() || other.hardware == mover.hardware)
+            moves.find(|(_, other)| other.is_whole_gateway() || other.hardware == mover.hardware)
         {
-            format!("this machine was already given the name {to}; revoke that name's join token to undo it")
+            format!("this machine was already given the ID {to}; revoke that ID's join token to undo it")
         } else {
             return Ok(());
         };
         Err(Refused::other(text))
     }
 
-    /// Returns the registration of `key`. Fails if its name is retired, or if it does not list `hardware`.
+    /// Returns the registration of `key`. Fails if its ID is retired, or if it does not list `hardware`.
     fn check_machine(&self, key: &PublicKey, hardware: Option<&str>) -> Result<&Registration, Refused> {
         let known = self.of_key(key).filter(|(_, gateway, _)| gateway.standing != Standing::Retired);
         let Some((name, _, registration)) = known else {
             return Err(Refused::other(
-                "the gateway no longer has this name; \"tidegate gateways list\" shows its state",
+                "the gateway no longer has this ID; \"tidegate gateways list\" shows its state",
             ));
         };
         if hardware.is_some_and(|hardware| registration.machine(hardware).is_none()) {

@@ -1,4 +1,4 @@
-//! Defines the state of one name and of one join token, as the keys topic gives it. `[pure]`
+//! Defines the state of one ID and of one join token, as the keys topic gives it. `[pure]`
 
 use super::MACHINES_MAX;
 use super::record::{Join, Profile, TokenSpec};
@@ -10,20 +10,24 @@ use tidegate_pulsar::names::{self, Shard};
 use tidegate_store::senders::{Sender, SenderKey};
 use tidegate_topics::Cut;
 
-/// The state of one name.
+/// The state of one ID.
 #[derive(Clone, Debug, Default)]
 pub struct Gateway {
     pub standing: Standing,
+    /// The name that people see and type, unless that is the ID.
+    pub name: Option<String>,
     pub profile: Profile,
-    /// The join token with which the name's last machine came into the fleet. A rename passes it on.
+    /// Whether an operator has described the gateway. It is then listed even before it joins.
+    pub(super) is_described: bool,
+    /// The join token with which the ID's last machine came into the fleet. A move passes it on.
     pub token: Option<Sha256Digest>,
     /// Set while the gateway is pending, joined or retired.
     pub registration: Option<Registration>,
     pub claim: Option<Box<Claim>>,
-    /// When a key last got or lost the name, in Unix milliseconds. A key gets it only once it is approved. Only a
-    /// receipt with a later time can claim the name.
+    /// When a key last got or lost the ID, in Unix milliseconds. A key gets it only once it is approved. Only a
+    /// receipt with a later time can claim the ID.
     pub since_ms: u64,
-    /// The operator who last took the name from its key.
+    /// The operator who last took the ID from its key.
     pub excluded_by: String,
     pub(super) shard: Shard,
     /// The tag secrets that have ended. Each stays valid for the events before its cut.
@@ -32,7 +36,7 @@ pub struct Gateway {
     pub(super) untagged_until: Option<Cut>,
 }
 
-/// The key that has a name, and the machines that use it.
+/// The key that has an ID, and the machines that use it.
 #[derive(Clone, Debug)]
 pub struct Registration {
     pub key: PublicKey,
@@ -43,13 +47,15 @@ pub struct Registration {
     pub joined_ms: u64,
     /// The machines that have used the key. All but the first are clones.
     pub machines: Vec<Machine>,
-    /// The name under which the first machine had last joined before, with another key.
+    /// The ID under which the first machine had last joined before, with another key.
     pub former_name: Option<GatewayName>,
-    /// The tokens with which its machines take other names.
-    pub(super) renames: Vec<Sha256Digest>,
+    /// Whether the key came with a move.
+    pub has_moved: bool,
+    /// The tokens with which its machines take other IDs.
+    pub(super) moves: Vec<Sha256Digest>,
 }
 
-/// A request to join with a receipt, for a name that is not free.
+/// A request to join with a receipt, for an ID that is not free.
 ///
 /// A receipt is a gateway's sealed copy of its registration. This one comes from a replacement that a restored cloud
 /// has forgotten, or from a thief of `join.secret_file`. Only an operator can tell which.
@@ -86,18 +92,18 @@ impl Gateway {
         self.registration.as_ref().map(|registration| &registration.key)
     }
 
-    /// Returns whether any key of this name has received a tag secret. Its events need a tag from then on.
+    /// Returns whether any key of this ID has received a tag secret. Its events need a tag from then on.
     pub fn has_joined(&self) -> bool {
         !self.former_keys.is_empty() || matches!(self.standing, Standing::Joined | Standing::Retired)
     }
 
-    /// Returns whether the name is listed even if it has neither reports nor an assignment.
+    /// Returns whether the ID is listed even if it has neither reports nor an assignment.
     pub fn is_listed(&self) -> bool {
         if self.claim.is_some() {
             return true;
         }
         match self.standing {
-            Standing::Free => !self.profile.is_empty(),
+            Standing::Free => self.is_described,
             Standing::Retired => false,
             _ => true,
         }
@@ -107,12 +113,12 @@ impl Gateway {
         self.standing == Standing::Pending || self.claim.is_some()
     }
 
-    /// Returns whether the name is taken, so that a receipt for it only becomes a [`Claim`].
+    /// Returns whether the ID is taken, so that a receipt for it only becomes a [`Claim`].
     pub(super) fn is_held(&self) -> bool {
         !matches!(self.standing, Standing::Free | Standing::Pending)
     }
 
-    /// Adds the groups and labels of a join token, unless the result is invalid. The name's own labels win.
+    /// Adds the groups and labels of a join token, unless the result is invalid. The ID's own labels win.
     pub(super) fn add_token_profile(&mut self, of_token: &Profile) {
         let groups = [&self.profile.groups[..], &of_token.groups].concat();
         let merged = of_token.changed(Some(&groups), &self.profile.labels);
@@ -125,15 +131,15 @@ impl Gateway {
         self.registration.as_ref().map_or(0, |registration| registration.machines.len().saturating_sub(1))
     }
 
-    /// Returns the one role that should have permissions under this name.
+    /// Returns the one role that should have permissions under this ID.
     pub fn role(&self, gateway: &GatewayName) -> Option<String> {
         let registration = self.registration.as_ref().filter(|_| self.standing == Standing::Joined)?;
         Some(names::gateway_role(gateway.as_str(), registration.key.id()))
     }
 
-    /// Returns who may send events under this name, or `None` if it is treated like an unknown name.
+    /// Returns who may send events under this ID, or `None` if it is treated like an unknown ID.
     pub fn sender(&self, is_join_required: bool) -> Option<Sender> {
-        // Unless joining is required, an unknown name may deliver. A revoked name must not, even if it never joined.
+        // Unless joining is required, an unknown ID may deliver. A revoked ID must not, even if it never joined.
         let needs_blocking = self.standing == Standing::Revoked && !is_join_required;
         if !self.has_joined() && !needs_blocking {
             return None;

@@ -93,7 +93,7 @@ impl Members {
         if generation != self.tag_generation() {
             return;
         }
-        let Some(name) = self.names.get(key).cloned() else { return };
+        let Some(name) = self.ids_by_key.get(key).cloned() else { return };
         let gateway = self.edit(&name);
         let Some(registration) =
             gateway.registration.as_mut().filter(|registration| registration.can_end_replaced_secrets())

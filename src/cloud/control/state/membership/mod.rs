@@ -1,22 +1,22 @@
-//! Tracks which key has which name, as a fold over the topic `rollouts/keys`. `[pure]`
+//! Tracks which key has which ID, as a fold over the topic `rollouts/keys`. `[pure]`
 //!
 //! ```text
-//!  Free ─── token ─┬─► Pending ─ approve ─► Joined ─ its machine takes another name ─► Retired
+//!  Free ─── token ─┬─► Pending ─ approve ─► Joined ─ its machine takes another ID ─► Retired
 //!  (or unknown)    └──────────────────────►  ▲
-//!                                            │ the token for that name
+//!                                            │ the token for that ID
 //!  any ─┬─ replace ─► Reserved ──────────────┘
 //!       ├─ revoke ──► Revoked
 //!       └─ remove ──► Free
 //! ```
 //! Only the cloud writes the topic, and its order decides. A writer calls [`Members::check`] first, and the fold
-//! checks each record again. Two requests can therefore neither register a name twice nor overuse a token, and a
+//! checks each record again. Two requests can therefore neither register an ID twice nor overuse a token, and a
 //! refused record changes nothing.
 //!
 //! - A *cut* is the end of all lanes at one moment. A secret that ends at a cut stays valid for the events before it.
 //! - A *receipt* is a gateway's sealed copy of its registration. It lets the gateway join again after the cloud was
 //!   restored from an older backup.
-//! - A *claim* is a receipt for a name that is not free. It waits for an operator's approval.
-//! - A *mover* is a machine that an operator has renamed. The move starts with a token for the new name, and finishes
+//! - A *claim* is a receipt for an ID that is not free. It waits for an operator's approval.
+//! - A *mover* is a machine that an operator has moved. The move starts with a token for the new ID, and finishes
 //!   when the machine joins with it. The mover is either one of several machines that share a key, or a whole gateway.
 //!
 //! Architecture invariant: the fold never forgets a tag secret, and only an operator's approval of that very key ends
@@ -25,6 +25,7 @@
 mod check;
 mod gateway;
 mod generations;
+mod names;
 pub mod record;
 
 #[cfg(test)]
@@ -39,34 +40,34 @@ use self::record::{
 };
 use crate::state::rollout::{self, GatewayName};
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
-use tidegate_pulsar::names::{self, Shard};
+use tidegate_pulsar::names::{Shard, gateway_role};
 use tidegate_store::senders::SenderKey;
 use tidegate_topics::Cut;
 
 pub use check::Refused;
 pub use gateway::{Claim, Gateway, Machine, Registration, Standing, Token, TokenState};
 
-/// Maximum number of names, including removed ones. Each takes less than 1 KB of memory.
+/// Maximum number of IDs, including removed ones. Each takes less than 1 KB of memory.
 pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
 
 /// Maximum number of machines listed per gateway. Further clones deliver too, and are listed when there is room.
 const MACHINES_MAX: usize = 16;
 
-/// Maximum number of gateways that wait for approval. Their tokens are not trusted, and must not use up the names.
+/// Maximum number of gateways that wait for approval. Their tokens are not trusted, and must not use up the IDs.
 const PENDING_MAX: usize = 1_000;
 
 /// Maximum number of join tokens. Invalid ones are kept until then, so that a gateway learns why it is refused.
 const TOKENS_MAX: usize = 10_000;
 
-/// Time for which a clone's rename counts as recent after it has joined under its new name, in milliseconds.
-const RENAME_RECENT_MS: u64 = 24 * 3_600_000;
+/// Time for which a clone's move counts as recent after it has joined under its new ID, in milliseconds.
+const MOVE_RECENT_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Default)]
 pub struct Members {
     gateways: BTreeMap<GatewayName, Gateway>,
-    /// The name of each registered key.
-    names: BTreeMap<PublicKey, GatewayName>,
-    /// The name under which each hardware ID has last joined.
+    ids_by_key: BTreeMap<PublicKey, GatewayName>,
+    ids_by_name: BTreeMap<String, GatewayName>,
+    /// The ID under which each hardware ID has last joined.
     machines: BTreeMap<String, GatewayName>,
     pending_keys: BTreeSet<PublicKey>,
     revoked_keys: BTreeSet<PublicKey>,
@@ -76,25 +77,28 @@ pub struct Members {
     cleanups: BTreeSet<Cleanup>,
     /// All generations of tag secrets, oldest first.
     generations: Vec<Generation>,
-    /// The number of names that have joined each shard.
+    /// The number of IDs that have joined each shard.
     shards: BTreeMap<Shard, usize>,
     unheard: BTreeMap<GatewayName, UnheardMachine>,
+    /// The time of the backup that was restored last, in Unix milliseconds.
+    backup_ms: Option<u64>,
     /// The effects of the record that is being applied.
     effects: Effects,
 }
 
-/// The machine that had a name at the time of a backup, and has not reported since that was restored.
+/// The machine that had an ID at the time of a backup, and has not reported since that was restored.
 #[derive(Debug)]
 pub struct UnheardMachine {
-    pub key: PublicKey,
+    /// `None` if no report can tell: the machine has moved since, and reports nothing about its former ID.
+    pub key: Option<PublicKey>,
     pub backup_ms: u64,
 }
 
-/// The names that a record has changed.
+/// The IDs that a record has changed.
 #[derive(Debug, Default)]
 pub struct Effects {
     pub changed: Vec<GatewayName>,
-    /// The names among `changed` that have lost their key, so that their reports no longer count.
+    /// The IDs among `changed` that have lost their key, so that their reports no longer count.
     pub excluded: Vec<GatewayName>,
 }
 
@@ -103,7 +107,7 @@ impl Members {
     pub fn apply(&mut self, Record { at_ms, by, change, .. }: Record) -> Result<Effects, Refused> {
         self.check(&change, at_ms)?;
         match change {
-            Change::TokenCreated(spec) | Change::Renamed(spec) => self.add_token(spec, by, at_ms),
+            Change::TokenCreated(spec) | Change::Moved(spec) => self.add_token(spec, by, at_ms),
             Change::TokenRevoked(digest) => self.revoke_tokens(|spec| spec.digest == digest),
             Change::GatewaysRevoked { token, cut } => self.revoke_gateways(token, &cut, &by, at_ms),
             Change::Joined(join) => self.join(join, at_ms),
@@ -120,8 +124,12 @@ impl Members {
                 self.revoked_keys.remove(&join.key);
                 self.register(*join, at_ms);
             }
-            Change::Described { gateway: name, groups, labels } => {
-                let gateway = self.edit(&name);
+            Change::Described { gateway: id, name, groups, labels } => {
+                if let Some(name) = name {
+                    self.set_name(&id, name);
+                }
+                let gateway = self.edit(&id);
+                gateway.is_described = true;
                 gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
             }
             Change::Excluded(exclusion) => self.exclude(*exclusion, by, at_ms),
@@ -131,9 +139,10 @@ impl Members {
             Change::GenerationBegun { generation, cut } => self.begin_generation(generation, cut),
             Change::TagSecretTaken { key, generation, cut } => self.end_replaced_tag_secrets(&key, &generation, cut),
             Change::Restored { backup_ms } => {
+                self.backup_ms = Some(backup_ms);
                 for (name, gateway) in self.gateways.iter().filter(|(_, gateway)| gateway.standing == Standing::Joined)
                 {
-                    let Some(key) = gateway.key().cloned() else { continue };
+                    let key = gateway.key().cloned();
                     self.unheard.entry(name.clone()).or_insert(UnheardMachine { key, backup_ms });
                 }
             }
@@ -154,12 +163,12 @@ impl Members {
         &self.unheard
     }
 
-    /// Returns the key that is registered under the name.
+    /// Returns the key that is registered under the ID.
     pub fn key(&self, gateway: &GatewayName) -> Option<&PublicKey> {
         self.get(gateway)?.key()
     }
 
-    /// Returns the name under which the machine has last joined.
+    /// Returns the ID under which the machine has last joined.
     pub fn of_machine(&self, hardware: &str) -> Option<&GatewayName> {
         self.machines.get(hardware)
     }
@@ -170,7 +179,7 @@ impl Members {
         self.gateways.iter().filter(|(_, gateway)| has_token(gateway)).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the gateways in name order, starting after `after`.
+    /// Returns the gateways in ID order, starting after `after`.
     pub fn after(&self, after: Option<&GatewayName>) -> impl Iterator<Item = (&GatewayName, &Gateway)> {
         self.gateways.range::<GatewayName, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
@@ -202,17 +211,17 @@ impl Members {
 
     /// Returns the number of keys that are registered.
     pub fn registered(&self) -> usize {
-        self.names.len()
+        self.ids_by_key.len()
     }
 
     /// Returns the gateway for which `key` is registered.
     pub fn of_key(&self, key: &PublicKey) -> Option<(&GatewayName, &Gateway, &Registration)> {
-        let name = self.names.get(key)?;
+        let name = self.ids_by_key.get(key)?;
         let gateway = self.get(name)?;
         Some((name, gateway, gateway.registration.as_ref()?))
     }
 
-    /// Returns the gateway under whose name the first machine of `registration` ran before. Returns `None` unless that
+    /// Returns the gateway under whose ID the first machine of `registration` ran before. Returns `None` unless that
     /// gateway is still joined, and still lists the machine.
     pub fn former_gateway<'m>(&'m self, registration: &'m Registration) -> Option<(&'m GatewayName, &'m Registration)> {
         let name = registration.former_name.as_ref()?;
@@ -221,7 +230,7 @@ impl Members {
         former.machine(hardware).map(|_| (name, former))
     }
 
-    /// Returns the claim of `key` to the name `gateway`.
+    /// Returns the claim of `key` to the ID `gateway`.
     pub fn claim(&self, gateway: &GatewayName, key: &PublicKey) -> Option<&Claim> {
         self.get(gateway)?.claim.as_deref().filter(|claim| claim.join.key == *key)
     }
@@ -230,11 +239,11 @@ impl Members {
         self.revoked_keys.contains(key)
     }
 
-    /// Returns whether several machines report under this name, or did until a recent rename.
+    /// Returns whether several machines report under this ID, or did until a recent move.
     pub fn is_shared(&self, name: &GatewayName, now_ms: u64) -> bool {
         let registration = self.get(name).and_then(|gateway| gateway.registration.as_ref());
         let Some(registration) = registration else { return false };
-        registration.machines.len() > 1 || self.renames(registration, now_ms).next().is_some()
+        registration.machines.len() > 1 || self.moves(registration, now_ms).next().is_some()
     }
 
     pub fn is_full(&self) -> bool {
@@ -250,42 +259,41 @@ impl Members {
         &self.cleanups
     }
 
-    /// Returns the new name of the machine `hardware`, if an operator has given it one.
-    pub fn rename_of(
-        &self,
-        registration: &Registration,
-        hardware: &str,
-        now_ms: u64,
-    ) -> Option<(&GatewayName, &Mover)> {
+    /// Returns the new ID of the machine `hardware`, if an operator has given it one.
+    pub fn move_of(&self, registration: &Registration, hardware: &str, now_ms: u64) -> Option<(&GatewayName, &Mover)> {
         let is_reserved = |name| self.get(name).is_some_and(|gateway| gateway.standing == Standing::Reserved);
-        self.renames(registration, now_ms).find(|&(new_name, mover)| {
-            // Once the machine has joined under its new name, the old key on that hardware counts as a new clone.
-            mover.is_whole_gateway() || (mover.hardware.as_deref() == Some(hardware) && is_reserved(new_name))
+        self.moves(registration, now_ms).find(|&(new_id, mover)| {
+            // Once the machine has joined under its new ID, the old key on that hardware counts as a new clone.
+            mover.is_whole_gateway() || (mover.hardware.as_deref() == Some(hardware) && is_reserved(new_id))
         })
     }
 
-    /// Returns the new names that operators have given to the machines of `registration`.
+    /// Returns the new IDs that operators have given to the machines of `registration`.
     ///
-    /// The rename of a whole gateway stays listed. That of one machine ends a day after it has joined under the name.
-    pub fn renames(&self, registration: &Registration, now_ms: u64) -> impl Iterator<Item = (&GatewayName, &Mover)> {
-        registration.renames.iter().filter_map(move |digest| {
+    /// The move of a whole gateway stays listed. That of one machine ends a day after it has joined under the ID.
+    pub fn moves(&self, registration: &Registration, now_ms: u64) -> impl Iterator<Item = (&GatewayName, &Mover)> {
+        registration.moves.iter().filter_map(move |digest| {
             let token = self.tokens.get(digest).filter(|token| !token.is_revoked)?;
-            let new_name = token.spec.gateway.as_ref()?;
+            let new_id = token.spec.gateway.as_ref()?;
             let mover = token.spec.mover.as_ref()?;
             let is_unused = token.uses == 0;
-            let is_recent = now_ms.abs_diff(token.last_used_ms) < RENAME_RECENT_MS;
-            (is_unused || is_recent || mover.is_whole_gateway()).then_some((new_name, mover))
+            let is_recent = now_ms.abs_diff(token.last_used_ms) < MOVE_RECENT_MS;
+            (is_unused || is_recent || mover.is_whole_gateway()).then_some((new_id, mover))
         })
     }
 
-    /// Returns the name's state, and notes that the record changes it.
+    /// Returns the ID's state, and notes that the record changes it.
     fn edit(&mut self, gateway: &GatewayName) -> &mut Gateway {
+        // A gateway that returns after a restore keeps its ID, even if another one has got that as its name.
+        if let Some(namesake) = self.named(gateway.as_str()).cloned() {
+            self.clear_name(&namesake);
+        }
         self.effects.changed.push(gateway.clone());
         self.gateways.entry(gateway.clone()).or_default()
     }
 
     fn registration_mut(&mut self, key: &PublicKey) -> Option<&mut Registration> {
-        self.gateways.get_mut(self.names.get(key)?)?.registration.as_mut()
+        self.gateways.get_mut(self.ids_by_key.get(key)?)?.registration.as_mut()
     }
 
     fn add_token(&mut self, spec: TokenSpec, by: String, at_ms: u64) {
@@ -309,27 +317,27 @@ impl Members {
         }
     }
 
-    /// Reserves `new_name` for the mover. A name that has neither joined nor a profile gets the mover's profile.
-    fn start_move(&mut self, new_name: &GatewayName, mover: &Mover, token: Sha256Digest) {
+    /// Reserves `new_id` for the mover. An ID that has neither joined nor a profile gets the mover's profile.
+    fn start_move(&mut self, new_id: &GatewayName, mover: &Mover, token: Sha256Digest) {
         let Some((_, from, registration)) = self.of_key(&mover.key) else { return };
         let profile = from.profile.clone();
-        // The machine learns its new name when it next asks for credentials. Clones and pending gateways ask often. Any
+        // The machine learns its new ID when it next asks for credentials. Clones and pending gateways ask often. Any
         // other machine asks only when the broker refuses it, so its permissions are withdrawn.
         let is_clone = mover.hardware.as_ref().is_some_and(|hardware| registration.is_clone(hardware));
         if !is_clone && let Some(role) = from.role(&mover.gateway) {
             self.cleanups.insert(Cleanup::Withdraw { gateway: mover.gateway.clone(), role });
         }
         if let Some(registration) = self.registration_mut(&mover.key) {
-            registration.renames.push(token);
+            registration.moves.push(token);
         }
-        let to = self.edit(new_name);
+        let to = self.edit(new_id);
         if to.profile.is_empty() && !to.has_joined() {
             to.profile = profile;
         }
         to.standing = Standing::Reserved;
     }
 
-    /// Takes the mover out of its old gateway. If the whole gateway has moved, its old name is retired.
+    /// Takes the mover out of its old gateway. If the whole gateway has moved, its old ID is retired.
     fn finish_move(&mut self, mover: &Mover, by: &str) {
         let Some(registration) = self.registration_mut(&mover.key) else { return };
         if let Some(hardware) = &mover.hardware {
@@ -340,12 +348,12 @@ impl Members {
         gateway.standing = Standing::Retired;
         gateway.excluded_by = by.to_owned();
         self.effects.excluded.push(mover.gateway.clone());
-        self.clean_up_name(&mover.gateway);
+        self.clean_up(&mover.gateway);
     }
 
-    /// Registers a new key, or stores its receipt as a claim if the name is not free.
+    /// Registers a new key, or stores its receipt as a claim if the ID is not free.
     fn join(&mut self, join: Join, at_ms: u64) {
-        if self.names.contains_key(&join.key) {
+        if self.ids_by_key.contains_key(&join.key) {
             return;
         }
         match join.permit {
@@ -359,7 +367,7 @@ impl Members {
 
     /// Returns whether the key must wait for an operator.
     ///
-    /// The holder of a token without a name chooses the name. That choice alone must not bring groups or a document.
+    /// The holder of an ordinary token chooses the gateway's ID. That choice alone must not bring groups or a document.
     fn needs_approval(&self, join: &Join) -> bool {
         let Permit::Token(digest) = &join.permit else { return false };
         let Some(Token { spec, .. }) = self.tokens.get(digest) else { return false };
@@ -381,13 +389,17 @@ impl Members {
 
     /// Registers the key as pending, and approves it at once unless it must wait for an operator.
     fn register(&mut self, join: Join, at_ms: u64) {
-        // This comes first, because the permit gives the name a profile.
+        // This comes first, because the permit gives the ID a profile.
         let needs_approval = self.needs_approval(&join);
         let Join { gateway: gateway_name, key, hardware, tag_secret, permit, cut, shard, .. } = join;
         let token = self.origin(&permit);
+        let has_moved = match &permit {
+            Permit::Token(digest) => self.tokens.get(digest).is_some_and(|token| token.spec.mover.is_some()),
+            Permit::Receipt { has_moved, .. } => *has_moved,
+        };
         let Some(joined_ms) = self.redeem(&gateway_name, permit, at_ms) else { return };
         self.pending_keys.insert(key.clone());
-        self.names.insert(key.clone(), gateway_name.clone());
+        self.ids_by_key.insert(key.clone(), gateway_name.clone());
         let former_name = self.record_machine_name(&hardware, &gateway_name);
 
         let gateway = self.edit(&gateway_name);
@@ -403,7 +415,8 @@ impl Members {
             joined_ms,
             machines: Vec::new(),
             former_name,
-            renames: Vec::new(),
+            has_moved,
+            moves: Vec::new(),
         });
         self.add_machine(&key, hardware, at_ms);
         if !needs_approval {
@@ -423,14 +436,17 @@ impl Members {
                 let earliest_ms = gateway.since_ms.saturating_add(1);
                 Some(at_ms.max(earliest_ms))
             }
-            Permit::Receipt { profile, joined_ms, .. } => {
+            Permit::Receipt { profile, joined_ms, has_moved, .. } => {
+                if has_moved && let Some(backup_ms) = self.backup_ms {
+                    self.unheard.insert(name.clone(), UnheardMachine { key: None, backup_ms });
+                }
                 self.accept_receipt(name, profile);
                 Some(joined_ms)
             }
         }
     }
 
-    /// Records that the machine has joined under `name`. Returns the name that it had before, if that is another one.
+    /// Records that the machine has joined under `name`. Returns the ID that it had before, if that is another one.
     fn record_machine_name(&mut self, hardware: &str, name: &GatewayName) -> Option<GatewayName> {
         // Machines without a hardware ID cannot be told apart.
         if hardware.is_empty() {
@@ -439,21 +455,21 @@ impl Members {
         self.machines.insert(hardware.to_owned(), name.clone()).filter(|former| former != name)
     }
 
-    /// Frees the name for the key of a receipt. The receipt's `profile` replaces an empty one, or a pending key's.
+    /// Frees the ID for the key of a receipt. The receipt's `profile` replaces an empty one, or a pending key's.
     fn accept_receipt(&mut self, name: &GatewayName, profile: Profile) {
         let gateway = self.edit(name);
-        // Only a pending key can still have the name. That key is not revoked, so it may join under another name.
+        // Only a pending key can still have the ID. That key is not revoked, so it may join under another ID.
         let pending = gateway.registration.take();
         if pending.is_some() || gateway.profile.is_empty() {
             gateway.profile = profile;
         }
         if let Some(Registration { key, .. }) = &pending {
-            self.names.remove(key);
+            self.ids_by_key.remove(key);
             self.pending_keys.remove(key);
         }
     }
 
-    /// Counts one use of a token, and finishes the rename that it is for.
+    /// Counts one use of a token, and finishes the move that it is for.
     fn use_token(&mut self, digest: &Sha256Digest, at_ms: u64) -> Option<TokenSpec> {
         let token = self.tokens.get_mut(digest)?;
         token.uses = token.uses.saturating_add(1);
@@ -475,7 +491,7 @@ impl Members {
 
     /// Lets `key` in. `machine` becomes the gateway's only machine, and `cut` ends the events that it sent on its own.
     fn approve(&mut self, key: &PublicKey, machine: Option<&str>, cut: Option<Cut>) {
-        let Some(name) = self.names.get(key).cloned() else { return };
+        let Some(name) = self.ids_by_key.get(key).cloned() else { return };
         self.pending_keys.remove(key);
         if let Some(new) = self.gateways.get(&name).filter(|gateway| !gateway.has_joined()) {
             *self.shards.entry(new.shard).or_default() += 1;
@@ -530,13 +546,14 @@ impl Members {
             ExclusionKind::Remove => {
                 gateway.standing = Standing::Free;
                 gateway.profile = Profile::default();
+                gateway.is_described = false;
                 gateway.token = None;
-                self.clean_up_name(&name);
+                self.clean_up(&name);
             }
         }
     }
 
-    /// Ends the name's current key at `cut`, with its permissions and the tokens that lead to or from the name.
+    /// Ends the ID's current key at `cut`, with its permissions and the tokens that lead to or from the ID.
     fn revoke_key(&mut self, name: &GatewayName, cut: &Cut) {
         let gateway = self.edit(name);
         gateway.claim = None;
@@ -547,7 +564,7 @@ impl Members {
         }
         let mut roles = Vec::new();
         if gateway.untagged_until.is_some() {
-            // A gateway on its own has its name as its role in the broker.
+            // A gateway on its own has its ID as its role in the broker.
             roles.push(name.to_string());
         }
         if let Some(Registration { key, tag_secret, replaced, .. }) = gateway.registration.take() {
@@ -556,9 +573,9 @@ impl Members {
                 let until = Some(Arc::new(cut.clone()));
                 let secrets = replaced.into_iter().map(|(_, secret)| secret).chain([tag_secret]);
                 gateway.former_keys.extend(secrets.map(|secret| SenderKey { secret, until: until.clone() }));
-                roles.push(names::gateway_role(name.as_str(), key.id()));
+                roles.push(gateway_role(name.as_str(), key.id()));
             }
-            self.names.remove(&key);
+            self.ids_by_key.remove(&key);
             self.pending_keys.remove(&key);
             self.revoked_keys.insert(key);
         }
@@ -568,7 +585,8 @@ impl Members {
         self.effects.excluded.push(name.clone());
     }
 
-    fn clean_up_name(&mut self, gateway: &GatewayName) {
+    fn clean_up(&mut self, gateway: &GatewayName) {
+        self.clear_name(gateway);
         self.cleanups.extend([Cleanup::LeaveRollouts(gateway.clone()), Cleanup::DeleteTopics(gateway.clone())]);
     }
 }

@@ -65,22 +65,23 @@ pub enum Change {
         machine: Option<String>,
         cut: Option<Cut>,
     },
-    /// Revokes the name's key at `cut`, and registers `key`, which has claimed the name.
+    /// Revokes the ID's key at `cut`, and registers `key`, which has claimed the ID.
     ClaimApproved {
         gateway: GatewayName,
         key: PublicKey,
         cut: Cut,
     },
-    /// Revokes the name's key at `cut`, and registers a key that the cloud did not know or had revoked.
+    /// Revokes the ID's key at `cut`, and registers a key that the cloud did not know or had revoked.
     KeyApproved {
         join: Box<Join>,
         cut: Cut,
     },
-    /// Starts a rename: reserves the token's name for the machine in its `mover`.
-    Renamed(TokenSpec),
-    /// Replaces the groups if they are given, and sets labels. An empty value deletes a label.
+    /// Starts the move of a clone: reserves the token's ID for the machine in its `mover`.
+    Moved(TokenSpec),
+    /// Replaces the name and the groups if they are given, and sets labels. An empty value deletes a label.
     Described {
         gateway: GatewayName,
+        name: Option<String>,
         groups: Option<Vec<String>>,
         labels: BTreeMap<String, String>,
     },
@@ -145,19 +146,19 @@ pub struct TokenSpec {
     /// Unix milliseconds.
     pub expires_ms: Option<u64>,
     pub needs_approval: bool,
-    /// The only name that the token is valid for. That name keeps its own profile.
+    /// The only ID that the token is valid for. That ID keeps its own profile.
     pub gateway: Option<GatewayName>,
-    /// Set if the token renames a machine that has joined already.
+    /// Set if the token moves a machine that has joined already.
     pub mover: Option<Mover>,
 }
 
-/// A machine that an operator has renamed. It gets a token's secret from the cloud, and joins under the token's name.
+/// A machine that an operator has moved. It gets a token's secret from the cloud, and joins under the token's ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mover {
-    /// The old name.
+    /// The old ID.
     pub gateway: GatewayName,
     pub key: PublicKey,
-    /// One of several machines, or `None` for the whole gateway, whose name is then retired.
+    /// One of several machines, or `None` for the whole gateway, whose ID is then retired.
     pub hardware: Option<String>,
     /// Every cloud process derives the secret from this and `join.secret_file`.
     pub nonce: String,
@@ -170,12 +171,12 @@ pub struct Join {
     pub hardware: String,
     pub tag_secret: SharedSecret,
     pub permit: Permit,
-    /// The end of the events that were sent under the name before it joined. Unset if `join.required` is set.
+    /// The end of the events that were sent under the ID before it joined. Unset if `join.required` is set.
     pub cut: Option<Cut>,
-    /// Whether the rollout log has a document or a model for the name.
+    /// Whether the rollout log has a document or a model for the ID.
     #[serde(default)]
     pub is_assigned: bool,
-    /// The shard for the name. It is ignored if the name has joined before.
+    /// The shard for the ID. It is ignored if the ID has joined before.
     #[serde(default)]
     pub shard: Shard,
 }
@@ -193,10 +194,12 @@ pub enum Permit {
         /// The token with which it came.
         #[serde(default)]
         token: Option<Sha256Digest>,
+        #[serde(default)]
+        has_moved: bool,
     },
 }
 
-/// Takes a name away from the key that has it.
+/// Takes an ID away from the key that has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exclusion {
     pub gateway: GatewayName,
@@ -208,9 +211,9 @@ pub struct Exclusion {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ExclusionKind {
-    /// Nobody may use the name.
+    /// Nobody may use the ID.
     Revoke,
-    /// The name waits for a successor, which needs the token to join. A cloud without `[join]` creates none.
+    /// The ID waits for a successor, which needs the token to join. A cloud without `[join]` creates none.
     Replace(Option<Box<TokenSpec>>),
     Remove,
 }

@@ -9,10 +9,10 @@ use tidegate_fleet::join::{Fingerprint, JoinRefusal, SharedSecret};
 
 const PRESS: &str = "press-7";
 
-/// A name to which a document was pushed.
+/// An ID to which a document was pushed.
 const ASSIGNED: &str = "future";
 
-/// A name under which a gateway has delivered without joining.
+/// An ID under which a gateway has delivered without joining.
 const ON_ITS_OWN: &str = "alone";
 
 /// The state of a process, and the time of the last record.
@@ -87,7 +87,7 @@ impl Log {
         self.join_with(
             gateway,
             key,
-            Permit::Receipt { profile: groups(&["old"]), joined_ms, token: Some(token(0).digest) },
+            Permit::Receipt { profile: groups(&["old"]), joined_ms, token: Some(token(0).digest), has_moved: false },
         )
     }
 
@@ -110,13 +110,13 @@ impl Log {
         self.0.members.get(&gateway.into()).unwrap()
     }
 
-    /// Returns for each tag secret of the name whether it is still valid.
+    /// Returns for each tag secret of the ID whether it is still valid.
     fn secrets(&self, gateway: &str) -> Option<Vec<bool>> {
         Some(self.get(gateway).sender(false)?.keys.iter().map(|key| key.until.is_none()).collect())
     }
 
-    fn new_name(&self, n: u8, hardware: &str, now_ms: u64) -> Option<&str> {
-        Some(self.0.members.rename_of(self.0.members.of_key(&key(n))?.2, hardware, now_ms)?.0.as_str())
+    fn new_id(&self, n: u8, hardware: &str, now_ms: u64) -> Option<&str> {
+        Some(self.0.members.move_of(self.0.members.of_key(&key(n))?.2, hardware, now_ms)?.0.as_str())
     }
 }
 
@@ -208,7 +208,7 @@ fn prepared_name_keeps_its_profile_and_needs_approval_or_its_own_token() {
     let mut log = Log::new();
     let labels = BTreeMap::from([("line".to_owned(), "2".to_owned())]);
     let secret = Some(vec!["secret".into()]);
-    log.apply(Change::Described { gateway: PRESS.into(), groups: secret, labels: labels.clone() }).unwrap();
+    log.apply(Change::Described { gateway: PRESS.into(), name: None, groups: secret, labels: labels.clone() }).unwrap();
     assert_eq!([log.join(PRESS, 1, 0), log.join(ASSIGNED, 2, 0)], [Ok(()); 2]);
     assert_eq!([PRESS, ASSIGNED].map(|gateway| log.get(gateway).standing), [Standing::Pending; 2]);
     assert_eq!(log.get(PRESS).profile, Profile { labels, ..groups(&["plant", "secret"]) });
@@ -322,7 +322,7 @@ fn receipt_registers_a_key_only_if_nothing_later_happened_to_its_name() {
     assert_eq!((log.apply(approval(2)), log.apply(approval(3))), (Err(JoinRefusal::Other), Ok(())));
     assert_eq!((log.get("a").key(), log.get("a").needs_approval()), (Some(&key(3)), false));
     assert_eq!((log.secrets("a"), log.clean_up()), (Some(vec![false, true]), vec![withdrawal("a", 1)]));
-    // A name that the restored cloud does not know.
+    // An ID that the restored cloud does not know.
     for kind in [ExclusionKind::Revoke, ExclusionKind::Replace(None), ExclusionKind::Remove] {
         log.exclude("b", kind);
         log.clean_up();
@@ -338,13 +338,13 @@ fn clone_takes_its_own_name_and_the_original_is_untouched() {
         log.apply(Change::MachineSeen { key: key(1), hardware: format!("clone-{}", n / 2 * 2) }).unwrap();
     }
     assert_eq!(log.get(PRESS).clones(), MACHINES_MAX - 1);
-    let rename = |n, hardware, to| Change::Renamed(token_to_move(n, (PRESS, 1, Some(hardware)), to));
-    assert!(log.apply(rename(1, "clone-0", PRESS)).is_err() && log.apply(rename(1, "unknown", "b")).is_err());
-    log.apply(rename(1, "clone-0", "b")).unwrap();
-    assert_eq!((log.new_name(1, "clone-0", u64::MAX), log.new_name(1, "first", 0)), (Some("b"), None));
+    let split = |n, hardware, to| Change::Moved(token_to_move(n, (PRESS, 1, Some(hardware)), to));
+    assert!(log.apply(split(1, "clone-0", PRESS)).is_err() && log.apply(split(1, "unknown", "b")).is_err());
+    log.apply(split(1, "clone-0", "b")).unwrap();
+    assert_eq!((log.new_id(1, "clone-0", u64::MAX), log.new_id(1, "first", 0)), (Some("b"), None));
     log.join("b", 2, 1).unwrap();
     assert_eq!((log.clean_up(), &log.get("b").profile), (vec![], &groups(&["plant"])));
-    assert_eq!(log.new_name(1, "clone-0", log.1), None, "a backup from before the rename is a new clone");
+    assert_eq!(log.new_id(1, "clone-0", log.1), None, "a backup from before the rename is a new clone");
     log.apply(Change::Approved { key: key(1), machine: Some("clone-2".into()), cut: None }).unwrap();
     let registration = log.get(PRESS).registration.as_ref().unwrap();
     assert_eq!([registration.is_clone("first"), registration.is_clone("clone-2")], [true, false]);
@@ -355,7 +355,7 @@ fn revocation_ends_the_renames_of_its_clones() {
     let mut log = Log::new();
     log.join(PRESS, 1, 0).unwrap();
     log.apply(Change::MachineSeen { key: key(1), hardware: "clone".into() }).unwrap();
-    log.apply(Change::Renamed(token_to_move(1, (PRESS, 1, Some("clone")), "b"))).unwrap();
+    log.apply(Change::Moved(token_to_move(1, (PRESS, 1, Some("clone")), "b"))).unwrap();
     log.exclude(PRESS, ExclusionKind::Revoke);
     assert_eq!(log.join("b", 2, 1), Err(JoinRefusal::Token));
 }
@@ -369,7 +369,7 @@ fn spare_that_replaces_a_gateway_is_retired_but_its_tags_stay_valid() {
     assert_eq!(log.clean_up(), [withdrawal(PRESS, 1), withdrawal("spare", 2)]);
     log.join(PRESS, 3, 1).unwrap();
     assert_eq!((log.get("spare").is_listed(), log.get("spare").role(&"spare".into())), (false, None));
-    assert_eq!((log.secrets("spare"), log.new_name(2, "any", u64::MAX)), (Some(vec![true]), Some(PRESS)));
+    assert_eq!((log.secrets("spare"), log.new_id(2, "any", u64::MAX)), (Some(vec![true]), Some(PRESS)));
     log.exclude("spare", ExclusionKind::Remove);
     assert_eq!(log.secrets("spare"), Some(vec![false]));
 }
@@ -402,7 +402,7 @@ fn leaked_token_is_revoked_with_its_renamed_and_forgotten_gateways() {
     let mut log = Log::new();
     log.apply(Change::TokenCreated(token(1))).unwrap();
     assert_eq!([log.join("a", 1, 0), log.join("honest", 2, 1), log.show_receipt("restored", 3, 5)], [Ok(()); 3]);
-    log.apply(Change::Renamed(token_to_move(2, ("a", 1, None), "renamed"))).unwrap();
+    log.apply(Change::Moved(token_to_move(2, ("a", 1, None), "renamed"))).unwrap();
     log.join("renamed", 4, 2).unwrap();
     log.show_receipt("honest", 5, u64::MAX).unwrap();
     log.apply(Change::GatewaysRevoked { token: token(0).digest, cut: Cut::default() }).unwrap();
@@ -443,4 +443,25 @@ fn name_keeps_the_shard_of_its_first_key() {
     assert_eq!(members.last_shard(), Shard(17));
     // The random bits name the shards 17 and 3.
     assert_eq!([Shard(20), Shard::FIRST].map(|last| members.choose_shard(last, 16 << 32 | 2).0), [3, 0]);
+}
+
+#[test]
+fn name_is_unique_and_never_the_id_of_another_gateway() {
+    let rename = |id: &str, name: &str| Change::Described {
+        gateway: id.into(),
+        name: Some(name.to_owned()),
+        groups: None,
+        labels: BTreeMap::new(),
+    };
+    let mut log = Log::new();
+    assert_eq!([log.join("a", 1, 0), log.join("b", 2, 0)], [Ok(()); 2]);
+    log.apply(rename("a", "store")).unwrap();
+    assert!(log.apply(rename("b", "store")).is_err());
+    assert_eq!(log.join("store", 3, 0), Err(JoinRefusal::NameTaken));
+
+    log.exclude("a", ExclusionKind::Remove);
+    assert!(log.apply(rename("b", "a")).is_err());
+    log.apply(rename("b", "store")).unwrap();
+    log.show_receipt("store", 3, 5).unwrap();
+    assert!(log.0.members.names().by_id.is_empty());
 }

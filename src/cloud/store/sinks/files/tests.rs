@@ -264,7 +264,7 @@ fn old_sink_file_is_rotated_after_downtime() {
 }
 
 #[test]
-fn file_sink_repairs_crash_before_rename_of_full_file() {
+fn file_sink_repairs_crash_before_move_of_full_file() {
     let mut lane = LaneFixture::new();
     lane.complete(2);
     fs::rename(lane.newest(), lane.path(&(lane.names().remove(0) + PARTIAL))).unwrap();

@@ -1,0 +1,215 @@
+//! Turns the names of gateways in a request into IDs, and refuses gateways that the cloud does not know.
+//!
+//! Architecture invariant: handlers get only IDs. A new body that names a gateway needs a row in `fields_of`.
+
+use serde_json::Value;
+use warp::http::StatusCode;
+
+use super::response::{Problem, Query};
+use super::routes::Route;
+use super::{ApiContext, is_unprovisioned};
+use tidegate_audit::{OTHERS, gateway_of};
+use tidegate_config::syntax::suggest::closest;
+use tidegate_control::Topic;
+use tidegate_control::state::rollout::GatewayName;
+use tidegate_control::state::{ControlState, is_gateway};
+use tidegate_store::lane_monitor::LaneMonitor;
+
+/// The gateways that a part of a request may name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Accepts {
+    /// Those of `tidegate gateways list`.
+    Listed,
+    /// Also those that were removed, or have delivered without joining.
+    Known,
+    /// Like `Known`, or a pattern, which matches IDs.
+    Pattern,
+    /// Like `Pattern`, for reading. If gateways need not join, a reader may wait for the first event of any ID.
+    Filter,
+    /// Any, because the operator reserves the ID.
+    Any,
+}
+
+/// Resolves the placeholder `{gateway}` and the parameter `gateway`. `path` lacks the version.
+pub fn resolve_address(
+    shared: &ApiContext,
+    route: &Route,
+    path: &mut [String],
+    query: &mut Query,
+) -> Result<(), Problem> {
+    if let Some(gateway) = query.get_mut("gateway") {
+        *gateway = resolve(shared, gateway, Accepts::Filter)?;
+    }
+    let position = route.path.split('/').skip(2).position(|segment| segment == "{gateway}");
+    let Some(gateway) = position.and_then(|position| path.get_mut(position)) else { return Ok(()) };
+    let is_asked_for = || shared.control.approvals.unknown_keys().items.iter().any(|key| key.gateway == *gateway);
+    let accepts = match route.path {
+        _ if query.flag("reserve")? => Accepts::Any,
+        "/v1/gateways/{gateway}/approve" if is_asked_for() => Accepts::Any,
+        "/v1/gateways/{gateway}/set" => Accepts::Listed,
+        _ => Accepts::Known,
+    };
+    if !is_gateway(gateway) {
+        return Err(Problem::not_found(describe_invalid(gateway)));
+    }
+    *gateway = resolve(shared, gateway, accepts)?;
+    Ok(())
+}
+
+/// Returns `body` with IDs in the place of names, or `None` if it needs no change.
+pub fn resolve_body(shared: &ApiContext, route: &Route, body: &[u8]) -> Result<Option<Vec<u8>>, Problem> {
+    let Some((fields, accepts)) = fields_of(route) else { return Ok(None) };
+    // The handler explains what is wrong with an invalid body.
+    let Ok(mut json) = tidegate_common::json::from_slice::<Value>(body) else { return Ok(None) };
+    let mut has_names = false;
+    for field in fields {
+        replace(&mut json, field, &mut |text| {
+            let id = resolve(shared, text, accepts)?;
+            has_names |= id != text;
+            Ok(id)
+        })?;
+    }
+    Ok(has_names.then(|| json.to_string().into_bytes()))
+}
+
+/// Fails if events have arrived under the ID `name`, from another gateway than `id`. The fleet checks its own IDs.
+pub fn check_unused(shared: &ApiContext, id: &GatewayName, name: &str) -> Result<(), Problem> {
+    if name != id.as_str() && has_sent(shared, name) {
+        let text = format!("{name} is the ID of another gateway; choose another name");
+        return Err(Problem::new(StatusCode::CONFLICT, text));
+    }
+    Ok(())
+}
+
+/// Returns the fields of a route's body that name gateways.
+fn fields_of(route: &Route) -> Option<(&'static [&'static str], Accepts)> {
+    match route.path {
+        "/v1/rollouts" | "/v1/models/{model}/rollouts" | "/v1/models/{model}/assign" => {
+            Some((&["gateways"], Accepts::Listed))
+        }
+        "/v1/device-configs" => Some((&["devices"], Accepts::Listed)),
+        "/v1/device-configs/unset" => Some((&["devices"], Accepts::Known)),
+        "/v1/gateways/{gateway}/replace" => Some((&["with"], Accepts::Known)),
+        "/v1/erasures" => Some((&["gateway"], Accepts::Known)),
+        "/v1/audit/accept" | "/v1/audit/close" | "/v1/alerts/ack" | "/v1/alerts/silences" => {
+            Some((&["gateway"], Accepts::Pattern))
+        }
+        "/v1/descriptions" | "/v1/alerts/dry-run" => {
+            Some((&["rules.gateway", "series.gateway", "receivers.labels.gateway", "labels"], Accepts::Pattern))
+        }
+        "/v1/replays" => Some((&["gateway"], Accepts::Filter)),
+        _ => None,
+    }
+}
+
+/// Follows the dotted `field` through objects and lists. At its end, replaces a string or the keys of an object.
+fn replace(
+    json: &mut Value,
+    field: &str,
+    id_of: &mut dyn FnMut(&str) -> Result<String, Problem>,
+) -> Result<(), Problem> {
+    match json {
+        Value::Array(items) => {
+            for item in items {
+                replace(item, field, id_of)?;
+            }
+        }
+        Value::String(text) if field.is_empty() => *text = id_of(text)?,
+        Value::Object(entries) if field.is_empty() => {
+            for (text, value) in std::mem::take(entries) {
+                if entries.insert(id_of(&text)?, value).is_some() {
+                    return Err(Problem::bad_request(format!("{text} is given by name and by ID; use only one")));
+                }
+            }
+        }
+        Value::Object(entries) => {
+            let (first, rest) = field.split_once('.').unwrap_or((field, ""));
+            if let Some(inner) = entries.get_mut(first) {
+                replace(inner, rest, id_of)?;
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn resolve(shared: &ApiContext, text: &str, accepts: Accepts) -> Result<String, Problem> {
+    let replica = &shared.control.replica;
+    if let Some(id) = replica.with(|state| state.members.named(text).map(GatewayName::to_string)) {
+        // A later record may give the name to another gateway.
+        replica.require_read(Topic::Keys)?;
+        return Ok(id);
+    }
+    if is_accepted(shared, text, accepts) {
+        return Ok(text.to_owned());
+    }
+    if !is_gateway(text) {
+        return Err(Problem::not_found(describe_invalid(text)));
+    }
+    replica.require_read(Topic::Keys)?;
+    if accepts == Accepts::Any {
+        return Ok(text.to_owned());
+    }
+    let refusal = replica.with(|state| describe_unknown(state, text));
+    let is_opening =
+        |monitor: &LaneMonitor| monitor.unavailable_reason().is_some() && !is_unprovisioned(&monitor.status());
+    if accepts != Accepts::Listed && !shared.config.join.required && shared.monitors.iter().any(is_opening) {
+        return Err(Problem::unavailable(format!("a sink is not open yet, and so far {refusal}")));
+    }
+    Err(Problem::not_found(refusal))
+}
+
+fn is_accepted(shared: &ApiContext, text: &str, accepts: Accepts) -> bool {
+    let id = GatewayName::from(text);
+    let replica = &shared.control.replica;
+    if replica.with(|state| state.is_known(&id)) {
+        return true;
+    }
+    // The events of other producers have an empty gateway.
+    let is_known = || {
+        text.is_empty()
+            || replica.with(|state| is_mentioned(state, &id))
+            || has_sent(shared, text)
+            || has_sent(shared, OTHERS)
+    };
+    match accepts {
+        Accepts::Listed | Accepts::Any => false,
+        Accepts::Known => is_known(),
+        Accepts::Filter if !shared.config.join.required => true,
+        Accepts::Pattern | Accepts::Filter => text.contains('*') || is_known(),
+    }
+}
+
+/// Returns whether the fleet's state has this ID. Whatever is saved must pass again, and must be removable.
+fn is_mentioned(state: &ControlState, id: &GatewayName) -> bool {
+    let saved = &state.descriptions;
+    let of_rules = saved.rules.iter().map(|rule| &rule.gateway);
+    let of_tables = saved.tables.0.iter().map(|table| &table.gateway);
+    let of_receivers = saved.receivers.iter().filter_map(|receiver| receiver.labels.get("gateway"));
+    state.members.get(id).is_some()
+        || saved.labels.contains_key(id.as_str())
+        || of_rules.chain(of_tables).chain(of_receivers).any(|gateway| gateway == id.as_str())
+}
+
+fn has_sent(shared: &ApiContext, id: &str) -> bool {
+    shared.monitors.iter().any(|monitor| {
+        let (streams, _) = monitor.audit(|stream| gateway_of(stream) == id);
+        !streams.is_empty()
+    })
+}
+
+fn describe_invalid(text: &str) -> String {
+    format!("invalid gateway name \"{text:.64}\"; use 1 to 64 letters, digits, - and _")
+}
+
+fn describe_unknown(state: &ControlState, text: &str) -> String {
+    let listed = state.members.after(None).filter(|(_, gateway)| gateway.is_listed());
+    let suggestion = match closest(text, listed.flat_map(|(id, _)| [state.members.name_of(id), id.as_str()])) {
+        Some(near) => format!("did you mean {near}?"),
+        None => "\"tidegate gateways list\" lists them.".to_owned(),
+    };
+    format!(
+        "there is no gateway {text}; {suggestion} If it has yet to join, run \"tidegate gateways set {text} \
+         --reserve\" first"
+    )
+}
