@@ -4,6 +4,7 @@ use super::ConfigAgent;
 use super::document_check::{self, DocumentError};
 use super::gateway::Reconfigurable;
 use super::inbox_reader::{RETRY_DELAY, ReceivedMessage};
+use super::parts::{self, PartWriter};
 use super::reporter::ReportKind;
 use super::requests::RequestContext;
 use super::storage::WriteError;
@@ -14,6 +15,7 @@ use tidegate_downlink::agent::store::PendingModels;
 use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{AssignmentNumber, ConfigSource, Input, OfferedConfig};
 use tidegate_fleet::artifact::{Action, DesiredState, GatewayRequest, ModelAssignment, Rejection, Sha256Digest};
+use tidegate_fleet::parts::{Part, Set};
 use tidegate_fleet::report::MODELS_NOT_STORED;
 use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
@@ -295,6 +297,32 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             header: self.report_header(),
         };
         self.requests.handle(request, context).await;
+    }
+
+    async fn handle_set(&mut self, set: Set) {
+        let stamps = parts::stamps(&self.edge, self.device_configs.current().as_deref());
+        if !set.applies_to(&stamps, self.reader.trust().epoch()) {
+            tracing::debug!(part = %set.part, "ignored a part that is meant for another stamp or a later epoch");
+            self.reporter.request_full_heartbeat();
+            return;
+        }
+        let writer = PartWriter {
+            alerts: self.edge.alerts(),
+            configs: &self.device_configs,
+            authenticator: self.edge.authenticator(),
+            trust: self.reader.trust(),
+            gateway: &self.local.config().gateway.id,
+        };
+        let applied = writer.apply(&set).await;
+        match applied {
+            Ok(()) if matches!(set.part, Part::DeviceList(_)) => self.reporter.request_full_heartbeat(),
+            // The others take effect in the background, and then ask for their heartbeat.
+            Ok(()) => {}
+            Err(error) => {
+                let identity = format!("{} {:?}", set.part, set.stamp.digest);
+                self.reject(identity.as_bytes(), "part", &format!("{}: {error}", set.part));
+            }
+        }
     }
 
     /// Reports that the message in `bytes` is rejected, unless it was already reported for this reason.

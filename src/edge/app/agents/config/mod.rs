@@ -385,7 +385,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             models: self.models.statuses(),
             bundle: self.reader.trust().bundle_version().map(str::to_owned),
             alerts: self.edge.alerts().map(Alerts::status).unwrap_or_default(),
-            parts: self.stamps(configs.as_deref()),
+            parts: parts::stamps(&self.edge, configs.as_deref()),
             device_configs: configs.map(|stored| self.device_configs.status(&stored.set)),
             trial_waits: self.trial.record().candidate.as_ref().is_some_and(|new| matches!(new.stage, Stage::Waiting)),
         };

@@ -1,20 +1,20 @@
 //! Hands each part of the state from the cloud to the component that keeps it, and reads the parts and stamps back.
 
-use super::ConfigAgent;
 use super::gateway::Reconfigurable;
 use tidegate_analytics::alerts::Alerts;
 use tidegate_commands::{FleetConfigs, StampedConfigs};
 use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::artifact::json::JsonError;
-use tidegate_fleet::artifact::{DeviceList, Envelope, EnvelopeError, Rejection};
+use tidegate_fleet::artifact::{DeviceList, Envelope, EnvelopeError, Rejection, TrustStore};
 use tidegate_fleet::device_configs::{ConfigError, ConfigSet};
 use tidegate_fleet::parts::{self, Body, Part, Set, Stamp, Stamps};
+use tidegate_identity::Authenticator;
 use tidegate_identity::device_lists::DeviceListError;
 use tidegate_readings::rules::{RULES_MAX, Rule, RuleError, RuleSet};
 
 #[derive(Debug, thiserror::Error)]
-enum PartError {
+pub(super) enum PartError {
     #[error("this release does not know the part; upgrade the gateway")]
     Unknown,
     #[error("its stamp does not describe its body")]
@@ -37,30 +37,17 @@ enum PartError {
     List(#[from] BlockingError<DeviceListError>),
 }
 
-impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Takes `configs` from the caller, because a heartbeat's status of the devices must belong to the same set.
-    pub(super) fn stamps(&self, configs: Option<&StampedConfigs>) -> Stamps {
-        let mut stamps = self.edge.authenticator().map(|it| it.device_lists().stamps()).unwrap_or_default();
-        stamps.extend(self.edge.alerts().and_then(Alerts::fleet_stamp).map(|stamp| (Part::Rules, stamp)));
-        stamps.extend(configs.map(|stored| (Part::DeviceConfigs, stored.stamp.clone())));
-        parts::bounded(stamps)
-    }
+/// The components that keep the parts, and the facts against which a device list is checked.
+pub(super) struct PartWriter<'a> {
+    pub alerts: Option<&'a Alerts>,
+    pub configs: &'a FleetConfigs,
+    pub authenticator: Option<Authenticator>,
+    pub trust: &'a TrustStore,
+    pub gateway: &'a str,
+}
 
-    pub(super) async fn handle_set(&mut self, set: Set) {
-        let stamps = self.stamps(self.device_configs.current().as_deref());
-        if !set.applies_to(&stamps, self.reader.trust().epoch()) {
-            tracing::debug!(part = %set.part, "ignored a part that is meant for another stamp or a later epoch");
-            self.reporter.request_full_heartbeat();
-            return;
-        }
-        if let Err(error) = self.apply_set(&set).await {
-            let identity = format!("{} {:?}", set.part, set.stamp.digest);
-            self.reject(identity.as_bytes(), "part", &format!("{}: {error}", set.part));
-        }
-    }
-
-    /// Rules and configurations take effect in the background. Their components then ask for the heartbeat.
-    async fn apply_set(&mut self, set: &Set) -> Result<(), PartError> {
+impl PartWriter<'_> {
+    pub async fn apply(self, set: &Set) -> Result<(), PartError> {
         if !set.has_valid_stamp() {
             return Err(PartError::Stamp);
         }
@@ -73,12 +60,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     return Err(PartError::RuleCount(rules.rules.len()));
                 }
                 rules.rules.iter().try_for_each(Rule::check)?;
-                self.edge.alerts().ok_or(PartError::Unknown)?.set_fleet_rules(stamp, rules);
+                self.alerts.ok_or(PartError::Unknown)?.set_fleet_rules(stamp, rules);
             }
             Part::DeviceConfigs => {
                 let configs = body.map(Body::parse::<ConfigSet>).transpose()?.unwrap_or_default();
                 configs.check()?;
-                self.device_configs.replace(stamp, configs);
+                self.configs.replace(stamp, configs);
             }
             Part::DeviceList(owner) => self.set_device_list(owner.clone(), stamp, body).await?,
             Part::Unknown(_) => return Err(PartError::Unknown),
@@ -86,21 +73,20 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Ok(())
     }
 
-    async fn set_device_list(&mut self, owner: ListOwner, stamp: Stamp, body: Option<&Body>) -> Result<(), PartError> {
+    async fn set_device_list(self, owner: ListOwner, stamp: Stamp, body: Option<&Body>) -> Result<(), PartError> {
         // The cloud decides the groups, but not whether a gateway's list applies.
         if let ListOwner::Gateway(gateway) = &owner {
-            let is_own = *gateway == self.local.config().gateway.id;
+            let is_own = *gateway == self.gateway;
             if is_own != body.is_some() {
                 return Err(PartError::ListOwner);
             }
         }
         let list = match body {
-            Some(body) => Some(DeviceList::verify(Envelope::decode(body.json().as_bytes())?, self.reader.trust())?),
+            Some(body) => Some(DeviceList::verify(Envelope::decode(body.json().as_bytes())?, self.trust)?),
             None => None,
         };
-        let authenticator = self.edge.authenticator().ok_or(PartError::Unknown)?;
+        let authenticator = self.authenticator.ok_or(PartError::Unknown)?;
         run_blocking(move || authenticator.set_device_list(owner, stamp, list)).await?;
-        self.reporter.request_full_heartbeat();
         Ok(())
     }
 }
@@ -113,4 +99,12 @@ pub(super) fn content_of(part: &Part, edge: &impl Reconfigurable, configs: &Flee
         Part::DeviceList(owner) => serde_json::to_vec(&edge.authenticator()?.device_lists().get(owner)?).ok(),
         Part::Unknown(_) => None,
     }
+}
+
+/// Takes `configs` from the caller, because a heartbeat's status of the devices must belong to the same set.
+pub(super) fn stamps(edge: &impl Reconfigurable, configs: Option<&StampedConfigs>) -> Stamps {
+    let mut stamps = edge.authenticator().map(|it| it.device_lists().stamps()).unwrap_or_default();
+    stamps.extend(edge.alerts().and_then(Alerts::fleet_stamp).map(|stamp| (Part::Rules, stamp)));
+    stamps.extend(configs.map(|stored| (Part::DeviceConfigs, stored.stamp.clone())));
+    parts::bounded(stamps)
 }
