@@ -44,6 +44,7 @@ const PREVIOUS_MAX: Duration = FINAL_READ_MAX.saturating_add(Duration::from_mill
 /// A connection whose transport is established but whose CONNECT has not been accepted yet.
 struct PendingConnection {
     stream: Transport,
+    local_address: Option<SocketAddr>,
     certificate: Option<Vec<u8>>,
     /// Set if a page of another site may have opened the WebSocket.
     foreign_page: Option<CrossSiteError>,
@@ -119,11 +120,10 @@ async fn handshake(
     stream: TcpStream,
     peer: SocketAddr,
 ) -> Result<Box<Connection>, OpenError> {
-    let local_address = stream.local_addr().ok();
     let mut pending = open_transport(&shared, kind, stream, peer).await?;
     let mut connect = first_packet(&shared, &mut pending, peer.ip().to_canonical()).await?;
     let version = connect.version;
-    let (identity, guard) = match authenticate(&shared, &pending, &mut connect, peer, local_address).await {
+    let (identity, guard) = match authenticate(&shared, &pending, &mut connect, peer).await {
         Ok(known) => known,
         Err(denied) => {
             send_refusal(&mut pending.stream, refused(reason_of(&denied)), version).await;
@@ -244,6 +244,7 @@ async fn open_transport(
     stream: TcpStream,
     peer: SocketAddr,
 ) -> Result<PendingConnection, OpenError> {
+    let local_address = stream.local_addr().ok();
     let no_tls = || io::Error::other("no certificate is configured");
     let mut certificate = None;
     let mut foreign_page = None;
@@ -274,7 +275,15 @@ async fn open_transport(
     let decoder = Decoder::new(shared.max_packet().min(CONNECT_BYTES_MAX));
     // The client is not authenticated yet, so charge the memory to its address.
     let reservation = shared.inbound.reserve_for(&login_throttle::source(peer.ip()).to_string());
-    Ok(PendingConnection { stream, certificate, foreign_page, decoder, input: BytesMut::new(), reservation })
+    Ok(PendingConnection {
+        stream,
+        local_address,
+        certificate,
+        foreign_page,
+        decoder,
+        input: BytesMut::new(),
+        reservation,
+    })
 }
 
 /// Reads the CONNECT packet. A client that violates the protocol is told so.
@@ -329,11 +338,10 @@ async fn authenticate(
     pending: &PendingConnection,
     connect: &mut Connect,
     peer: SocketAddr,
-    local_address: Option<SocketAddr>,
 ) -> Result<(Identity, ConnectionGuard), Denied> {
     let presented = PresentedCredentials {
         peer: peer.ip(),
-        local_address,
+        local_address: pending.local_address,
         // Ignore the certificate for cross-site requests, because a browser presents it on behalf of any page.
         certificate: pending.certificate.as_deref().filter(|_| pending.foreign_page.is_none()),
         user: connect.user_name.as_deref(),
