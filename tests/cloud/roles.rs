@@ -9,6 +9,7 @@ use crate::support::binary;
 use crate::support::broker::Broker;
 use crate::support::cloud::{ABSENT_DATABASE, NO_HISTORY};
 use crate::support::ports::free_port;
+use crate::support::postgres::Postgres;
 use crate::support::process::{Tidegate, run};
 use crate::support::receiver::Receiver;
 use crate::support::running_time::RunningTime;
@@ -29,7 +30,9 @@ impl Site {
 }
 
 fn post_temp(site: &Site) {
-    site.gateways[0].post_readings([("freezer", now_ms(), json!({ "temp": -5 }).to_string())]);
+    for gateway in &site.gateways {
+        gateway.post_readings([("freezer", now_ms(), json!({ "temp": -5 }).to_string())]);
+    }
 }
 
 #[test]
@@ -112,4 +115,31 @@ fn alerts_are_sent_without_history_and_without_a_files_sink() {
     receiver.wait_line("WARNING warm: freezer on press-7");
     assert!(site.get(0, "/v1/devices")["detail"].as_str().unwrap().starts_with("history is off"));
     assert!(!site.path("cloud-0/cloud-data/history/events/telemetry").exists());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn control_process_asks_for_the_events_that_a_worker_misses() {
+    let database = Postgres::start();
+    let mut site = Site::with_cloud(Broker::embedded(), "worker-gap", CloudOptions::default());
+    // These have the partitions 0 and 1, which two processes divide.
+    for gateway in ["gw-0", "gw-15"] {
+        site.add_gateway(gateway, "20s", "");
+    }
+    post_temp(&site);
+    site.wait_history(2);
+    site.clouds[0].kill9();
+    for partition in 0..2 {
+        site.broker.truncate(&format!("worker-gap/telemetry/telemetry-partition-{partition}"));
+    }
+
+    site.add_worker(&database.sink());
+    post_temp(&site);
+    site.wait(1, "/v1/status", |status| status["ready"] == true);
+    let numbers =
+        || database.sql("select string_agg(seq::text, ',' order by seq) from events where lane = 'telemetry'");
+    eventually("only the new events", || numbers() == "2,2");
+    // History's own sink would ask for the same events.
+    site.replace_sections(&(database.sink() + NO_HISTORY));
+    eventually("the missing events", || numbers() == "1,1,2,2");
 }
