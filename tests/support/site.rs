@@ -160,7 +160,14 @@ impl Site {
 
     /// Returns the broker's address for the cloud's own readers and writers.
     pub fn cluster(&self) -> Cluster {
-        Cluster::of(&config_for(&self.broker, &self.tenant).pulsar).unwrap()
+        let pulsar = tidegate_cloud_config::Pulsar {
+            service: self.broker.service_url(),
+            admin: self.broker.admin_url(),
+            clusters: vec![self.broker.cluster().to_owned()],
+            tenant: self.tenant.clone(),
+            ..Default::default()
+        };
+        Cluster::of(&pulsar).unwrap()
     }
 }
 
