@@ -153,7 +153,7 @@ fn describe_unheard(unheard: &[UnheardGateway]) -> String {
     let more = if unheard.len() > UNHEARD_MAX { "\n  …" } else { "" };
     format!(
         "the later events of {} are unknown, because the machine has not reported since the server was restored, or \
-         had another ID at the time of the backup; unless a machine is only offline, those events are gone, so run \
+         has had a clone or another ID since the backup; once all machines that still exist have returned, run \
          {ACCEPT}{listed}{more}",
         pluralize(unheard.len(), "gateway")
     )

@@ -89,7 +89,7 @@ pub struct Members {
 /// The machine that had an ID at the time of a backup, and has not reported since that was restored.
 #[derive(Debug)]
 pub struct UnheardMachine {
-    /// `None` if no report can tell: the machine has moved since, and reports nothing about its former ID.
+    /// `None` if no report can tell. A machine reports nothing about its clones, or about an ID that it has left.
     pub key: Option<PublicKey>,
     pub backup_ms: u64,
 }
@@ -142,7 +142,7 @@ impl Members {
                 self.backup_ms = Some(backup_ms);
                 for (name, gateway) in self.gateways.iter().filter(|(_, gateway)| gateway.standing == Standing::Joined)
                 {
-                    let key = gateway.key().cloned();
+                    let key = gateway.key().filter(|_| gateway.clones() == 0).cloned();
                     self.unheard.entry(name.clone()).or_insert(UnheardMachine { key, backup_ms });
                 }
             }

@@ -121,7 +121,7 @@ impl Log {
 }
 
 fn withdrawal(gateway: &str, n: u8) -> Cleanup {
-    Cleanup::Withdraw { gateway: gateway.into(), role: names::gateway_role(gateway, key(n).id()) }
+    Cleanup::Withdraw { gateway: gateway.into(), role: gateway_role(gateway, key(n).id()) }
 }
 
 /// Returns the generation of the join secret and the token key with these numbers.
@@ -464,4 +464,14 @@ fn name_is_unique_and_never_the_id_of_another_gateway() {
     log.apply(rename("b", "store")).unwrap();
     log.show_receipt("store", 3, 5).unwrap();
     assert!(log.0.members.names().by_id.is_empty());
+}
+
+#[test]
+fn no_report_accounts_for_a_clone_after_a_restore() {
+    let mut log = Log::new();
+    assert_eq!([log.join("cloned", 1, 0), log.join("single", 2, 0)], [Ok(()); 2]);
+    log.apply(Change::MachineSeen { key: key(1), hardware: "clone".into() }).unwrap();
+    log.apply(Change::Restored { backup_ms: 5 }).unwrap();
+    let awaited: Vec<_> = log.0.members.unheard().values().map(|machine| machine.key.clone()).collect();
+    assert_eq!(awaited, [None, Some(key(2))]);
 }
