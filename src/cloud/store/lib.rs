@@ -10,9 +10,8 @@
 //! point, redelivered events are recognized and not stored twice. Each sink has its own subscription, so Pulsar keeps
 //! its position and backlog, and no sink waits for another.
 //!
-//! Any number of processes may run. With a database, Pulsar divides a lane's partitions among them, and the database
-//! rejects the commit of a former owner (`sinks::shared`). With files, only one stores a lane at a time: the process
-//! that holds the lock on the directory, or with separate directories the one to which Pulsar assigns the partitions.
+//! With a database, Pulsar divides a lane's partitions among the control process and the workers, and the database
+//! rejects the commit of a former owner (`sinks::shared`). Only the control process has the other sinks.
 //! Every process serves the whole live stream (`standby`).
 //!
 //! Architecture invariants:

@@ -4,8 +4,7 @@
 //! - Acknowledging one message of a batch acknowledges the whole entry. So only whole entries are acknowledged, after
 //!   all their messages are on disk. Acknowledgments are cumulative, which a Failover subscription allows.
 //! - With several consumers on a Failover subscription, the broker divides the partitions among those with the lowest
-//!   priority level, in the order of their names. Processes that share a sink have the same level. With a directory,
-//!   each picks a random one, so that one process gets all partitions.
+//!   priority level, in the order of their names. Processes that share a sink have the same level.
 //! - After a reconnect, the broker redelivers unacknowledged messages while earlier copies may still be queued here.
 //!   The lane writer removes the duplicates.
 //! - The broker may skip messages (see [`ContiguityTracker`]). Skipped messages at the end of the topic leave no trace,

@@ -14,7 +14,6 @@ use super::approval::KeyApprovals;
 use super::permissions::Permissions;
 use super::tokens::{EXPIRES_IN, name_token};
 use super::{JoinError, JoinSecrets};
-use crate::state::device_configs::ConfigsChange;
 use crate::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, TokenSpec};
 use crate::state::membership::{Registration, Standing};
 use crate::state::rollout::{EventKind, GatewayName, Stack};
@@ -217,8 +216,7 @@ impl GatewayChanges {
     pub async fn remove(&self, gateway: &GatewayName, by: &str) -> Result<GatewayChange, RequestError> {
         self.keys.catch_up().await?;
         let mut change = self.exclude(gateway, ExclusionKind::Remove, by).await?;
-        let forget = ConfigsChange::Forget { gateway: gateway.to_string() };
-        change.warnings.extend(self.device_configs.follow_gateway(gateway, forget, by).await);
+        change.warnings.extend(self.device_configs.forget(gateway, by).await);
         // A stream that stays open shows in the audit, where the operator can close it.
         let lanes = self.lanes.iter().filter(|lane| !lane.is_standby() && lane.unavailable_reason().is_none());
         let closed = lanes.map(|lane| lane.request(AuditAction::CloseIfComplete, GatewayPattern(gateway.to_string())));

@@ -1,4 +1,4 @@
-//! Makes the values that every cloud process can verify with `join.secret_file` alone. `[pure]`
+//! Makes the values that the cloud can verify with `join.secret_file` alone. `[pure]`
 //!
 //! To *seal* a value is to append its HMAC, which does not hide it. Challenges and receipts are sealed. Secrets for
 //! moves and for generations of tag secrets are derived with the same key.

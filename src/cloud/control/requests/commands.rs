@@ -7,7 +7,6 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::state::is_gateway;
 use crate::state::membership::Standing;
 use crate::state::rollout::GatewayName;
 use crate::topics::{ControlTopics, Replica, RequestError, Topic, Trust};
@@ -138,15 +137,10 @@ impl GatewayRequests {
     fn signing_key_for(&self, gateway_name: &str) -> Result<Arc<SecretKey>, RequestError> {
         self.trust.follow_bundle();
         let Some(key) = self.trust.controller_key() else {
-            let text = "this process cannot sign commands because control.controller_key is not set; send the request \
-                to a process that has the key";
+            let text = "the cloud cannot sign commands because control.controller_key is not set; set it";
             return Err(RequestError::Unavailable(text.to_owned()));
         };
         self.trust.check_controller_key().map_err(RequestError::unavailable)?;
-        if !is_gateway(gateway_name) {
-            let text = format!("invalid gateway name {gateway_name:?}; use 1 to 64 letters, digits, - and _");
-            return Err(RequestError::Invalid(text));
-        }
         self.replica.require_read(Topic::Reports)?;
         let name = GatewayName::from(gateway_name);
         self.replica.with(|state| {

@@ -5,9 +5,8 @@
 
 use super::ControlState;
 use super::artifact;
-use super::documents::Documents;
-use super::reports::{Fleet, ReportedModel, ReportedState};
-use super::rollout::{GatewayName, Rollouts, TargetDigest};
+use super::reports::{ReportedModel, ReportedState};
+use super::rollout::{GatewayName, TargetDigest};
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNKNOWN};
@@ -15,11 +14,8 @@ use tidegate_fleet::assignment_number::{AssignmentNumber, NEW_EPOCH, REPLACE_UNK
 /// Time before an unknown assignment counts. Its report can be read before its event, which is in another topic.
 const GRACE_MS: u64 = 3_000;
 
-/// The parts of the state that show whether a gateway is ahead.
+/// The comparison that shows whether a gateway is ahead.
 pub struct AheadCheck<'s> {
-    pub(super) documents: &'s Documents,
-    pub(super) rollouts: &'s Rollouts,
-    pub(super) fleet: &'s Fleet,
     pub(super) state: &'s ControlState,
 }
 
@@ -39,12 +35,12 @@ impl AheadCheck<'_> {
     /// Returns whether `gateway` runs documents of this epoch that the log has not assigned to it. The next assignment
     /// would remove them, although nobody knows what they say.
     fn runs_forgotten_document(&self, gateway: &GatewayName) -> bool {
-        let Some(reported) = self.fleet.get(gateway) else { return false };
+        let Some(reported) = self.state.fleet.get(gateway) else { return false };
         let running = reported.committed;
-        if running.epoch != self.documents.trust().epoch() {
+        if running.epoch != self.state.documents.trust().epoch() {
             return false;
         }
-        let Some(assigned) = self.rollouts.assignment(gateway) else { return running.sha256.is_some() };
+        let Some(assigned) = self.state.rollouts.assignment(gateway) else { return running.sha256.is_some() };
         // A later assignment may also have removed all documents, as the abort of the first rollout does.
         let is_unknown =
             running.number > assigned.number || (running.number == assigned.number && running.sha256.is_some());
@@ -53,29 +49,29 @@ impl AheadCheck<'_> {
 
     /// Returns the models and releases that `gateway` has put into effect in this epoch, but not by this log.
     fn forgotten_models(&self, gateway: &GatewayName) -> Vec<&ReportedModel> {
-        let Some(reported) = self.fleet.get(gateway) else { return Vec::new() };
-        let assigned = self.rollouts.assignment(gateway);
+        let Some(reported) = self.state.fleet.get(gateway) else { return Vec::new() };
+        let assigned = self.state.rollouts.assignment(gateway);
         let is_forgotten = |result: &&ReportedModel| {
             let AssignmentNumber { epoch, n } = result.number();
             let is_known = assigned.as_ref().is_some_and(|known| n < known.number || result.is_among(&known.models));
-            epoch == self.documents.trust().epoch() && result.mode().is_some() && !is_known
+            epoch == self.state.documents.trust().epoch() && result.mode().is_some() && !is_known
         };
         reported.model_results.iter().filter(is_forgotten).collect()
     }
 
     /// Returns whether the next assignment, with this change of a `layer`, would replace forgotten documents.
     fn would_replace_documents(&self, gateway: &GatewayName, layer: Option<(&Layer, Option<TargetDigest>)>) -> bool {
-        let running = self.fleet.get(gateway).and_then(|reported| reported.committed.sha256);
+        let running = self.state.fleet.get(gateway).and_then(|reported| reported.committed.sha256);
         self.runs_forgotten_document(gateway)
             && layer.is_none_or(|(layer, document)| {
-                running != self.rollouts.next_stack(gateway, Some(layer), document).digest().map(artifact)
+                running != self.state.rollouts.next_stack(gateway, Some(layer), document).digest().map(artifact)
             })
     }
 
     /// Returns whether the next assignment, with this `model`, would replace a forgotten one. A gateway keeps the
     /// models that an assignment does not name.
     fn would_replace_model(&self, gateway: &GatewayName, model: Option<&ModelAssignment>) -> bool {
-        let mut next = self.rollouts.assignment(gateway).map(|assigned| assigned.models).unwrap_or_default();
+        let mut next = self.state.rollouts.assignment(gateway).map(|assigned| assigned.models).unwrap_or_default();
         next.extend(model.cloned());
         let mut forgotten = self.forgotten_models(gateway).into_iter();
         forgotten.any(|running| next.iter().any(|model| model.name == running.name) && !running.is_among(&next))
@@ -109,7 +105,7 @@ impl AheadCheck<'_> {
         // A list of an earlier epoch does not block this cloud's lists, because any number of a later epoch is higher.
         self.has_unknown_assignment(gateway, now_ms)
             || self.runs_forgotten_change(gateway) && self.is_past_grace(gateway, now_ms)
-            || self.state.parts(gateway).ahead().iter().any(|stamp| stamp.epoch >= self.documents.trust().epoch())
+            || self.state.parts(gateway).ahead().iter().any(|stamp| stamp.epoch >= self.state.documents.trust().epoch())
     }
 
     /// Returns the problem and its remedy if any of `gateways` is ahead.
@@ -133,37 +129,37 @@ impl AheadCheck<'_> {
 
     /// Returns whether `gateway` runs a document of an earlier epoch, which no assignment of this cloud replaces.
     fn has_unassigned_document(&self, gateway: &GatewayName) -> bool {
-        let epoch = self.documents.trust().epoch();
-        let committed = self.fleet.get(gateway).map(|reported| &reported.committed);
+        let epoch = self.state.documents.trust().epoch();
+        let committed = self.state.fleet.get(gateway).map(|reported| &reported.committed);
         committed.is_some_and(|running| running.sha256.is_some() && running.epoch < epoch)
-            && self.rollouts.assignment(gateway).is_none()
+            && self.state.rollouts.assignment(gateway).is_none()
     }
 
     fn is_past_grace(&self, gateway: &GatewayName, now_ms: u64) -> bool {
         let since_ms =
             |reported: &ReportedState| reported.accepted.map_or(reported.last_seen_ms, |(_, since_ms)| since_ms);
-        self.fleet.get(gateway).is_some_and(|reported| now_ms.abs_diff(since_ms(reported)) >= GRACE_MS)
+        self.state.fleet.get(gateway).is_some_and(|reported| now_ms.abs_diff(since_ms(reported)) >= GRACE_MS)
     }
 
     /// Returns whether `gateway` has accepted an assignment that this cloud has not issued.
     ///
     /// An assignment's number is the epoch and the index of the event in the rollout log that made the assignment.
     fn has_unknown_assignment(&self, gateway: &GatewayName, now_ms: u64) -> bool {
-        let Some(reported) = self.fleet.get(gateway).filter(|_| self.is_past_grace(gateway, now_ms)) else {
+        let Some(reported) = self.state.fleet.get(gateway).filter(|_| self.is_past_grace(gateway, now_ms)) else {
             return false;
         };
         // Without a reported number, what the gateway runs or decided on is a lower bound for what it accepted.
         let accepted_by_gateway = reported.accepted.map_or_else(|| reported.number(), |(number, _)| number);
-        let epoch = self.documents.trust().epoch();
-        let Some(assignment) = self.rollouts.assignment(gateway) else {
-            let end_of_log = AssignmentNumber::new(epoch, self.rollouts.index());
+        let epoch = self.state.documents.trust().epoch();
+        let Some(assignment) = self.state.rollouts.assignment(gateway) else {
+            let end_of_log = AssignmentNumber::new(epoch, self.state.rollouts.index());
             return accepted_by_gateway > end_of_log;
         };
         let issued_by_cloud = AssignmentNumber::new(epoch, assignment.number);
         // A rollout that a restore has set back gives the same content again. The next assignment has a higher number.
         if reported.has_content_of(&assignment)
             && reported.committed.assignment_number() == accepted_by_gateway
-            && accepted_by_gateway <= AssignmentNumber::new(epoch, self.rollouts.index())
+            && accepted_by_gateway <= AssignmentNumber::new(epoch, self.state.rollouts.index())
         {
             return false;
         }
@@ -171,7 +167,7 @@ impl AheadCheck<'_> {
         let is_reused = reported.has_other_document(issued_by_cloud, assignment.target.map(artifact));
         // The leader ignores a success for another document, so an assignment that is stuck this way stays outstanding.
         // Once the log has the gateway's success or failure, the assignment is settled and a mismatch no longer counts.
-        accepted_by_gateway > issued_by_cloud || (is_reused && self.rollouts.is_outstanding(gateway))
+        accepted_by_gateway > issued_by_cloud || (is_reused && self.state.rollouts.is_outstanding(gateway))
     }
 }
 

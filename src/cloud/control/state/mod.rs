@@ -112,7 +112,7 @@ impl ControlState {
     }
 
     pub fn ahead(&self) -> AheadCheck<'_> {
-        AheadCheck { documents: &self.documents, rollouts: &self.rollouts, fleet: &self.fleet, state: self }
+        AheadCheck { state: self }
     }
 
     pub fn trust_check(&self) -> TrustCheck<'_> {

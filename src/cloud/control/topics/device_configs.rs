@@ -35,14 +35,13 @@ impl DeviceConfigsTopic {
         self.writer.write(message, AppendError::NotReadBack).await?.map_err(RequestError::invalid)
     }
 
-    /// Like [`Self::change`], for a change that matters only if `gateway` has configurations. Returns a warning if it
-    /// fails.
-    pub async fn follow_gateway(&self, gateway: &GatewayName, change: ConfigsChange, by: &str) -> Option<String> {
+    /// Drops the configurations of a removed gateway. Returns a warning if that fails.
+    pub async fn forget(&self, gateway: &GatewayName, by: &str) -> Option<String> {
         if self.replica.with(|state| state.device_configs.of(gateway.as_str()).devices.is_empty()) {
             return None;
         }
-        let error = self.change(change, by).await.err()?;
-        Some(format!("the configurations of its devices are still listed only for {gateway}: {error}"))
+        let error = self.change(ConfigsChange::Forget { gateway: gateway.to_string() }, by).await.err()?;
+        Some(format!("the configurations of its devices are still listed for {gateway}: {error}"))
     }
 
     pub(super) fn apply(&self, entry: &Entry) {

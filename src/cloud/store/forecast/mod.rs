@@ -7,8 +7,6 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
-
 use self::broker::{MeasureError, Partition};
 use self::disk::{Disk, Outlook};
 use self::history::HistoryGrowth;
@@ -31,7 +29,7 @@ pub const GROWTH_WINDOW_MS_MIN: i64 = HOUR_MS;
 const GROWTH_WINDOW_MS_MAX: i64 = 7 * DAY_MS;
 
 /// Data that grows at a steady rate up to a limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Growth {
     pub bytes: f64,
     pub bytes_per_ms: f64,

@@ -5,7 +5,7 @@
 //! part 0       the signed manifest              part 1 …          the file, in order
 //! or only part 0, with tg_url: the file's location, within models.sources
 //! ```
-//! One process at a time holds the subscription. It reports each update's result in the results topic, the log and the
+//! The control process holds the subscription. It reports each update's result in the results topic, the log and the
 //! metrics, and only then acknowledges the messages. If it crashes earlier, Pulsar redelivers them to the next process.
 //! Gateways cannot write to this topic.
 

@@ -160,7 +160,7 @@ pub struct Mover {
     pub key: PublicKey,
     /// One of several machines, or `None` for the whole gateway, whose ID is then retired.
     pub hardware: Option<String>,
-    /// Every cloud process derives the secret from this and `join.secret_file`.
+    /// The cloud derives the secret from this and `join.secret_file`.
     pub nonce: String,
 }
 

@@ -15,7 +15,7 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
 /// The configuration and models that a gateway should run.
 ///
-/// It is derived only from the rollout log, so every cloud process computes and signs the same content.
+/// It is derived only from the rollout log, so a restarted cloud computes and signs the same content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
     /// Sequence number that increases with every change, so that the gateway can detect outdated messages.
