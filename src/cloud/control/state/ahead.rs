@@ -88,7 +88,7 @@ impl AheadCheck<'_> {
         let mut found = gateways
             .into_iter()
             .filter(|gateway| self.would_replace_documents(gateway, layer) || self.would_replace_model(gateway, model));
-        let first = found.next()?;
+        let first = self.state.members.name_of(found.next()?);
         let subject = match found.count() {
             0 => format!("{first} runs"),
             others => format!("{first} and {others} more gateways run"),

@@ -64,21 +64,21 @@ fn abort_warnings(state: &ControlState, id: &RolloutId, model: Option<&ModelAssi
         };
         let turned_off =
             state.rollouts.exposed_gateways(id).filter(|gateway| state.rollouts.reverts_to_off(gateway, name));
-        if let Some(gateways) = first_and_count(turned_off.filter(may_run_it)) {
+        if let Some(gateways) = first_and_count(state, turned_off.filter(may_run_it)) {
             warnings.push(format!("An abort turns the model {name} off on {gateways}: no earlier version is known."));
         }
     }
     let ahead = state.rollouts.exposed_gateways(id).filter(|gateway| state.ahead().runs_forgotten_change(gateway));
-    if let Some(gateways) = first_and_count(ahead) {
+    if let Some(gateways) = first_and_count(state, ahead) {
         warnings.push(format!("An abort can also undo later changes on {gateways}, which this cloud does not know."));
     }
     warnings
 }
 
-fn first_and_count<'n>(mut gateways: impl Iterator<Item = &'n GatewayName>) -> Option<String> {
-    let first = gateways.next()?;
+fn first_and_count<'n>(state: &ControlState, mut gateways: impl Iterator<Item = &'n GatewayName>) -> Option<String> {
+    let first = state.members.name_of(gateways.next()?);
     Some(match gateways.count() {
-        0 => first.to_string(),
+        0 => first.to_owned(),
         others => format!("{first} and {others} more gateways"),
     })
 }
