@@ -139,15 +139,6 @@ impl ChunkIndex {
         self.packs.get(usize::from(entry.pack))
     }
 
-    /// Maps each chunk hash to its positions in the chunk list. A chunk that repeats in the file has several.
-    pub fn by_hash(&self) -> HashMap<Hash, Vec<u32>> {
-        let mut found: HashMap<Hash, Vec<u32>> = HashMap::with_capacity(self.entries.len());
-        for (number, entry) in (0..).zip(&self.entries) {
-            found.entry(entry.hash).or_default().push(number);
-        }
-        found
-    }
-
     /// Checks that the name, version, size and hash match the manifest.
     pub fn check_manifest(&self, manifest: &Manifest) -> Result<(), IndexError> {
         let checks = [

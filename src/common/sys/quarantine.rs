@@ -47,15 +47,6 @@ pub fn load<T, E: Display>(path: &Path, bytes_max: u64, parse: impl FnOnce(&[u8]
     None
 }
 
-/// Quarantines the file at `path` if reading it fails, whatever its content is.
-pub fn keep_if_unreadable(path: &Path) {
-    if let Err(error) = File::open(path).and_then(|mut file| io::copy(&mut file, &mut io::sink()))
-        && !is_missing(&error)
-    {
-        keep(path, error);
-    }
-}
-
 /// Quarantines the file at `path` if opening it fails, for a caller that reads around bad sectors.
 pub fn keep_if_inaccessible(path: &Path) {
     if let Err(error) = File::open(path)
