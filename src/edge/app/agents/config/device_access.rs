@@ -103,22 +103,26 @@ impl DeviceAccess {
     }
 
     /// Leaves out the rejections that the change from `old` to `new` cannot explain, with which a stranger could fail
-    /// every trial. Returns `None` if it can explain none, or if the operator expects some.
+    /// every trial. Returns `None` if it can explain none.
     pub(super) fn for_change(self, old: &EdgeConfig, new: &EdgeConfig) -> Option<Self> {
         let changes_access = old.identity != new.identity || old.http != new.http || old.mqtt != new.mqtt;
-        if !changes_access || !new.lock_out.is_empty() {
+        if !changes_access {
             return None;
         }
         let changes_logins =
             old.identity.mode != new.identity.mode || old.identity.devices_file != new.identity.devices_file;
         let changes_hosts = old.http.allowed_hosts != new.http.allowed_hosts;
+        let expects_lockout = !new.lock_out.is_empty();
         Some(Self::new(move || {
             let mut counts = self.count();
             counts.rejected.retain(|reason, _| match *reason {
+                QUOTA | "too-many-connections" => true,
+                "unknown-host" => changes_hosts,
+                // `check_working_devices` has found that the other reasons hit only the devices in `lock_out`.
+                _ if expects_lockout => false,
                 "no-credential" | "bad-credential" | "credential-not-taken" | "disabled" | "locked-out" => {
                     changes_logins
                 }
-                "unknown-host" => changes_hosts,
                 "too-many-logins" | "other-site" => false,
                 _ => true,
             });
@@ -240,13 +244,18 @@ mod tests {
     }
 
     #[test]
-    fn denied_stranger_fails_no_trial_of_a_quota() {
+    fn trial_watches_quotas_but_neither_strangers_nor_intended_lockouts() {
         let access =
             DeviceAccess::new(|| AccessCounts { accepted: 7, rejected: [("no-credential", 8), (QUOTA, 1)].into() });
         let old = EdgeConfig::default();
         let mut new = old.clone();
         new.identity.max_events_per_second = 5;
-        assert_eq!(access.for_change(&old, &new).unwrap().count().rejected, BTreeMap::from([(QUOTA, 1)]));
+        let watched = |new: &EdgeConfig| access.clone().for_change(&old, new).unwrap().count().rejected;
+        assert_eq!(watched(&new), BTreeMap::from([(QUOTA, 1)]));
+        new.identity.mode = Some(tidegate_config::edge::IdentityMode::Required);
+        assert_eq!(watched(&new).len(), 2);
+        new.lock_out.push("old-meter".to_owned());
+        assert_eq!(watched(&new), BTreeMap::from([(QUOTA, 1)]));
     }
 
     #[test]
