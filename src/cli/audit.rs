@@ -92,7 +92,8 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     if args.json {
         print(&json_line(&audit));
     } else {
-        let names = cloud.names()?;
+        // A cloud that has started without its broker knows only the IDs.
+        let names = cloud.names().unwrap_or_default();
         let of_streams = audit.streams.iter_mut().map(|stream| &mut stream.gateway);
         for gateway in of_streams.chain(audit.unheard.iter_mut().map(|unheard| &mut unheard.gateway)) {
             *gateway = names.name_of(gateway);

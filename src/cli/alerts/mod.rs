@@ -96,7 +96,8 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
         None => {
             let cloud = args.at.client()?;
             let mut alerts: AlertsView = cloud.get("/v1/alerts")?;
-            let names = cloud.names()?;
+            // A cloud that has started without its broker knows only the IDs.
+            let names = cloud.names().unwrap_or_default();
             for silence in &mut alerts.silences {
                 silence.gateway = names.name_of(&silence.gateway);
             }

@@ -15,7 +15,11 @@ export const mayChange = () => ["operator", "admin"].includes(document.body.data
 let names = new Map();
 
 export async function loadNames() {
-  names = new Map(Object.entries((await ask("/v1/names")).by_id));
+  try {
+    names = new Map(Object.entries((await ask("/v1/names")).by_id));
+  } catch {
+    // The pages also work without the broker. They then show the last known names, or IDs.
+  }
 }
 
 /**

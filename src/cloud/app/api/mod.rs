@@ -376,7 +376,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[String], query: &Query) {
         ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             shared.control.replica.is_starting()
         }
-        ["device-configs" | "operators", ..] => shared.control.replica.is_starting(),
+        ["device-configs" | "operators" | "names", ..] => shared.control.replica.is_starting(),
         ["descriptions" | "erasures" | "export"] | ["alerts", _] => shared.control.replica.is_starting(),
         _ => query.get("gateway").is_some() && shared.control.replica.is_starting(),
     };
@@ -443,7 +443,7 @@ fn get(
     match authorized.path {
         ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
         ["stream"] => stream::subscribe(shared, request, authorized),
-        ["names"] => Ok(json(StatusCode::OK, &shared.control.descriptions.gateway_names())),
+        ["names"] => Ok(json(StatusCode::OK, &names::list(shared)?)),
         ["status"] => Ok(json(StatusCode::OK, &status(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
         ["operator-log"] => Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?)),

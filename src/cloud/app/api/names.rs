@@ -8,7 +8,8 @@ use warp::http::StatusCode;
 use super::response::{Problem, Query};
 use super::routes::Route;
 use super::{ApiContext, is_unprovisioned};
-use tidegate_audit::{OTHERS, gateway_of};
+use tidegate_api::gateways::Names;
+use tidegate_audit::gateway_of;
 use tidegate_config::syntax::suggest::closest;
 use tidegate_control::Topic;
 use tidegate_control::state::rollout::GatewayName;
@@ -28,6 +29,12 @@ enum Accepts {
     Filter,
     /// Any, because the operator reserves the ID.
     Any,
+}
+
+/// Answers `GET /v1/names`.
+pub fn list(shared: &ApiContext) -> Result<Names, Problem> {
+    shared.control.replica.require_read(Topic::Keys)?;
+    Ok(shared.control.replica.with(|state| state.members.names()))
 }
 
 /// Resolves the placeholder `{gateway}` and the parameter `gateway`. `path` lacks the version.
@@ -166,12 +173,7 @@ fn is_accepted(shared: &ApiContext, text: &str, accepts: Accepts) -> bool {
         return true;
     }
     // The events of other producers have an empty gateway.
-    let is_known = || {
-        text.is_empty()
-            || replica.with(|state| is_mentioned(state, &id))
-            || has_sent(shared, text)
-            || has_sent(shared, OTHERS)
-    };
+    let is_known = || text.is_empty() || replica.with(|state| is_mentioned(state, &id)) || has_sent(shared, text);
     match accepts {
         Accepts::Listed | Accepts::Any => false,
         Accepts::Known => is_known(),
