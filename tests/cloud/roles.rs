@@ -80,6 +80,22 @@ fn control_process_with_another_directory_stores_nothing_and_exits() {
     site.wait_leader();
 }
 
+#[test]
+fn one_of_two_control_processes_stops_when_their_broker_returns() {
+    let mut site = Site::with_cloud(Broker::embedded(), "fence-late", CloudOptions::default());
+    site.broker.kill9();
+    site.add_cloud(CloudOptions::default());
+    for cloud in &mut site.clouds {
+        cloud.wait_for("to start", PATIENCE, |cloud| cloud.get("/healthz").is_some());
+    }
+    site.broker.restart();
+    let waits_after_restart = |cloud: &Tidegate| {
+        let log = cloud.log();
+        log.split_once("restarting, so that nothing is stored").is_some_and(|(_, later)| later.contains(AT_THE_FENCE))
+    };
+    eventually("one process to step back", || site.clouds.iter().any(waits_after_restart));
+}
+
 /// To the broker, a paused process looks like a machine without power.
 #[test]
 fn control_process_outwaits_the_connection_of_a_lost_machine() {

@@ -42,7 +42,7 @@ pub fn run(config: &CloudConfig) -> Result<(), CliError> {
         let tasks = server.tasks();
         let is_restart = tokio::select! {
             () = stop.requested(&tasks, Service::ready(&server.cloud.tasks, server.cloud.status_line())) => false,
-            () = server.cloud.clusters.moved() => true,
+            () = server.cloud.restart_requested() => true,
         };
         exit_result(&tasks, server.stop().await)?;
         if is_restart && !stop_during_restart.has_arrived() { Err(run::restart()) } else { Ok(()) }

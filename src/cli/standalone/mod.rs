@@ -93,7 +93,7 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
         let is_restart = tokio::select! {
             () = stop.requested(&tasks, Service::ready(&server.cloud.tasks, status)) => false,
             () = gateway.restart_requested() => true,
-            () = server.cloud.clusters.moved() => true,
+            () = server.cloud.restart_requested() => true,
         };
         // The gateway stops first, while the broker can still confirm its last events.
         exit_result(&tasks, gateway.stop().await & server.stop().await)?;

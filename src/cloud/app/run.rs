@@ -76,7 +76,8 @@ pub struct RunningCloud {
     pub tasks: Tasks,
     pub metrics: Metrics,
     pub control: Control,
-    pub clusters: ClusterMonitor,
+    clusters: ClusterMonitor,
+    fence: Fence,
     monitors: Arc<[LaneMonitor]>,
 }
 
@@ -89,10 +90,19 @@ impl RunningCloud {
         fence.wait_for_turn().await.map_err(setup)?;
         let http = listener.local_addr();
         let metrics = Metrics::of_process(&clock);
-        let CloudParts { monitors, control, clusters } = start(&tasks, config, listener, fence, clock, &metrics)?;
+        let CloudParts { monitors, control, clusters } =
+            start(&tasks, config, listener, fence.clone(), clock, &metrics)?;
         refusals::start(&tasks, Side::Cloud, &config.cloud.data_dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
-        Ok(Self { http, tasks, metrics, control, clusters, monitors })
+        Ok(Self { http, tasks, metrics, control, clusters, fence, monitors })
+    }
+
+    /// Waits until the process has to restart, to change to another cluster or to wait at the fence.
+    pub async fn restart_requested(&self) {
+        tokio::select! {
+            () = self.clusters.moved() => {}
+            () = self.fence.lost() => {}
+        }
     }
 
     /// Returns a function that formats the current status for the service manager.

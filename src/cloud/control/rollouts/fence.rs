@@ -2,7 +2,7 @@
 //!
 //! The control process *holds the fence* while it wins the election in the broker. A process that finds the fence taken
 //! cannot tell a rival from the connection of a machine that has lost its power. So it waits until the broker must have
-//! dropped such a connection, and only then gives up.
+//! dropped such a connection, and only then gives up. It waits before it starts anything, and restarts for that if needed.
 
 use std::time::Duration;
 
@@ -24,6 +24,9 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Number of failed attempts in a row after which a fence that was taken counts as unknown.
 const FAILURES_MAX: u32 = 5;
+
+/// Time for which a process that has lost the fence goes on, because the broker may still have its last connection.
+const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 
 const TAKEN: &str = "another control process is connected to the broker, or has just lost its machine";
 
@@ -73,8 +76,21 @@ impl Fence {
         let mut changes = self.state.subscribe();
         // No wait for the channel can fail, because `self` has the sender.
         let _ = timeout(ANSWER_WAIT_MAX, changes.wait_for(|state| *state != FenceState::Asking)).await;
-        let _ = changes.wait_for(|state| !matches!(state, FenceState::Taken { .. })).await;
+        let _ = changes.wait_for(|state| !state.is_taken()).await;
         self.check_not_refused()
+    }
+
+    /// Waits until a running process has to restart, because another one holds the fence.
+    pub async fn lost(&self) {
+        let mut changes = self.state.subscribe();
+        loop {
+            let _ = changes.wait_for(FenceState::is_taken).await;
+            let has_held = self.leases.borrow().is_some();
+            if !has_held || timeout(RECONNECT_GRACE, changes.wait_for(|state| !state.is_taken())).await.is_err() {
+                tracing::warn!("restarting, so that nothing is stored or sent beside the other control process");
+                return;
+            }
+        }
     }
 
     /// The receiver has the lease that this process won last.
@@ -115,6 +131,10 @@ impl Fence {
 }
 
 impl FenceState {
+    fn is_taken(&self) -> bool {
+        matches!(self, Self::Taken { .. })
+    }
+
     fn record_failure(&mut self, reason: String) {
         match self {
             Self::Taken { failures, .. } if *failures < FAILURES_MAX => *failures += 1,
