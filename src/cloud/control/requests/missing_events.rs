@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::commands::GatewayRequests;
-use super::{RESEND_DELAY, RESEND_DELAY_MAX, WINDOW};
+use super::{Schedule, WINDOW};
 use crate::topics::{ControlTopics, Replica};
 use tidegate_audit::Summary;
 use tidegate_fleet::artifact::Action;
@@ -40,17 +40,9 @@ pub struct MissingEvents {
     replica: Arc<Replica>,
     requests: Arc<GatewayRequests>,
     monitor: LaneMonitor,
-    /// By gateway. Only those that are online have one, so a gateway that returns is asked soon.
-    schedules: BTreeMap<String, Schedule>,
+    /// For each gateway's number of missing events. An offline gateway has none, so it is asked soon after it returns.
+    schedules: BTreeMap<String, Schedule<u64>>,
     ends: Option<TopicEnds>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Schedule {
-    missing: u64,
-    due: Instant,
-    /// The time from the next request to the one after it.
-    delay: Duration,
 }
 
 /// The last entry of each partition, at one time.
@@ -97,17 +89,16 @@ impl MissingEvents {
     async fn ask_due_gateways(&mut self) -> Result<(), TopicError> {
         let streams = self.streams_to_fill();
         let now = Instant::now();
-        self.schedules.retain(|gateway, schedule| streams.get(gateway).is_some_and(|s| s.missing == schedule.missing));
+        self.schedules.retain(|gateway, schedule| streams.get(gateway).is_some_and(|s| s.missing == schedule.cause));
         for (gateway, stream) in &streams {
-            let first = Schedule { missing: stream.missing, due: now + QUIET, delay: RESEND_DELAY };
+            let first = Schedule::new(stream.missing, now + QUIET);
             self.schedules.entry(gateway.clone()).or_insert(first);
         }
 
         if let Some(TopicEnds { at, .. }) = self.ends.take_if(|ends| ends.are_read(&self.monitor)) {
             let mut due = Vec::new();
             for (gateway, schedule) in self.schedules.iter_mut().filter(|(_, schedule)| schedule.due <= at) {
-                schedule.due = now + schedule.delay;
-                schedule.delay = RESEND_DELAY_MAX.min(2 * schedule.delay);
+                schedule.note_sent(now);
                 due.push(gateway.clone());
             }
             let asking: Vec<_> = due.iter().map(|gateway| self.ask(gateway, &streams[gateway])).collect();

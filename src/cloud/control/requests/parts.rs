@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 
 use super::commands::GatewayRequests;
-use super::{RESEND_DELAY, RESEND_DELAY_MAX, WINDOW};
+use super::{Schedule, WINDOW};
 use crate::state::ControlState;
 use crate::state::rollout::GatewayName;
 use crate::topics::{ControlTopics, Replica, Topic};
@@ -23,15 +23,7 @@ pub struct PartSender {
     replica: Arc<Replica>,
     requests: Arc<GatewayRequests>,
     /// A gateway leaves this once it is offline or lacks nothing. Its next report brings it back.
-    attempts: BTreeMap<GatewayName, BTreeMap<Part, Attempt>>,
-}
-
-/// The last send of a part.
-struct Attempt {
-    shortfall: Shortfall,
-    again_at: Instant,
-    /// The time between the send and `again_at`.
-    delay: Duration,
+    schedules: BTreeMap<GatewayName, BTreeMap<Part, Schedule<Shortfall>>>,
 }
 
 /// The facts whose change makes another send due at once.
@@ -45,7 +37,7 @@ struct Shortfall {
 
 impl PartSender {
     pub fn new(topics: &ControlTopics, requests: Arc<GatewayRequests>) -> Self {
-        Self { replica: topics.replica.clone(), requests, attempts: BTreeMap::new() }
+        Self { replica: topics.replica.clone(), requests, schedules: BTreeMap::new() }
     }
 
     /// Runs until `stop` is canceled. Only the leader sends.
@@ -71,17 +63,17 @@ impl PartSender {
         let state = &mut shared.state;
         let mut gateways: BTreeSet<_> =
             std::iter::from_fn(|| state.parts_to_check.pop_first()).take(BATCH_MAX).collect();
-        let overdue = self.attempts.iter().filter(|(_, parts)| parts.values().any(|last| last.again_at <= now));
+        let overdue = self.schedules.iter().filter(|(_, parts)| parts.values().any(|schedule| schedule.due <= now));
         gateways.extend(overdue.map(|(gateway, _)| gateway.clone()).take(BATCH_MAX));
 
         let mut due = Vec::new();
         for gateway in gateways {
-            let mut attempts = self.attempts.remove(&gateway).unwrap_or_default();
+            let mut schedules = self.schedules.remove(&gateway).unwrap_or_default();
             let mut parts = Vec::new();
             if state.fleet.get(&gateway).is_some_and(|reported| reported.is_present(now_ms, self.replica.present_ms)) {
-                parts = schedule(state, &gateway, &mut attempts, now);
-                if !attempts.is_empty() {
-                    self.attempts.insert(gateway.clone(), attempts);
+                parts = due_parts(state, &gateway, &mut schedules, now);
+                if !schedules.is_empty() {
+                    self.schedules.insert(gateway.clone(), schedules);
                 }
             }
             due.push((gateway, parts));
@@ -106,28 +98,18 @@ impl PartSender {
     }
 }
 
-/// Returns the parts to send now. Afterward `attempts` has only the parts that `gateway` still lacks.
-fn schedule(
+/// Returns the parts to send now. Afterward `schedules` has only the parts that `gateway` still lacks.
+fn due_parts(
     state: &ControlState,
     gateway: &GatewayName,
-    attempts: &mut BTreeMap<Part, Attempt>,
+    schedules: &mut BTreeMap<Part, Schedule<Shortfall>>,
     now: Instant,
 ) -> Vec<Part> {
     let parts = state.parts(gateway);
     let lacks_bundle = state.fleet.get(gateway).is_some_and(|reported| reported.lacks_bundle(state.documents.trust()));
-    let mut earlier = std::mem::take(attempts);
-    let mut due = Vec::new();
-    for (part, wanted) in parts.due() {
+    let lacking = parts.due().into_iter().map(|(part, wanted)| {
         let shortfall = Shortfall { reported: parts.reported(&part).cloned(), wanted: wanted.digest, lacks_bundle };
-        let attempt = match earlier.remove(&part).filter(|last| last.shortfall == shortfall) {
-            Some(last) if now < last.again_at => last,
-            last => {
-                due.push(part.clone());
-                let delay = last.map_or(RESEND_DELAY, |last| (2 * last.delay).min(RESEND_DELAY_MAX));
-                Attempt { shortfall, again_at: now + delay, delay }
-            }
-        };
-        attempts.insert(part, attempt);
-    }
-    due
+        (part, shortfall)
+    });
+    Schedule::take_due(schedules, lacking, now)
 }
