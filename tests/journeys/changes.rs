@@ -74,7 +74,7 @@ fn gateway_that_ignores_documents_says_so() {
     plant.gateway.stop();
     plant.gateway.restart_with(&["--ignore-pushed"]);
     plant.ok("config set log.level=warn --gateway press-7 --id quiet");
-    plant.wait_output("rollout status quiet", "restart it without that option");
+    plant.wait_output("rollout show quiet", "restart it without that option");
 }
 
 #[test]

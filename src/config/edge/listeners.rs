@@ -84,19 +84,10 @@ impl Listener {
     }
 
     /// Returns whether this listener also accepts the clients of `other`. On Linux, `[::]` includes IPv4.
-    fn includes(&self, other: &Self) -> bool {
+    pub(super) fn includes(&self, other: &Self) -> bool {
         let ip = self.address.ip();
         let includes_ip = ip == other.address.ip() || ip.is_unspecified() && (ip.is_ipv6() || other.address.is_ipv4());
         self.protocol == other.protocol && self.address.port() == other.address.port() && includes_ip
-    }
-}
-
-impl EdgeConfig {
-    /// Returns the protocol of the listener that accepts connections to `address`.
-    pub fn protocol_at(&self, address: SocketAddr) -> Option<Protocol> {
-        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-        let accepts = |listener: &Listener| listener.includes(&Listener { address, ..*listener });
-        self.listeners().into_iter().find(accepts).map(|listener| listener.protocol)
     }
 }
 

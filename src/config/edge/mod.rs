@@ -20,6 +20,8 @@ mod state;
 mod summary;
 mod uplink;
 
+use std::net::SocketAddr;
+
 pub use self::alert::{Alert, local_rules};
 pub use self::bridge::{Bridge, BridgeVersion};
 pub use self::commands::Commands;
@@ -229,6 +231,13 @@ impl EdgeConfig {
     /// Returns all listeners that the gateway opens.
     pub fn listeners(&self) -> Vec<Listener> {
         [self.kept_listeners.clone(), listeners::listeners(self)].concat()
+    }
+
+    /// Returns the protocol of the listener that accepts connections to `address`.
+    pub fn protocol_at(&self, address: SocketAddr) -> Option<Protocol> {
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let accepts = |listener: &Listener| listener.includes(&Listener { address, ..*listener });
+        self.listeners().into_iter().find(accepts).map(|listener| listener.protocol)
     }
 
     /// Returns the topic filters whose messages no subscriber receives.

@@ -61,7 +61,7 @@ use tidegate_common::observe::limit::Limit;
 use tidegate_common::security::login_throttle;
 use tidegate_mqtt::broker;
 use tidegate_mqtt::permissions::Permissions;
-pub use working_devices::{AcceptedAction, Lockouts};
+pub use working_devices::{AcceptedAction, Lockouts, WorkingDevices};
 
 #[derive(Clone, Copy)]
 pub struct PresentedCredentials<'a> {

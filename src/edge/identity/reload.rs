@@ -130,7 +130,7 @@ impl Authenticator {
         let devices_changed = devices && self.load_devices(&state, &mut files.devices);
         let keys_changed = keys && self.load_keys(&state, &mut files.keys);
         self.0.revoke_stale(ChangedFiles { devices: devices_changed, keys: keys_changed });
-        if let Some(working_devices) = &self.0.working_devices {
+        if let Some(working_devices) = self.working_devices() {
             working_devices.save_if_due();
         }
     }

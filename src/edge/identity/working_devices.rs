@@ -53,7 +53,7 @@ pub enum AcceptedAction<T> {
 pub type Lockouts = BTreeMap<&'static str, Vec<String>>;
 
 #[derive(Debug)]
-pub(super) struct WorkingDevices {
+pub struct WorkingDevices {
     path: PathBuf,
     table: Mutex<DeviceTable>,
     /// Locked during a write.
@@ -98,12 +98,12 @@ struct Admission<'a> {
     state: &'a AuthSnapshot,
 }
 
-impl Authenticator {
+impl WorkingDevices {
     /// Remembers that `identity` has got `action` accepted for `device`.
     pub fn record_accepted(&self, identity: &Identity, device: &str, action: AcceptedAction<&str>) {
-        let (Some(working), Some(address)) = (&self.0.working_devices, identity.0.local_address) else { return };
+        let Some(address) = identity.0.local_address else { return };
         if device.len() <= TEXT_BYTES_MAX && action.topic().is_none_or(|topic| topic.len() <= TEXT_BYTES_MAX) {
-            working.table.lock().record(identity, address, device, action);
+            self.table.lock().record(identity, address, device, action);
         }
     }
 
@@ -111,21 +111,25 @@ impl Authenticator {
     pub fn record_subscription(&self, identity: &Identity, filter: &str) {
         let shared = filter.strip_prefix("$share/").and_then(|rest| rest.split_once('/'));
         let filter = shared.map_or(filter, |(_, filter)| filter);
-        if self.0.working_devices.is_some() && identity.may_subscribe(filter) {
+        if identity.may_subscribe(filter) {
             self.record_accepted(identity, identity.name_or(filter), AcceptedAction::Subscribe(filter));
         }
     }
 
     /// Returns the devices that work with `running` and not with `new`, except for those in its `document.lock_out`.
     /// Blocks on disk I/O.
-    pub fn lockouts(&self, running: &EdgeConfig, new: &EdgeConfig) -> Result<Lockouts, IdentityError> {
+    pub fn lockouts(
+        &self,
+        authenticator: &Authenticator,
+        running: &EdgeConfig,
+        new: &EdgeConfig,
+    ) -> Result<Lockouts, IdentityError> {
         let mut lockouts = Lockouts::new();
-        let Some(working) = &self.0.working_devices else { return Ok(lockouts) };
-        let state = self.state();
-        let new_state = reload::preview(&state, &new.identity, &self.0.devices_file_guard)?;
+        let state = authenticator.state();
+        let new_state = reload::preview(&state, &new.identity, &authenticator.0.devices_file_guard)?;
         let before = Admission { config: running, state: &state };
         let after = Admission { config: new, state: &new_state };
-        let devices = working.table.lock().devices.clone();
+        let devices = self.table.lock().devices.clone();
         for (name, device) in devices {
             let is_intended = new.lock_out.iter().any(|pattern| matches(pattern, &name));
             if !is_intended
@@ -138,15 +142,11 @@ impl Authenticator {
     }
 
     /// Saves the working devices at once, as before a stop. Blocks on disk I/O.
-    pub fn save_working_devices(&self) {
-        if let Some(working) = &self.0.working_devices {
-            working.schedule.lock().next = Instant::now();
-            working.save_if_due();
-        }
+    pub fn save(&self) {
+        self.schedule.lock().next = Instant::now();
+        self.save_if_due();
     }
-}
 
-impl WorkingDevices {
     /// Reads the file, with blocking I/O. Returns `None` for a gateway on its own, which gets no documents.
     pub(super) fn open(config: &EdgeConfig) -> Option<Self> {
         config.joined.as_ref()?;

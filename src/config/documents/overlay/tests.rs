@@ -194,7 +194,7 @@ fn environment_variable_overrides_pushed_document_with_warning() {
 
 #[test]
 fn tables_merge_alike_with_a_lower_layer_and_with_the_local_file() {
-    use crate::layers::{self, Labels, LayerDocument};
+    use crate::documents::layers::{self, Labels, LayerDocument};
 
     let lower = "alert = [{ name = 'a', when = 'silent', topic = 't' }, { name = 'b', when = 'silent' },\n\
                  { name = 'c', when = 'silent' }]\n\

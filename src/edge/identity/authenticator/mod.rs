@@ -76,7 +76,7 @@ pub(super) struct AuthenticatorInner {
     /// Notified when new identity files or a new policy take effect.
     pub(super) changes: watch::Sender<()>,
     pub(super) audit: AuditLog,
-    pub(super) working_devices: Option<WorkingDevices>,
+    working_devices: Option<WorkingDevices>,
 }
 
 /// A snapshot of the devices file, the JWT keys and the `[identity]` policy.
@@ -269,6 +269,11 @@ impl Authenticator {
         let state = self.state();
         let devices = state.directory.all().map(|listed| &listed.device);
         devices.for_each(|device| visit(&device.name, device.role == Role::Operator, device.disabled));
+    }
+
+    /// Returns `None` on a gateway that has not joined.
+    pub fn working_devices(&self) -> Option<&WorkingDevices> {
+        self.0.working_devices.as_ref()
     }
 
     pub(super) fn state(&self) -> Arc<AuthSnapshot> {

@@ -171,10 +171,12 @@ pub(super) async fn submit_events(
     events.iter().for_each(|event| activity.record(event.key()));
     let data_bytes: usize = events.iter().map(|e| e.data.len()).sum();
     admit(shared, identity, events.len(), data_bytes)?;
-    for event in &events {
-        let has_subject = event.subject.is_some();
-        let action = AcceptedAction::Post { events: events.len(), data_bytes: data_bytes as u64, has_subject };
-        shared.gateway.authenticator.record_accepted(identity, event.key(), action);
+    if let Some(working_devices) = shared.gateway.authenticator.working_devices() {
+        for event in &events {
+            let has_subject = event.subject.is_some();
+            let action = AcceptedAction::Post { events: events.len(), data_bytes: data_bytes as u64, has_subject };
+            working_devices.record_accepted(identity, event.key(), action);
+        }
     }
     if events.len() > 1 {
         let attributes: usize = events.iter().map(|e| record::encoded_len(e) + EVENT_BYTES).sum::<usize>() - data_bytes;

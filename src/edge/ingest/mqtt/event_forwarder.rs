@@ -269,9 +269,11 @@ impl MessageOrigin {
 
     /// Remembers that a client has published on `topic`. `subject` is that of the event, if the message gives one.
     fn record_accepted(&self, topic: &str, subject: Option<&str>) {
-        if let SubjectRule::Authorize(authenticator, identity, _) = &self.subject_rule {
+        if let SubjectRule::Authorize(authenticator, identity, _) = &self.subject_rule
+            && let Some(working_devices) = authenticator.working_devices()
+        {
             let device = subject.unwrap_or_else(|| identity.name_or(topic));
-            authenticator.record_accepted(identity, device, AcceptedAction::Publish(topic));
+            working_devices.record_accepted(identity, device, AcceptedAction::Publish(topic));
         }
     }
 

@@ -68,7 +68,8 @@ pub(super) fn check_working_devices(
     running: &EdgeConfig,
     new: &EdgeConfig,
 ) -> Result<(), WorkingDevicesError> {
-    let lockouts = authenticator.lockouts(running, new)?;
+    let Some(working_devices) = authenticator.working_devices() else { return Ok(()) };
+    let lockouts = working_devices.lockouts(authenticator, running, new)?;
     for (reason, devices) in &lockouts {
         tracing::warn!(%reason, ?devices, "the new configuration would lock out working devices");
     }

@@ -75,7 +75,7 @@ use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{Action, AssignmentNumber, ConfigSource, Input, Stage};
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::report::ReportBody;
-use tidegate_identity::Authenticator;
+use tidegate_identity::{Authenticator, WorkingDevices};
 
 /// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
 const RESULTS_MAX: usize = 32;
@@ -251,8 +251,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
         }
         let authenticator = self.edge.authenticator();
-        let saving =
-            tokio::task::spawn_blocking(move || authenticator.iter().for_each(Authenticator::save_working_devices));
+        let saving = tokio::task::spawn_blocking(move || {
+            authenticator.as_ref().and_then(Authenticator::working_devices).map(WorkingDevices::save)
+        });
         let header = self.report_header();
         self.reporter.send_leaving(&header, self.edge.progress()).await;
         let _ = saving.await;

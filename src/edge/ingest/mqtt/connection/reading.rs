@@ -246,9 +246,11 @@ impl Connection {
                 pause = Some(wait.time.min(PAUSE_MAX));
                 break;
             }
-            if let Packet::Subscribe(subscribe) = &packet {
+            if let Packet::Subscribe(subscribe) = &packet
+                && let Some(working_devices) = self.shared.authenticator.working_devices()
+            {
                 for options in &subscribe.filters {
-                    self.shared.authenticator.record_subscription(&self.identity, &options.filter);
+                    working_devices.record_subscription(&self.identity, &options.filter);
                 }
             }
             let exceeded = over_quota.map(|(wait, _)| wait);
