@@ -35,7 +35,7 @@ impl Refused {
         Self::new(JoinRefusal::NameTaken, text)
     }
 
-    pub(super) fn other(detail: impl Into<String>) -> Self {
+    fn other(detail: impl Into<String>) -> Self {
         Self::new(JoinRefusal::Other, detail)
     }
 }
@@ -129,6 +129,16 @@ impl Members {
             }
         }
         Ok(!self.is_being_removed(name))
+    }
+
+    fn check_name(&self, id: &GatewayName, name: &str) -> Result<(), Refused> {
+        if let Some(other) = self.named(name).filter(|other| *other != id) {
+            return Err(Refused::other(format!("the name {name} is taken by the gateway {other}; choose another one")));
+        }
+        if name != id.as_str() && self.get(&name.into()).is_some() {
+            return Err(Refused::other(format!("{name} is the ID of another gateway; choose another name")));
+        }
+        Ok(())
     }
 
     fn check_claim(&self, name: &GatewayName, key: &PublicKey) -> Result<(), Refused> {

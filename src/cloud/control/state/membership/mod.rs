@@ -21,11 +21,13 @@
 //!
 //! Architecture invariant: the fold never forgets a tag secret, and only an operator's approval of that very key ends
 //! a revocation.
+//!
+//! Architecture invariant: a name belongs to one gateway, and equals no other gateway's ID. That includes the IDs of
+//! removed gateways, because their events stay. Nothing else stores a name, so renaming changes no behavior.
 
 mod check;
 mod gateway;
 mod generations;
-mod names;
 pub mod record;
 
 #[cfg(test)]
@@ -39,6 +41,7 @@ use self::record::{
     Change, Cleanup, Exclusion, ExclusionKind, Generation, Join, Mover, Permit, Profile, Record, TokenSpec,
 };
 use crate::state::rollout::{self, GatewayName};
+use tidegate_api::gateways::Names;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_pulsar::names::{Shard, gateway_role};
 use tidegate_store::senders::SenderKey;
@@ -157,6 +160,20 @@ impl Members {
 
     pub fn get(&self, gateway: &GatewayName) -> Option<&Gateway> {
         self.gateways.get(gateway)
+    }
+
+    /// Returns the ID of the gateway that an operator has given `name`.
+    pub fn named(&self, name: &str) -> Option<&GatewayName> {
+        self.ids_by_name.get(name)
+    }
+
+    /// Returns the name that people see, which is the ID until the gateway is renamed.
+    pub fn name_of<'m>(&'m self, id: &'m GatewayName) -> &'m str {
+        self.get(id).and_then(|gateway| gateway.name.as_deref()).unwrap_or(id.as_str())
+    }
+
+    pub fn names(&self) -> Names {
+        Names { by_id: self.ids_by_name.iter().map(|(name, id)| (id.to_string(), name.clone())).collect() }
     }
 
     pub fn unheard(&self) -> &BTreeMap<GatewayName, UnheardMachine> {
@@ -290,6 +307,20 @@ impl Members {
         }
         self.effects.changed.push(gateway.clone());
         self.gateways.entry(gateway.clone()).or_default()
+    }
+
+    fn set_name(&mut self, id: &GatewayName, name: String) {
+        self.clear_name(id);
+        if name != id.as_str() {
+            self.edit(id).name = Some(name.clone());
+            self.ids_by_name.insert(name, id.clone());
+        }
+    }
+
+    fn clear_name(&mut self, id: &GatewayName) {
+        if let Some(name) = self.gateways.get_mut(id).and_then(|gateway| gateway.name.take()) {
+            self.ids_by_name.remove(&name);
+        }
     }
 
     fn registration_mut(&mut self, key: &PublicKey) -> Option<&mut Registration> {
