@@ -56,13 +56,13 @@ pub enum EpisodeState {
 
 /// The error of the gateway's clock, once the gateway has learned the true time.
 #[derive(Clone, Debug)]
-pub struct ClockCorrection {
+pub struct TimeCorrection {
     /// The times that the wrong clock has shown since the boot, in Unix milliseconds.
     pub shown_ms: RangeInclusive<i64>,
     pub shift_ms: i64,
 }
 
-impl ClockCorrection {
+impl TimeCorrection {
     pub fn apply_to(&self, episode: &mut Episode) {
         for time in [Some(&mut episode.since), episode.until.as_mut()].into_iter().flatten() {
             *time = Timestamp::from_unix_ms(self.corrected_ms(time.unix_ms()));

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::episode::{ClockCorrection, Episode};
+use super::episode::{Episode, TimeCorrection};
 use super::life::is_sign_of_life;
 use super::limits::{DEVICES_MAX, Limit, NAME_BYTES_MAX, SERIES, UNWATCHED_SERIES};
 use super::rule_set::RuleSet;
@@ -164,7 +164,7 @@ impl Evaluator {
     }
 
     /// Corrects the remembered times that the gateway's clock gave.
-    pub fn correct_times(&mut self, correction: &ClockCorrection) {
+    pub fn correct_times(&mut self, correction: &TimeCorrection) {
         self.for_each_series(|series, _| series.correct_times(correction));
     }
 

@@ -9,7 +9,7 @@
 //! - An episode is [resolved](EpisodeState::Resolved) only if its condition was seen to end.
 //! - No device can use up the memory or the episodes of another. [`Limit`] says what was left out.
 
-pub use self::episode::{ClockCorrection, EVENT_TYPE, Episode, EpisodeState};
+pub use self::episode::{EVENT_TYPE, Episode, EpisodeState, TimeCorrection};
 pub use self::evaluator::{Arrival, Evaluator};
 pub use self::limits::Limit;
 pub use self::rule::{Labels, RULES_MAX, Rule, RuleError, Severity, When, has_labels};

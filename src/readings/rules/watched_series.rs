@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 
 use serde_json::Number;
 
-use super::episode::{ClockCorrection, Episode, EpisodeState};
+use super::episode::{Episode, EpisodeState, TimeCorrection};
 use super::limits::{CONDITIONS, EndAllowance, Limit};
 use super::rule::{Rule, When};
 use super::rule_set::RuleSet;
@@ -204,7 +204,7 @@ impl WatchedSeries {
         }
     }
 
-    pub fn correct_times(&mut self, correction: &ClockCorrection) {
+    pub fn correct_times(&mut self, correction: &TimeCorrection) {
         if self.heard.shows_own_time() {
             return;
         }

@@ -20,6 +20,8 @@ const LATE_WAIT_MS: i64 = 3000;
 /// Time that the events get to arrive, before a status opens or ends an episode in their place.
 pub const OPEN_AFTER_MS: i64 = 5000;
 pub const CLOSE_AFTER_MS: i64 = 60_000;
+/// Under a wrong clock, the events wait up to 30 s for the true time. A status does not, and may say "since 1970".
+const OPEN_WITH_WRONG_CLOCK_AFTER_MS: i64 = 60_000;
 
 const RULE_BYTES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 256;
@@ -165,7 +167,9 @@ impl Engine {
             table.unknown_since_ms = None;
             return;
         }
-        if now.elapsed_ms - *table.unknown_since_ms.get_or_insert(now.elapsed_ms) < OPEN_AFTER_MS {
+        let has_wrong_clock = gateway.problems.iter().any(|problem| problem.code == "clock-wrong");
+        let wait_ms = if has_wrong_clock { OPEN_WITH_WRONG_CLOCK_AFTER_MS } else { OPEN_AFTER_MS };
+        if now.elapsed_ms - *table.unknown_since_ms.get_or_insert(now.elapsed_ms) < wait_ms {
             return;
         }
         let seq = gateway.alerts.as_ref().map_or(0, |reported| reported.status.last_seq);

@@ -361,6 +361,19 @@ fn status_opens_an_unknown_episode_but_none_that_has_ended() {
 }
 
 #[test]
+fn alert_from_a_gateway_in_1970_has_the_corrected_start() {
+    let mut rig = Rig::new();
+    let started = rig.episode(1, EpisodeState::Firing);
+    let since = Timestamp::from_unix_ms(0);
+    rig.gateway().problems = vec![Problem::warning("clock-wrong", "The clock is not set", "")];
+    rig.report(AlertStatus { open: vec![Episode { since, ..started.clone() }], ..AlertStatus::default() });
+    assert_eq!(rig.states_after(30_000), []);
+    rig.apply("g", started);
+    rig.apply("g", Episode { since, ..rig.episode(1, EpisodeState::Resolved) });
+    assert_eq!(rig.deliver(MINUTE_MS, 10)[0].since_ms, START_MS);
+}
+
+#[test]
 fn only_a_complete_and_newer_status_closes_an_episode() {
     let complete = || AlertStatus { last_seq: 1, ..AlertStatus::default() };
     let mut rig = Rig::firing();

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::site::Switch;
 use tidegate_fleet::parts::Stamp;
-use tidegate_readings::rules::{ClockCorrection, Episode, Evaluator};
+use tidegate_readings::rules::{Episode, Evaluator, TimeCorrection};
 use tidegate_readings::series::SeriesTables;
 use tidegate_storage::outbox::Positions;
 
@@ -85,9 +85,9 @@ impl Timeline {
     }
 
     /// Returns the correction that the remembered times still lack.
-    pub fn correction(&self, true_boot_ms: i64, running_ms: i64) -> Option<ClockCorrection> {
+    pub fn correction(&self, true_boot_ms: i64, running_ms: i64) -> Option<TimeCorrection> {
         let boot_ms = self.unconfirmed_boot_ms.filter(|boot_ms| (true_boot_ms - boot_ms).abs() > ERROR_MS_MAX)?;
-        Some(ClockCorrection { shown_ms: boot_ms..=boot_ms + running_ms, shift_ms: true_boot_ms - boot_ms })
+        Some(TimeCorrection { shown_ms: boot_ms..=boot_ms + running_ms, shift_ms: true_boot_ms - boot_ms })
     }
 
     /// Returns the Unix time to show for an event of this boot, which the outbox has dated `unix_ms`.
