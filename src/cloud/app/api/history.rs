@@ -11,15 +11,13 @@ use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler, stream};
 use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
-use crate::monitoring::QueryError;
-use tidegate_alerts::{Alerts, AlertsError};
+use tidegate_alerts::Alerts;
 use tidegate_api::List;
 use tidegate_api::alerts::{AckRequest, Silence, SilenceRequest};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
-use tidegate_history::HistoryError;
 use tidegate_history::listing::{DeviceQuery, Order};
 use tidegate_history::query::Selection;
 
@@ -100,26 +98,6 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             Ok(json(StatusCode::OK, &ended.ok_or(unknown)?))
         }
         _ => Err(no_handler(request)),
-    }
-}
-
-impl From<QueryError> for Problem {
-    fn from(error: QueryError) -> Self {
-        let text = error.to_string();
-        match error {
-            QueryError::NoHistory | QueryError::NoAlerts => Self::not_found(text),
-            QueryError::History(HistoryError::Axis(_)) => Self::bad_request(text),
-            QueryError::History(_) | QueryError::Busy | QueryError::DryRunInProgress | QueryError::Fleet(_) => {
-                Self::unavailable(text)
-            }
-            QueryError::Task(_) => Self::new(StatusCode::INTERNAL_SERVER_ERROR, text),
-        }
-    }
-}
-
-impl From<AlertsError> for Problem {
-    fn from(error: AlertsError) -> Self {
-        Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
     }
 }
 

@@ -11,6 +11,10 @@ use tidegate_common::observe::refusals;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::Response;
 
+use crate::monitoring::QueryError;
+use tidegate_alerts::AlertsError;
+use tidegate_history::HistoryError;
+
 const QUERY_BYTES_MAX: usize = 4096;
 
 /// Maximum number of items in one page of a list response.
@@ -110,6 +114,26 @@ impl Problem {
             response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
         }
         response
+    }
+}
+
+impl From<QueryError> for Problem {
+    fn from(error: QueryError) -> Self {
+        let text = error.to_string();
+        match error {
+            QueryError::NoHistory | QueryError::NoAlerts => Self::not_found(text),
+            QueryError::History(HistoryError::Axis(_)) => Self::bad_request(text),
+            QueryError::History(_) | QueryError::Busy | QueryError::DryRunInProgress | QueryError::Fleet(_) => {
+                Self::unavailable(text)
+            }
+            QueryError::Task(_) => Self::new(StatusCode::INTERNAL_SERVER_ERROR, text),
+        }
+    }
+}
+
+impl From<AlertsError> for Problem {
+    fn from(error: AlertsError) -> Self {
+        Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
     }
 }
 
