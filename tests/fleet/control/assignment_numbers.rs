@@ -70,7 +70,7 @@ async fn new_epoch_unblocks_config_push_after_rollout_history_is_lost() {
     let text = problem(&site, NEW_EPOCH);
     let (code, out, err) = push(&site, "[http]\nmax_batch = 7\n", &[]);
     assert!(code == 64 && err.contains(NEW_EPOCH), "{out}{err}");
-    assert!(text.contains("gateway press-7 reports an assignment"), "{text}");
+    assert!(text.contains("gateway press-7 reports changes"), "{text}");
     site.clouds[0].wait_for("the warning", STOP, |cloud| cloud.log().contains(NEW_EPOCH));
     let (_, out, _) = site.cli(0, &["gateways", "list"]);
     assert!(out.contains(NEW_EPOCH), "{out}");
