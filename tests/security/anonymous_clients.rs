@@ -228,7 +228,6 @@ fn cloud_api_rejects_json_arrays_and_replay_requests_that_select_nothing() {
         ("/v1/replays", r#"["telemetry"]"#, 400),
         ("/v1/rollouts/r/abort", "[]", 400),
         ("/v1/rollouts", r#"{"id":"r","all":true,"plan":{"waves":[[1000000,0,false]]}}"#, 400),
-        ("/v1/gateways/a/devices/b/commands", r#"["reboot"]"#, 400),
         ("/v1/replays", "{}", 422),
         ("/v1/replays", r#"{"lane":null,"where":{},"rate":5}"#, 422),
         ("/v1/replays", r#"{"lane":"telemetry","from":""}"#, 422),

@@ -87,6 +87,8 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
     };
     refused(json!({}), 404, "there is no gateway press-7");
     site.reserve("press-7");
+    let (status, answer) = site.request(0, "POST", "/v1/gateways/press-7/devices/b/commands", r#"["reboot"]"#);
+    assert!(status == 400 && answer.to_string().contains("expected a JSON object"), "{answer:#}");
     refused(json!({ "gateways": [] }), 422, "selects no gateway");
     refused(json!({ "gateways": ["press 7"] }), 404, "invalid gateway name");
     refused(json!({ "id": "a b" }), 422, "invalid rollout ID");

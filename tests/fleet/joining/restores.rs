@@ -89,8 +89,11 @@ impl Site {
     }
 
     fn assert_recovers(&mut self, events: u64) {
+        let safe = tempfile::tempdir().unwrap();
+        let root_key = safe.path().join("root-1.key");
+        fs::copy(self.server.path("offline-keys/root-1.key"), &root_key).unwrap();
         self.restore();
-        self.server.succeed(&["keys", "recover", "--yes"]);
+        self.server.succeed(&["keys", "recover", "--key", root_key.to_str().unwrap(), "--yes"]);
         self.start_again();
         self.server.wait_until("/v1/audit", |audit| {
             let totals = &audit["totals"];
