@@ -42,6 +42,7 @@ fn confirmed_wrong_address_needs_no_visit() {
     let token = server.join_token(&[]);
     let mut gateway = Gateway::builder().name("press-7").sections("[uplink]\nretry_max = '1s'").join(&token).start();
     let mut time = RunningTime::build();
+    time.synchronize();
     gateway.env.extend(time.env());
     gateway.kill_and_restart();
 
