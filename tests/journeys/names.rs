@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::plant::Plant;
+use crate::plant::{Plant, wait};
 
 #[test]
 fn renamed_gateway_keeps_its_rules_its_devices_and_its_events() {
@@ -27,6 +27,11 @@ fn renamed_gateway_keeps_its_rules_its_devices_and_its_events() {
     plant.ok("gateways rename store-7 bonn");
     plant.post("freezer", json!({ "temp": 25 }));
     phone.wait_line("WARNING hot: freezer on bonn");
+    wait(|| plant.ok("alerts"), |open| open.contains("on bonn") && !open.contains("store-7"));
+    plant.wait_output("alerts rules", "bonn");
+    plant.ok("alerts set cold --series temp --below 0 --gateway bo*");
+    plant.wait_output("alerts rules", "a pattern matches the IDs");
+    plant.fails("devices erase --all --gateway bo* --reason sold --yes", "invalid gateway name");
 
     plant.wait_events("freezer", 3);
     let (code, output) = plant.run("devices erase --all --gateway bonn --reason sold --yes");

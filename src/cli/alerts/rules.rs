@@ -193,8 +193,12 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
         return Ok(());
     }
     let names = cloud.names()?;
-    for gateway in rules.items.iter_mut().flat_map(|status| &mut status.lacking.names) {
-        *gateway = names.name_of(gateway);
+    for status in &mut rules.items {
+        status.rule.gateway = names.name_of(&status.rule.gateway);
+        status.condition = status.rule.describe();
+        for gateway in &mut status.lacking.names {
+            *gateway = names.name_of(gateway);
+        }
     }
     let rows: Vec<_> = rules.items.iter().map(row).collect();
     print(&table(&["RULE", "SEVERITY", "CONDITION", "WATCHES", "NOT YET ON"], &rows));

@@ -6,10 +6,11 @@ use clap::ArgGroup;
 
 use crate::shared::args::Bound;
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
-use crate::shared::error::CliError;
+use crate::shared::error::{CliError, EXIT_TEMPORARY};
 use crate::shared::table::table;
 use crate::shared::terminal::{confirm, print, print_error};
 use crate::shared::text::{escape_control, json_line, pluralize};
+use tidegate_api::audit::AuditResponse;
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureProgress, ErasureRequest, ErasureView};
 use tidegate_api::gateways::Names;
 use tidegate_api::history::DevicePage;
@@ -84,6 +85,13 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
     let reach: ErasureList = cloud.get("/v1/erasures?id=none")?;
     let names = cloud.names()?;
     let mut request = request_of(args, &names)?;
+    // The cloud would refuse an unknown gateway only after the question.
+    if let Some(gateway) = &request.gateway
+        && let Err(error) = cloud.get::<AuditResponse>(&format!("/v1/audit?limit=1&gateway={}", encode(gateway)))
+        && error.code != EXIT_TEMPORARY
+    {
+        return Err(error);
+    }
     let devices = find_devices(&cloud, &request);
     print_error(&describe(&request, &names, &reach, &describe_devices(&devices)));
     if !args.yes && !confirm("Erase it?")? {

@@ -102,14 +102,33 @@ impl Engine {
     /// Compares the alerts with each gateway's last status. `has_read_lane` says whether this process receives the
     /// episodes, and has read all that are stored.
     pub fn heal(&mut self, gateways: &Gateways, has_read_lane: bool, now: Now) {
-        self.names.by_id =
-            gateways.iter().filter_map(|(id, gateway)| Some((id.clone(), gateway.name.clone()?))).collect();
+        self.follow_names(gateways);
         for (name, gateway) in gateways {
             let listed = gateway.alerts.iter().flat_map(|reported| &reported.status.open);
             let listed: Vec<_> = listed.filter_map(|episode| CheckedEpisode::of(name, gateway, episode)).collect();
             self.close_missing(name, gateway, &listed, has_read_lane, now);
             self.open_listed(name, gateway, listed, now);
         }
+    }
+
+    /// Puts new names into the summaries, because another gateway may now have the former name.
+    fn follow_names(&mut self, gateways: &Gateways) {
+        let named = gateways.iter().filter_map(|(id, gateway)| Some((id.clone(), gateway.name.clone()?)));
+        let former = std::mem::replace(&mut self.names.by_id, named.collect());
+        if former == self.names.by_id {
+            return;
+        }
+        let records = self.saved.tables.values_mut().flat_map(|table| table.records_mut());
+        for alert in records.map(|record| &mut record.alert).chain(&mut self.saved.recent) {
+            if let Some(gateway) = gateways.get(&alert.key.gateway) {
+                // A summary starts with "DEVICE on NAME", or with the name.
+                let prefix = format!("{} on ", alert.key.device);
+                let start = if alert.summary.starts_with(&prefix) { prefix.len() } else { 0 };
+                let length = alert.summary[start..].find([':', ' ']).unwrap_or(0);
+                alert.summary.replace_range(start..start + length, gateway.name_or(&alert.key.gateway));
+            }
+        }
+        self.needs_saving = true;
     }
 
     fn open_episode(&mut self, checked: &CheckedEpisode, seq: u64, gateway: &GatewayCondition, wait_ms: i64, now: Now) {

@@ -176,7 +176,8 @@ fn is_accepted(shared: &ApiContext, text: &str, accepts: Accepts) -> bool {
     let is_known = || text.is_empty() || replica.with(|state| is_mentioned(state, &id)) || has_sent(shared, text);
     match accepts {
         Accepts::Listed | Accepts::Any => false,
-        Accepts::Known => is_known(),
+        // A saved rule may have a pattern, which an erasure would take literally.
+        Accepts::Known => !text.contains('*') && is_known(),
         Accepts::Filter if !shared.config.join.required => true,
         Accepts::Pattern | Accepts::Filter => text.contains('*') || is_known(),
     }

@@ -109,7 +109,9 @@ fn selection_warning(rule: &Rule, Watched { count, unreachable, is_partial }: Wa
     }
     // A model has no series of alarms until its first one.
     let is_idle = count == 0 && !is_partial && rule.when != When::Alarm;
-    is_idle.then(|| format!("the rule {name} matches no {noun} so far; check its names, group and labels"))
+    let has_pattern = rule.gateway != "*" && rule.gateway.contains('*');
+    let hint = if has_pattern { "; a pattern matches the IDs of gateways, not their names" } else { "" };
+    is_idle.then(|| format!("the rule {name} matches no {noun} so far; check its names, group and labels{hint}"))
 }
 
 fn receiver_warning(descriptions: &Descriptions, rules: &[Rule]) -> Option<String> {

@@ -132,10 +132,12 @@ impl Members {
     }
 
     fn check_name(&self, id: &GatewayName, name: &str) -> Result<(), Refused> {
-        if let Some(other) = self.named(name).filter(|other| *other != id) {
+        // People would confuse names that differ only in case.
+        let is_taken = |other: &GatewayName, text: &str| other != id && text.eq_ignore_ascii_case(name);
+        if let Some((_, other)) = self.ids_by_name.iter().find(|(text, other)| is_taken(other, text)) {
             return Err(Refused::other(format!("the name {name} is taken by the gateway {other}; choose another one")));
         }
-        if name != id.as_str() && self.get(&name.into()).is_some() {
+        if name != id.as_str() && self.gateways.keys().any(|other| is_taken(other, other.as_str())) {
             return Err(Refused::other(format!("{name} is the ID of another gateway; choose another name")));
         }
         Ok(())

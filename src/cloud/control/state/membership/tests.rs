@@ -456,7 +456,9 @@ fn name_is_unique_and_never_the_id_of_another_gateway() {
     let mut log = Log::new();
     assert_eq!([log.join("a", 1, 0), log.join("b", 2, 0)], [Ok(()); 2]);
     log.apply(rename("a", "store")).unwrap();
-    assert!(log.apply(rename("b", "store")).is_err());
+    for taken in ["store", "Store", "A"] {
+        assert!(log.apply(rename("b", taken)).is_err(), "{taken}");
+    }
     assert_eq!(log.join("store", 3, 0), Err(JoinRefusal::NameTaken));
 
     log.exclude("a", ExclusionKind::Remove);
