@@ -13,6 +13,7 @@ use crate::state::{ControlState, target};
 use crate::topics::{ControlTopics, Replica, RequestError, RolloutLog, Topic};
 use tidegate_api::rollouts::{RolloutActionRequest, RolloutRequest};
 use tidegate_config::layers::Layer;
+use tidegate_config::syntax::suggest::closest;
 
 /// Maximum number of gateways named in one request, equal to the maximum size of a rollout.
 pub const NAMED_MAX: usize = MEMBERS_MAX;
@@ -270,14 +271,28 @@ fn select_gateways(state: &ControlState, request: &RolloutRequest) -> Result<Res
         warnings.push(format!("skipped gateways that are in active rollouts: {busy}; push to them later"));
     }
     if request.start && gateways.is_empty() {
-        let none = "the rollout has no gateways, because none of the selected ones has reported yet; \"tidegate \
-                    gateways list\" lists the known ones";
-        return Err(RequestError::Conflict(if busy.is_empty() { none.to_owned() } else { warnings.join("\n") }));
+        let none = format!("the rollout has no gateways, because {}", explain_no_gateways(state, &request.groups));
+        return Err(RequestError::Conflict(if busy.is_empty() { none } else { warnings.join("\n") }));
     }
     if request.start && state.rollouts.progress(&id).is_none_or(|progress| progress.stage == Stage::Draft) {
         state.rollouts.check_capacity(request.rollback)?;
     }
     Ok(ResolvedGateways { gateways, warnings })
+}
+
+/// Returns why a rollout to `groups` selects no gateway, with the remedy.
+fn explain_no_gateways(state: &ControlState, groups: &[String]) -> String {
+    let members = &state.members;
+    let known: BTreeSet<&str> =
+        members.after(None).flat_map(|(id, _)| members.groups(id)).map(|group| &**group).collect();
+    let Some(unknown) = groups.iter().find(|group| !known.contains(group.as_str())) else {
+        return "none of the selected ones has reported yet; \"tidegate gateways list\" lists the known ones"
+            .to_owned();
+    };
+    match closest(unknown, known) {
+        Some(near) => format!("there is no group {unknown}; did you mean {near}?"),
+        None => format!("there is no group {unknown}; \"tidegate gateways list\" shows the groups"),
+    }
 }
 
 /// Fails if the rollout would undo what a gateway runs and this cloud has forgotten. Only that gateway's word says so,
