@@ -107,6 +107,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     }
     if let Some(status) = &status {
         findings.extend(sink_problems(status));
+        findings.extend(fleet_problems(status));
         findings.extend(status.backup.as_ref().map(backup));
         if has_standby && status.clusters.is_none() {
             let what = "the running cloud does not know the second cluster";
@@ -177,6 +178,13 @@ fn sink_problems(status: &Status) -> Vec<Finding> {
         finding.lasting(u64::try_from(now_ms.saturating_sub(since_ms) / 1000).ok())
     };
     since_by_text.into_iter().map(finding).collect()
+}
+
+/// Reports the problems of the control plane, such as gateways that are ahead after a restore.
+fn fleet_problems(status: &Status) -> impl Iterator<Item = Finding> {
+    let why = "changes may not reach the gateways";
+    let problems = status.control.problems.iter();
+    problems.map(move |problem| Finding::warning("fleet", &problem.text, why, "tidegate gateways list"))
 }
 
 /// Reports why history does not answer, or what its size limit has cut.

@@ -35,6 +35,7 @@ pub fn describe_changes(previous: &TrustBundle, new: &TrustBundle) -> String {
     }
     for address in after.iter().filter(|address| !before.contains(address)) {
         match check(address, previous) {
+            Ok(()) if Address::parse(address).is_ok() => text += &format!("  + {address} has an open port\n"),
             Ok(()) => text += &format!("  + {address} answers\n"),
             Err(error) => text += &format!("  + {address} MAY BE WRONG: {error}\n"),
         }

@@ -202,6 +202,9 @@ fn restored_server_keeps_its_operators_and_undoes_no_device_configuration() {
     site.gateways[0].start_again();
     site.wait_gateway("gw-0", |gateway| gateway["ahead"] == true && gateway["parts"]["device-configs"] == "ahead");
     site.fails("devices config set a c --gateway gw-0 --data 2", 0, "does not reach gw-0");
+    site.server.wait_until("/v1/status", |status| status["control"]["reading"] == false);
+    let (_, findings) = site.run("doctor");
+    assert!(findings.contains("gateway gw-0 reports changes"), "{findings}");
     let shown = site.ok("config show --gateway gw-0 --part device-configs");
     assert!(shown.contains("a c (application/json):\n2") && shown.contains("b (application/json):\n1"), "{shown}");
     site.fails("config show --gateway gw-0 --part later", 1, "it has no part later");
