@@ -10,13 +10,17 @@ use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::{Health, Problem};
+use tidegate_fleet::parts::Part;
 use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome};
 
 /// One gateway in the response of `/v1/gateways`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Gateway"))]
 pub struct GatewayView {
+    /// The gateway's ID.
     pub gateway: String,
+    /// The name that people see and type. It equals the ID until the gateway is renamed.
+    pub name: String,
     /// Whether the gateway is online.
     pub present: bool,
     /// Time of the last report, or null if none is known.
@@ -54,10 +58,9 @@ pub struct GatewayView {
     /// The gateway's clock minus the cloud's, in milliseconds. Null if its clock is not set, or if this process has
     /// not seen the last heartbeat arrive.
     pub clock_offset_ms: Option<i64>,
-    /// Whether the gateway has not confirmed the newest device lists yet.
-    pub lacks_device_lists: bool,
-    /// The owners of the gateway's device lists that this cloud does not know. It replaces them only in a new epoch.
-    pub unknown_device_lists: Vec<String>,
+    /// The state of its alert rules, its devices' configurations and each device list, by the name of the part.
+    #[cfg_attr(feature = "testing", schemars(with = "BTreeMap<String, PartState>"))]
+    pub parts: BTreeMap<Part, PartState>,
     /// Whether the gateway last reported another trust bundle than the cloud has.
     pub lacks_trust_bundle: bool,
     /// The configuration that the gateway has adopted permanently, as opposed to one that it is still testing.
@@ -84,13 +87,47 @@ pub struct GatewayView {
     pub key_conflict: Option<KeyConflictView>,
     /// Sequence number of the last configuration assignment that the gateway accepted, if the gateway reports it.
     pub accepted: Option<AssignmentNumber>,
-    /// Whether the gateway reports an assignment or a device list that this cloud does not know, as after a restore.
+    /// Whether the gateway reports an assignment or a part that this cloud does not know, as after a restore.
     pub ahead: bool,
     /// Whether a gateway that is ahead rejects this cloud's changes until a new epoch begins.
     pub needs_epoch: bool,
     /// The gateway's assigned models, installed models and reported results.
     #[serde(default, skip_serializing_if = "ModelsView::is_empty")]
     pub models: ModelsView,
+}
+
+impl GatewayView {
+    /// Returns a text such as "store-7 (ID press-7)".
+    pub fn name_and_id(&self) -> String {
+        name_and_id(&self.name, &self.gateway)
+    }
+}
+
+/// Response of `GET /v1/names`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Names {
+    /// The names of the gateways that were renamed.
+    pub by_id: BTreeMap<String, String>,
+}
+
+impl Names {
+    pub fn name_of(&self, id: &str) -> String {
+        self.by_id.get(id).map_or(id, String::as_str).to_owned()
+    }
+
+    /// Returns the ID for a name, and any other text as it is.
+    pub fn id_of(&self, text: &str) -> String {
+        self.by_id.iter().find(|(_, name)| *name == text).map_or(text, |(id, _)| id.as_str()).to_owned()
+    }
+
+    pub fn name_and_id(&self, id: &str) -> String {
+        name_and_id(&self.name_of(id), id)
+    }
+}
+
+fn name_and_id(name: &str, id: &str) -> String {
+    if name == id { id.to_owned() } else { format!("{name} (ID {id})") }
 }
 
 /// A machine that has used a gateway's key.
@@ -100,8 +137,8 @@ pub struct MachineView {
     pub hardware: String,
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub first_seen_at: String,
-    /// The name that it takes at its next contact.
-    pub new_name: Option<String>,
+    /// The ID that it takes at its next contact.
+    pub new_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -188,4 +225,15 @@ pub struct RejectionView {
     pub reason: String,
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub at: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum PartState {
+    Current,
+    /// The gateway has not confirmed the newest content.
+    Behind,
+    /// The gateway has changes that this cloud does not know. They are replaced only in a new epoch.
+    Ahead,
 }

@@ -11,11 +11,13 @@
 #![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
 
 mod alerts;
+mod changes;
 mod delivery;
 mod devices;
 mod first_event;
 mod links;
 mod models;
+mod names;
 mod plant;
 mod rollouts;
 mod security;

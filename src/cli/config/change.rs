@@ -8,14 +8,13 @@ use std::path::Path;
 use std::process::Command;
 
 use super::layer_text::LayerText;
-use super::push::{Push, PushOptions, complete, store};
+use super::push::{Push, PushOptions};
 use super::{DocumentFile, document_in};
 use crate::shared::cloud_client::CloudClient;
 use crate::shared::error::CliError;
 use tidegate_api::gateways::GatewayView;
 use tidegate_common::sys::random;
 use tidegate_config::layers::{Layer, LayerDocument};
-use tidegate_config::overlay::Header;
 use tidegate_fleet::artifact::{PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustStore};
 
 pub(super) const AFTER: &str = "\
@@ -26,6 +25,8 @@ other keys. The result is signed and rolled out as by \"tidegate config push\", 
   tidegate config set mqtt.listen=0.0.0.0:1883 identity.mode=required --group plant-7
   tidegate config set modbus.freezer.interval=5s --gateway press-7   a key of one [[modbus]]
   tidegate config unset log.level modbus.freezer --gateway press-7   the layers below apply again
+  tidegate config set document.remove=alert.siren --gateway press-7  a table of a layer below
+  tidegate config set identity.mode=required document.lock_out=old-meter --gateway press-7
   tidegate config edit --all                                         opens $VISUAL or $EDITOR
 
 A value is TOML, but a string needs no quotes. The layer must have your signature, or that of a key in --trust, so that
@@ -135,6 +136,8 @@ impl<'a> LayerChange<'a> {
         let mut text = LayerText::parse(&current).map_err(CliError::usage)?;
         // The push fills these in anew.
         text.remove_header_keys(&["version", "group", "gateways", "needs"]);
+        // The consent was for the earlier change.
+        text.remove_header_keys(&["lock_out"]);
         if args.options.expires.is_some() {
             text.remove_header_keys(&["expires"]);
         }
@@ -144,22 +147,6 @@ impl<'a> LayerChange<'a> {
     fn push(&self) -> Result<String, CliError> {
         self.push.send_text(&format!("{} layer", self.layer), &self.text.to_string(), None, &self.key)
     }
-}
-
-/// Uploads the layer that `gateway` has for itself, signed for the name `new_name`. Does nothing if it has none.
-pub(crate) fn sign_layer_for_new_name(
-    cloud: &CloudClient,
-    gateway: &GatewayView,
-    new_name: &str,
-    signer: impl FnOnce() -> Result<(SecretKey, TrustStore), CliError>,
-) -> Result<(), CliError> {
-    let Some(sha256) = document_in(gateway, &Layer::Gateway) else { return Ok(()) };
-    let (key, trust) = signer()?;
-    let current = verified_text(cloud, std::slice::from_ref(gateway), &Layer::Gateway, sha256, &trust)?;
-    let mut text = LayerText::parse(&current).map_err(CliError::usage)?;
-    text.remove_header_keys(&["version", "gateways"]);
-    let header = Header { gateways: vec![new_name.to_owned()], ..Header::default() };
-    store(cloud, &complete(cloud, header, "gateway layer", &text.to_string())?.signed_by(&key)).map(drop)
 }
 
 /// Returns the document to change. Some gateways of a group may lag behind, so the most common one counts.

@@ -46,11 +46,12 @@ pub struct Conditions {
     clusters: ClusterMonitor,
 }
 
-/// The state of the fleet and of the keeper at one check.
+/// The state of the fleet and of this process at one check.
 pub struct Situation<'s> {
     /// `None` while this process does not receive all reports.
     pub gateways: Option<&'s Gateways>,
-    pub history: &'s History,
+    /// `None` if history is off.
+    pub history: Option<&'s History>,
     pub intake: &'s IntakeState,
     pub now_ms: i64,
 }
@@ -109,16 +110,17 @@ impl Conditions {
             }
         }
         let mut findings = Findings::default();
-        for (name, missing) in missing_by_gateway {
+        for (id, missing) in missing_by_gateway {
+            let name = gateways.get(&id).map_or(id.as_str(), |gateway| gateway.name_or(&id));
             let summary = format!("{name}: {missing} of its events are missing; run \"tidegate audit {name}\"");
-            findings.add(rule, gateways.get(&name), gateway_key(rule, &name), one_line(&summary));
+            findings.add(rule, gateways.get(&id), gateway_key(rule, &id), one_line(&summary));
         }
         Some(findings)
     }
 
     /// Finds the sinks whose disk will soon be full, and those that cannot delete or compact their files.
     fn full_disks(&mut self, rule: &Rule, situation: &Situation<'_>) -> Findings {
-        let mut findings = self.disks.check(rule, Some(situation.history), situation.now_ms);
+        let mut findings = self.disks.check(rule, situation.history, situation.now_ms);
         for monitor in self.monitors.iter() {
             let status = monitor.status();
             if let Some(problem) = status.problems.get(retention::PART) {
@@ -147,11 +149,12 @@ impl Conditions {
                 add_for_sink(&mut findings, rule, &status.sink, &summary);
             }
         }
-        let history = situation.history.progress();
-        if let Some(problem) = &history.problem {
-            add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
-        } else if history.complete_ms.is_none() {
-            findings.unknown.insert(HISTORY_AS_SINK.to_owned());
+        if let Some(history) = situation.history.map(History::progress) {
+            if let Some(problem) = &history.problem {
+                add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
+            } else if history.complete_ms.is_none() {
+                findings.unknown.insert(HISTORY_AS_SINK.to_owned());
+            }
         }
         if let Some(problem) = self.backup.status().and_then(|status| status.problem) {
             add_for_sink(&mut findings, rule, BACKUP_AS_SINK, &format!("the backup has stopped: {problem}"));
@@ -177,29 +180,31 @@ impl Conditions {
 
 pub(super) fn offline_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
     let mut findings = Findings::default();
-    for (name, gateway) in gateways.iter().filter(|(_, gateway)| !gateway.is_online) {
+    for (id, gateway) in gateways.iter().filter(|(_, gateway)| !gateway.is_online) {
+        let name = gateway.name_or(id);
         let summary = match gateway.last_seen_ms {
             Some(seen_ms) => format!("{name} is offline; its last report is from {}", to_whole_second(seen_ms)),
             None if gateway.is_unheard => format!("{name} has not reported since the server was restored"),
             None => format!("{name} joined at {}, and has never reported", to_whole_second(gateway.joined_ms)),
         };
-        findings.add(rule, Some(gateway), gateway_key(rule, name), summary);
+        findings.add(rule, Some(gateway), gateway_key(rule, id), summary);
     }
     findings
 }
 
 pub(super) fn unhealthy_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
     let mut findings = Findings::default();
-    for (name, gateway) in gateways {
+    for (id, gateway) in gateways {
+        let name = gateway.name_or(id);
         for problem in &gateway.problems {
-            let key = Key { series: problem_name(problem), ..gateway_key(rule, name) };
+            let key = Key { series: problem_name(problem), ..gateway_key(rule, id) };
             let separator = if problem.detail.is_empty() { "" } else { ": " };
             let summary = format!("{name}: {}{separator}{}", problem.summary, problem.detail);
             findings.add(rule, Some(gateway), key, one_line(&summary));
         }
         // A full report may have left problems out.
         if !gateway.is_online || gateway.problems.len() >= PROBLEMS_MAX {
-            findings.unknown.insert(name.clone());
+            findings.unknown.insert(id.clone());
         }
     }
     findings

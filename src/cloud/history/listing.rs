@@ -6,8 +6,6 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
 use super::axis::Axis;
 use super::context::FleetContext;
 use super::database::Database;
@@ -29,8 +27,7 @@ const SUGGESTIONS_MAX: usize = 200;
 const SURPLUS_MAX: usize = 10_000;
 
 /// The parameters of `GET /v1/devices`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default)]
 pub struct DeviceQuery {
     pub gateway: Option<String>,
     /// Text that the device's name, its gateway's name or one of its labels must contain.
@@ -45,7 +42,7 @@ pub struct DeviceQuery {
     pub offset: u32,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Order {
     #[default]
     Device,
@@ -179,14 +176,17 @@ impl<'s> Search<'s> {
         let is_in_label = |(name, value): (&String, &String)| {
             if self.text.contains('=') { is_in(&format!("{name}={value}")) } else { is_in(value) }
         };
-        is_in(outline.name) || is_in(outline.gateway) || labels.iter().any(is_in_label)
+        is_in(outline.name)
+            || is_in(outline.gateway)
+            || is_in(&self.fleet.names.name_of(outline.gateway))
+            || labels.iter().any(is_in_label)
     }
 
     fn rank(&self, outline: &DeviceOutline<'_>, title: &str, state: DeviceState) -> Option<Rank> {
         match &self.query.order {
             Order::Device => Some(Rank::Text(outline.name.to_owned())),
             Order::Name => Some(Rank::Text(title.to_lowercase())),
-            Order::Gateway => Some(Rank::Text(outline.gateway.to_owned())),
+            Order::Gateway => Some(Rank::Text(self.fleet.names.name_of(outline.gateway))),
             Order::State => Some(Rank::Number(f64::from(state as u8))),
             Order::Age => Some(Rank::Number(self.now_ms.saturating_sub(outline.reading_ms) as f64)),
             Order::Value(series) => {

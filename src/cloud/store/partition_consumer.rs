@@ -4,8 +4,7 @@
 //! - Acknowledging one message of a batch acknowledges the whole entry. So only whole entries are acknowledged, after
 //!   all their messages are on disk. Acknowledgments are cumulative, which a Failover subscription allows.
 //! - With several consumers on a Failover subscription, the broker divides the partitions among those with the lowest
-//!   priority level, in the order of their names. Processes that share a sink have the same level. With a directory,
-//!   each picks a random one, so that one process gets all partitions.
+//!   priority level, in the order of their names. Processes that share a sink have the same level.
 //! - After a reconnect, the broker redelivers unacknowledged messages while earlier copies may still be queued here.
 //!   The lane writer removes the duplicates.
 //! - The broker may skip messages (see [`ContiguityTracker`]). Skipped messages at the end of the topic leave no trace,
@@ -70,11 +69,11 @@ const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Consumes events for storage, starting at the sink's checkpoint.
-    ///
-    /// The value is the Pulsar priority level. The consumer with the lowest level becomes active.
-    Store(i32),
+    Store,
     /// Like `Store`, but other processes write to the same sink. A consumer that becomes active therefore *claims* its
     /// partition, and learns the stored position from the lane writer.
+    ///
+    /// The value is the Pulsar priority level. The consumers with the lowest level become active.
     Share(i32),
     /// Feeds the live stream with new events, using a non-durable subscription.
     LiveStream,
@@ -82,7 +81,7 @@ pub enum Purpose {
 
 impl Purpose {
     pub fn of(sink: &tidegate_cloud_config::Sink) -> Self {
-        if sinks::is_shared(sink) { Self::Share(0) } else { Self::Store((random::bits() >> 33) as i32) }
+        if sinks::is_shared(sink) { Self::Share(0) } else { Self::Store }
     }
 }
 
@@ -261,7 +260,8 @@ impl PartitionConsumer {
 
     async fn subscribe(&self) -> Result<(Consumer, ConsumerDriver), ConsumeError> {
         let subscribe = match self.lane.purpose {
-            Purpose::Store(priority) | Purpose::Share(priority) => CommandSubscribe {
+            Purpose::Store => failover(&self.lane.pulsar.subscription, "tidegate"),
+            Purpose::Share(priority) => CommandSubscribe {
                 priority_level: Some(priority),
                 consumer_name: Some(self.lane.consumer_name.clone()),
                 ..failover(&self.lane.pulsar.subscription, "tidegate")
@@ -346,9 +346,6 @@ impl PartitionConsumer {
     /// Tells the monitor whether the broker serves this consumer, and returns that.
     fn note_served(&self, is_served: bool) -> bool {
         self.lane.monitor.set_elsewhere(self.index, self.is_sharing() && !is_served);
-        if self.index == 0 {
-            self.lane.monitor.set_served(is_served);
-        }
         is_served
     }
 

@@ -84,7 +84,7 @@ impl Listener {
     }
 
     /// Returns whether this listener also accepts the clients of `other`. On Linux, `[::]` includes IPv4.
-    fn includes(&self, other: &Self) -> bool {
+    pub(super) fn includes(&self, other: &Self) -> bool {
         let ip = self.address.ip();
         let includes_ip = ip == other.address.ip() || ip.is_unspecified() && (ip.is_ipv6() || other.address.is_ipv4());
         self.protocol == other.protocol && self.address.port() == other.address.port() && includes_ip

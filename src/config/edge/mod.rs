@@ -20,6 +20,8 @@ mod state;
 mod summary;
 mod uplink;
 
+use std::net::SocketAddr;
+
 pub use self::alert::{Alert, local_rules};
 pub use self::bridge::{Bridge, BridgeVersion};
 pub use self::commands::Commands;
@@ -109,6 +111,8 @@ pub struct EdgeConfig {
     pub joined: Option<Joined>,
     /// The loopback addresses of the local configuration that stay open beside those of a pushed document.
     pub kept_listeners: Vec<Listener>,
+    /// The `document.lock_out` of a pushed document, for its trial.
+    pub lock_out: Vec<String>,
 }
 
 impl Default for EdgeConfig {
@@ -137,6 +141,7 @@ impl Default for EdgeConfig {
             log: Log::default(),
             joined: None,
             kept_listeners: Vec::new(),
+            lock_out: Vec::new(),
         }
     }
 }
@@ -168,6 +173,7 @@ impl EdgeConfig {
             log: reader.section(),
             joined: joined.cloned(),
             kept_listeners: Vec::new(),
+            lock_out: Vec::new(),
         }
     }
 
@@ -227,6 +233,13 @@ impl EdgeConfig {
         [self.kept_listeners.clone(), listeners::listeners(self)].concat()
     }
 
+    /// Returns the protocol of the listener that accepts connections to `address`.
+    pub fn protocol_at(&self, address: SocketAddr) -> Option<Protocol> {
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let accepts = |listener: &Listener| listener.includes(&Listener { address, ..*listener });
+        self.listeners().into_iter().find(accepts).map(|listener| listener.protocol)
+    }
+
     /// Returns the topic filters whose messages no subscriber receives.
     ///
     /// These are `identity.deny_subscribe` and the two-way topics of presets. All devices both publish and subscribe to
@@ -271,7 +284,7 @@ impl EdgeConfig {
 
 /// Returns whether a gateway's local configuration might resolve a `problem` of a document.
 ///
-/// A document replaces arrays of tables as a whole, so their errors do not depend on the local file. The exception is
+/// A table of an array takes no key from the local file, which therefore cannot resolve its errors. The exception is
 /// the lane that a mapping names: a document without lanes uses the local ones.
 fn depends_on_local_configuration(reader: &ConfigReader<'_>, problem: &Problem) -> bool {
     match problem.key.split_once('.') {

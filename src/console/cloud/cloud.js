@@ -17,6 +17,7 @@ import {
   state,
   token,
 } from "./common.js";
+import { loadNames } from "./actions.js";
 import { alerts } from "./alerts.js";
 import { compare } from "./compare.js";
 import { devices } from "./device-list.js";
@@ -98,7 +99,7 @@ const showTroubles = (found) =>
 async function status() {
   /** @type {Status} */
   const answer = await ask("/v1/status");
-  // Alerts may come from another process, and the rest of the page does not wait for that.
+  // The rest of the page does not wait for the alerts.
   const asked = ask("/v1/alerts").catch((error) => error);
   answer.alerts = await Promise.race([
     asked,
@@ -125,7 +126,7 @@ async function look() {
   const mine = page;
   let current = null;
   try {
-    current = await status();
+    [current] = await Promise.all([status(), loadNames()]);
     mine.knowsOperator ||= await identify();
     if (mine === page) await mine.look?.(current);
     if (mine !== page) return;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::authenticator::{AuthSnapshot, Authenticator, ChangedFiles};
-use super::device_lists::{ListId, NewList};
+use super::device_lists::{DeviceListError, DeviceLists};
 use super::devices_file::DevicesError;
 use super::devices_file_guard::{DevicesFileGuard, LoadedDevices};
 use super::directory::{DeviceEntry, Directory};
@@ -17,6 +17,8 @@ use super::secrets::NoRandomness;
 use tidegate_common::sys::file_watch::{self, FileWatcher, ReloadTrigger};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Identity;
+use tidegate_fleet::artifact::device_list::{DeviceList, ListOwner};
+use tidegate_fleet::parts::Stamp;
 
 /// Maximum number of removed device names in one log line.
 const LOGGED_NAMES_MAX: usize = 10;
@@ -80,6 +82,20 @@ pub(super) fn read(config: &Identity, file_guard: &DevicesFileGuard) -> Result<A
     Ok(AuthSnapshot { directory, keys, policy: Arc::new(IdentityPolicy::new(config)) })
 }
 
+/// Returns the devices and the policy that `config` would give, without the JWT keys. Changes nothing.
+pub(super) fn preview(
+    running: &AuthSnapshot,
+    config: &Identity,
+    file_guard: &DevicesFileGuard,
+) -> Result<AuthSnapshot, IdentityError> {
+    let mut directory = running.directory.clone();
+    if config.devices_file != running.policy.config.devices_file {
+        let loaded = config.devices_file.as_deref().map(|path| DevicesFileGuard::default().load(path)).transpose()?;
+        directory = Directory::default().next(file_guard.lists.merge(loaded).unwrap_or_default()).0;
+    }
+    Ok(AuthSnapshot { directory, keys: None, policy: Arc::new(IdentityPolicy::new(config)) })
+}
+
 fn read_keys(config: &Identity) -> Result<Option<Keys>, KeyError> {
     config.jwt_key_file.as_deref().map(|path| Keys::load(path, config)).transpose()
 }
@@ -114,6 +130,9 @@ impl Authenticator {
         let devices_changed = devices && self.load_devices(&state, &mut files.devices);
         let keys_changed = keys && self.load_keys(&state, &mut files.keys);
         self.0.revoke_stale(ChangedFiles { devices: devices_changed, keys: keys_changed });
+        if let Some(working_devices) = self.working_devices() {
+            working_devices.save_if_due();
+        }
     }
 
     /// Reloads the devices file. Returns `true` if a new version took effect.
@@ -129,22 +148,21 @@ impl Authenticator {
         guard.lists.merge(loaded).is_some_and(|loaded| self.swap_devices(snapshot, loaded))
     }
 
-    /// Returns the version of each device list from the center that applies.
-    pub fn device_lists(&self) -> Vec<(String, ListId)> {
-        self.0.devices_file_guard.lists.versions()
+    pub fn device_lists(&self) -> &DeviceLists {
+        &self.0.devices_file_guard.lists
     }
 
-    /// Updates the device lists from the center, and disconnects the devices that they block. Blocks on disk I/O.
-    pub fn set_device_lists(
+    /// Stores a verified list from the center, or ends it, and disconnects the devices that are blocked now. Blocks on
+    /// disk I/O.
+    pub fn set_device_list(
         &self,
-        owners: &[String],
-        new: Option<NewList>,
-    ) -> Result<(), super::device_lists::DeviceListError> {
+        owner: ListOwner,
+        stamp: Stamp,
+        new: Option<DeviceList>,
+    ) -> Result<(), DeviceListError> {
         let guard = &self.0.devices_file_guard;
         let _loading = guard.loading.lock();
-        if !guard.lists.update(owners, new)? {
-            return Ok(());
-        }
+        guard.lists.set(owner, stamp, new)?;
         let state = self.state();
         let local = match state.policy.config.devices_file.as_deref().map(|path| guard.load(path)).transpose() {
             Ok(local) => local,

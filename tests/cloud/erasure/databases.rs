@@ -35,7 +35,7 @@ fn post_all(site: &Site) -> Readings {
 
 /// Erases the middle while the database is down.
 fn order_erasure(site: &Site, readings: &Readings) {
-    let (code, error) = readings.erase_middle(site, 0, &["--yes", "--timeout", "0s"]);
+    let (code, error) = readings.erase_middle(site, &["--yes", "--timeout", "0s"]);
     assert!(code == 2 && error.contains("is not finished"), "{error}");
     site.wait(0, "/v1/erasures", |list| {
         let database = &list["items"][0]["progress"][1];
@@ -47,6 +47,7 @@ fn order_erasure(site: &Site, readings: &Readings) {
 fn erase_the_rest(site: &Site, rows: impl Fn() -> String) {
     assert_eq!(site.cli(0, &["devices", "erase", METER, "--from", "50min", "--reason", "clock", "--yes"]).0, 0);
     assert_eq!(rows(), (KEPT - 1).to_string());
+    site.reserve("press-8");
     assert_eq!(site.cli(0, &["devices", "erase", "--all", "--gateway", "press-8", "--reason", "other", "--yes"]).0, 0);
     assert_eq!(rows(), (KEPT - 1).to_string());
     assert_eq!(site.cli(0, &["devices", "erase", "--all", "--gateway", "press-7", "--reason", "sold", "--yes"]).0, 0);

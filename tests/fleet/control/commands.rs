@@ -20,7 +20,7 @@ fn told(done: &(i32, String, String), code: i32, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn config_push_completes_appears_in_history_and_rolls_back() {
-    let site = start_site("commands", 1, "");
+    let site = start_site("commands", "");
     let fleet = FakeGateways::start(&site);
     fleet.install(["press-1", "press-2", "press-3"].map(str::to_owned), "plant-7");
     site.wait(0, "/v1/gateways?state=present", |gateways| gateways["items"].as_array().is_some_and(|n| n.len() == 3));
@@ -54,7 +54,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     let gateways = site.cli(0, &["gateways", "list", "--group", "plant-7"]);
     told(&gateways, 0, &["press-1", "group:plant-7 1 + gateway 2", "ok"]);
     assert_eq!(gateways.1.lines().filter(|line| line.ends_with("ok")).count(), 3, "{}", gateways.1);
-    told(&site.cli(0, &["gateways", "show", "press-9"]), 64, &["press-9", "never reported"]);
+    told(&site.cli(0, &["gateways", "show", "press-9"]), 64, &["there is no gateway press-9", "did you mean press-"]);
 
     let done = site.cli(0, &["config", "history"]);
     told(&done, 0, &["first", "created version 1", "aborted", "(unverified)", "controller"]);
@@ -90,13 +90,13 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn device_command_is_signed_and_written_to_gateway_topic() {
-    let site = start_site("devices", 1, "");
+    let site = start_site("devices", "");
     site.wait_ready(0);
     let send = |more: &[&str]| {
         site.cli(0, &[&["devices", "command", "send", "sensor-3", "reboot", "--gateway", "press-7"], more].concat())
     };
     told(&send(&[]), 64, &["there is no gateway press-7"]);
-    told(&site.cli(0, &["gateways", "set", "press-7", "--group", "new"]), 0, &[]);
+    told(&site.cli(0, &["gateways", "set", "press-7", "--reserve"]), 0, &[]);
     told(&send(&["--id", "c1", "--data", "{\"in\":1.0}", "--expires", "1h"]), 0, &["c1"]);
     told(&send(&["--id", "c 1"]), 64, &["422"]);
     told(&send(&["--expires", "10000d"]), 64, &["at most 365d"]);
@@ -134,13 +134,14 @@ async fn operator_log_names_operator_identified_by_token() {
     std::fs::write(&token, "anna-s3cret\n").unwrap();
     let hash = super::site::sha256("anna-s3cret");
     std::fs::write(&operators, format!("anna = \"{hash}\"\n")).unwrap();
-    let site = start_site("operators", 1, &format!("operators_file = {operators:?}"));
+    let site = start_site("operators", &format!("operators_file = {operators:?}"));
     site.wait_ready(0);
     let key = site.path("anna.key").display().to_string();
     let file = site.file("press.toml", "[http]\nmax_batch = 5\n").display().to_string();
     let push = ["config", "push", &file, "--sign", &key, "--gateway", "press-1", "--id", "one"];
-    told(&site.cli(0, &push), 64, &["needs a token", "--token-file"]);
     let token = token.display().to_string();
+    told(&site.cli(0, &["gateways", "set", "press-1", "--reserve", "--token-file", &token]), 0, &[]);
+    told(&site.cli(0, &push), 64, &["needs a token", "--token-file"]);
     let with_token = [&push[..], &["--token-file", &token]].concat();
     told(&site.cli(0, &with_token), 0, &["one", "never reported"]);
     told(&site.cli(0, &with_token), 0, &["one"]);

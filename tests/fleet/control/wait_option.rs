@@ -42,7 +42,7 @@ fn created(site: &Site) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
-    let site = start_site("no-room", 1, "");
+    let site = start_site("no-room", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-1".to_owned()], "plant-7");
@@ -61,8 +61,9 @@ async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
     assert_eq!(created(&site), 0, "nothing of them is in the log");
     let (code, text) = site.push_of(2, "max_batch = 6", &["--gateway", "press-1"]);
     assert_eq!(code, 0, "{text}");
-    // Rollouts to unknown gateways use up all rollout slots.
+    // Rollouts to absent gateways use up all rollout slots.
     for n in 0..8 {
+        site.reserve(&format!("far-{n}"));
         assert_eq!(create(&format!("far-{n}"), json!({ "gateways": [format!("far-{n}")] })).0, 201);
     }
     let (status, answer) = create("one-more", json!({ "gateways": ["press-1"] }));
@@ -75,7 +76,7 @@ async fn config_rollback_succeeds_even_at_the_limit_of_running_rollouts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
-    let site = start_site("waits", 1, "absent_after = \"6s\"");
+    let site = start_site("waits", "absent_after = \"6s\"");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["good", "deaf", "busy", "away"].map(str::to_owned), "plant-7");
@@ -111,7 +112,7 @@ async fn rollout_wait_ends_and_lists_failed_and_offline_gateways() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn config_rollback_reverts_online_gateways_without_waiting_for_offline_ones() {
-    let site = start_site("rollbacks", 1, "");
+    let site = start_site("rollbacks", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["gate-a".to_owned()], "gg");
@@ -157,7 +158,7 @@ async fn config_rollback_reverts_online_gateways_without_waiting_for_offline_one
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_gateways_do_not_get_document_of_aborted_rollout() {
-    let site = start_site("aborted-before", 1, "");
+    let site = start_site("aborted-before", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["gate-a".to_owned()], "gg");
@@ -176,7 +177,7 @@ async fn late_gateways_do_not_get_document_of_aborted_rollout() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_abort_restores_document_the_gateway_last_ran_successfully() {
-    let site = start_site("put-back", 1, "");
+    let site = start_site("put-back", "");
     let fleet = FakeGateways::start(&site);
     site.wait_ready(0);
     fleet.install(["press-1".to_owned()], "plant-7");

@@ -1,5 +1,6 @@
 //! Gateways that join with a token: set-up, renewal, revocation, clones and forged events.
 
+mod addresses;
 mod boards;
 mod forged;
 mod gateway;
@@ -7,6 +8,7 @@ mod gateways;
 mod kill_nine;
 mod pulsar;
 mod recovery;
+mod restores;
 mod server;
 mod theft;
 

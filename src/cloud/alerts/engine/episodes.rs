@@ -6,9 +6,11 @@ use super::record::{Cause, EpisodeSource, Record};
 use super::table::GatewayTable;
 use super::{Engine, Gateways, Now};
 use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::text::{escape, shorten, truncate};
 use tidegate_control::views::problems::GatewayCondition;
 use tidegate_readings::rules::{Episode, EpisodeState, Rule};
+use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 /// Time for which a new alert waits for others to be sent with, and for its own end.
 pub const GROUP_WAIT_MS: i64 = 500;
@@ -18,6 +20,8 @@ const LATE_WAIT_MS: i64 = 3000;
 /// Time that the events get to arrive, before a status opens or ends an episode in their place.
 pub const OPEN_AFTER_MS: i64 = 5000;
 pub const CLOSE_AFTER_MS: i64 = 60_000;
+/// Under a wrong clock, the events wait up to 30 s for the true time. A status does not, and may say "since 1970".
+const OPEN_WITH_WRONG_CLOCK_AFTER_MS: i64 = 60_000;
 
 const RULE_BYTES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 256;
@@ -31,6 +35,8 @@ pub struct Transition {
     pub seq: u64,
     /// The time of the event, in Unix milliseconds.
     pub at_ms: i64,
+    /// Whether the gateway's clock was wrong. A time from long before the event may then be corrected wrongly.
+    pub has_wrong_clock: bool,
     pub episode: Episode,
 }
 
@@ -42,7 +48,7 @@ struct CheckedEpisode {
 }
 
 impl CheckedEpisode {
-    fn of(gateway: &str, episode: &Episode) -> Option<Self> {
+    fn of(gateway: &str, condition: &GatewayCondition, episode: &Episode) -> Option<Self> {
         let bounded = |text: &str, bytes_max| truncate(&escape(truncate(text, bytes_max)), bytes_max).to_owned();
         let id = u64::from_str_radix(&episode.id, 16).ok()?;
         let key = Key {
@@ -54,7 +60,12 @@ impl CheckedEpisode {
         if key.rule.is_empty() {
             return None;
         }
-        let summary = format!("{}: {}", key.subject(), shorten(&escape(&episode.summary), SUMMARY_BYTES_MAX));
+        let summary = format!(
+            "{} on {}: {}",
+            key.device,
+            condition.name_or(gateway),
+            shorten(&escape(&episode.summary), SUMMARY_BYTES_MAX)
+        );
         let unit = episode.unit.as_deref().map(|unit| bounded(unit, UNIT_BYTES_MAX));
         Some(Self { id, key, episode: Episode { summary, unit, ..episode.clone() } })
     }
@@ -63,7 +74,7 @@ impl CheckedEpisode {
 impl Engine {
     /// Applies a start or an end. One that comes again changes nothing.
     pub fn apply(&mut self, transition: &Transition, gateway: &GatewayCondition, now: Now) {
-        let Some(checked) = CheckedEpisode::of(&transition.gateway, &transition.episode) else { return };
+        let Some(checked) = CheckedEpisode::of(&transition.gateway, gateway, &transition.episode) else { return };
         let table = self.saved.tables.entry(transition.gateway.clone()).or_default();
         if firing_record(table, &checked).is_none() {
             if table.ended.contains(checked.id) {
@@ -82,6 +93,7 @@ impl Engine {
             let wait_ms = if now.unix_ms - transition.at_ms > LATE_MS { LATE_WAIT_MS } else { GROUP_WAIT_MS };
             self.open_episode(&checked, transition.seq, gateway, wait_ms, now);
         }
+        self.revise_start(&checked, transition);
         if !checked.episode.is_open() {
             self.end_episode(&checked, transition.at_ms, now);
         }
@@ -90,12 +102,33 @@ impl Engine {
     /// Compares the alerts with each gateway's last status. `has_read_lane` says whether this process receives the
     /// episodes, and has read all that are stored.
     pub fn heal(&mut self, gateways: &Gateways, has_read_lane: bool, now: Now) {
+        self.follow_names(gateways);
         for (name, gateway) in gateways {
             let listed = gateway.alerts.iter().flat_map(|reported| &reported.status.open);
-            let listed: Vec<_> = listed.filter_map(|episode| CheckedEpisode::of(name, episode)).collect();
+            let listed: Vec<_> = listed.filter_map(|episode| CheckedEpisode::of(name, gateway, episode)).collect();
             self.close_missing(name, gateway, &listed, has_read_lane, now);
             self.open_listed(name, gateway, listed, now);
         }
+    }
+
+    /// Puts new names into the summaries, because another gateway may now have the former name.
+    fn follow_names(&mut self, gateways: &Gateways) {
+        let named = gateways.iter().filter_map(|(id, gateway)| Some((id.clone(), gateway.name.clone()?)));
+        let former = std::mem::replace(&mut self.names.by_id, named.collect());
+        if former == self.names.by_id {
+            return;
+        }
+        let records = self.saved.tables.values_mut().flat_map(|table| table.records_mut());
+        for alert in records.map(|record| &mut record.alert).chain(&mut self.saved.recent) {
+            if let Some(gateway) = gateways.get(&alert.key.gateway) {
+                // A summary starts with "DEVICE on NAME", or with the name.
+                let prefix = format!("{} on ", alert.key.device);
+                let start = if alert.summary.starts_with(&prefix) { prefix.len() } else { 0 };
+                let length = alert.summary[start..].find([':', ' ']).unwrap_or(0);
+                alert.summary.replace_range(start..start + length, gateway.name_or(&alert.key.gateway));
+            }
+        }
+        self.needs_saving = true;
     }
 
     fn open_episode(&mut self, checked: &CheckedEpisode, seq: u64, gateway: &GatewayCondition, wait_ms: i64, now: Now) {
@@ -112,6 +145,18 @@ impl Engine {
         self.fire(Alert { summary: episode.summary.clone(), ..alert }, Cause::Episode(source), wait_ms, now);
     }
 
+    /// Improves a start that came from a status, or from a clock that was corrected only later.
+    fn revise_start(&mut self, checked: &CheckedEpisode, transition: &Transition) {
+        let Some(table) = self.saved.tables.get_mut(&checked.key.gateway) else { return };
+        let Some(record) = firing_record(table, checked).filter(|record| record.alert.episodes == 1) else { return };
+        let since_ms = checked.episode.since.unix_ms();
+        let plausible_ms = SET_CLOCK_MS_MIN..=transition.at_ms.saturating_add(SKEW_MS_MAX);
+        let is_reliable = checked.episode.is_open() || !transition.has_wrong_clock;
+        if (is_reliable && plausible_ms.contains(&since_ms)) || !plausible_ms.contains(&record.alert.since_ms) {
+            record.alert.since_ms = since_ms;
+        }
+    }
+
     fn end_episode(&mut self, checked: &CheckedEpisode, at_ms: i64, now: Now) {
         let CheckedEpisode { id, key, episode } = checked;
         let Some(table) = self.saved.tables.get_mut(&key.gateway) else { return };
@@ -119,12 +164,9 @@ impl Engine {
         table.firing = table.firing.saturating_sub(1);
         let Some(record) = firing_record(table, checked) else { return };
         let state = if episode.state == EpisodeState::Resolved { State::Resolved } else { State::Unwatched };
-        record.end(state, episode.until.map_or(at_ms, |until| until.unix_ms()), now);
+        let until_ms = episode.until.map_or(at_ms, |until| until.unix_ms()).max(record.alert.since_ms);
+        record.end(state, until_ms, now);
         record.alert.summary.clone_from(&episode.summary);
-        if record.alert.episodes == 1 {
-            // The start may have come from a status, or from a clock that was corrected only later.
-            record.alert.since_ms = episode.since.unix_ms();
-        }
         add_worst(record, episode);
         let ended = record.alert.clone();
         self.note_change(ended);
@@ -144,7 +186,9 @@ impl Engine {
             table.unknown_since_ms = None;
             return;
         }
-        if now.elapsed_ms - *table.unknown_since_ms.get_or_insert(now.elapsed_ms) < OPEN_AFTER_MS {
+        let has_wrong_clock = gateway.problems.iter().any(|problem| problem.code == "clock-wrong");
+        let wait_ms = if has_wrong_clock { OPEN_WITH_WRONG_CLOCK_AFTER_MS } else { OPEN_AFTER_MS };
+        if now.elapsed_ms - *table.unknown_since_ms.get_or_insert(now.elapsed_ms) < wait_ms {
             return;
         }
         let seq = gateway.alerts.as_ref().map_or(0, |reported| reported.status.last_seq);

@@ -98,7 +98,13 @@ impl Rig {
 
     fn apply(&mut self, gateway: &str, episode: Episode) {
         self.last_seq += 1;
-        let transition = Transition { gateway: gateway.into(), seq: self.last_seq, at_ms: self.now.unix_ms, episode };
+        let transition = Transition {
+            gateway: gateway.into(),
+            seq: self.last_seq,
+            at_ms: self.now.unix_ms,
+            has_wrong_clock: false,
+            episode,
+        };
         self.engine.apply(&transition, &self.gateways[gateway], self.now);
     }
 
@@ -352,6 +358,19 @@ fn status_opens_an_unknown_episode_but_none_that_has_ended() {
     rig.end(1);
     assert_eq!(rig.states(), [Resolved]);
     assert_eq!(rig.states_after(HOUR_MS), []);
+}
+
+#[test]
+fn alert_from_a_gateway_in_1970_has_the_corrected_start() {
+    let mut rig = Rig::new();
+    let started = rig.episode(1, EpisodeState::Firing);
+    let since = Timestamp::from_unix_ms(0);
+    rig.gateway().problems = vec![Problem::warning("clock-wrong", "The clock is not set", "")];
+    rig.report(AlertStatus { open: vec![Episode { since, ..started.clone() }], ..AlertStatus::default() });
+    assert_eq!(rig.states_after(30_000), []);
+    rig.apply("g", started);
+    rig.apply("g", Episode { since, ..rig.episode(1, EpisodeState::Resolved) });
+    assert_eq!(rig.deliver(MINUTE_MS, 10)[0].since_ms, START_MS);
 }
 
 #[test]

@@ -11,6 +11,10 @@ use tidegate_common::observe::refusals;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::Response;
 
+use crate::monitoring::QueryError;
+use tidegate_alerts::AlertsError;
+use tidegate_history::HistoryError;
+
 const QUERY_BYTES_MAX: usize = 4096;
 
 /// Maximum number of items in one page of a list response.
@@ -113,6 +117,26 @@ impl Problem {
     }
 }
 
+impl From<QueryError> for Problem {
+    fn from(error: QueryError) -> Self {
+        let text = error.to_string();
+        match error {
+            QueryError::NoHistory | QueryError::NoAlerts => Self::not_found(text),
+            QueryError::History(HistoryError::Axis(_)) => Self::bad_request(text),
+            QueryError::History(_) | QueryError::Busy | QueryError::DryRunInProgress | QueryError::Fleet(_) => {
+                Self::unavailable(text)
+            }
+            QueryError::Task(_) => Self::new(StatusCode::INTERNAL_SERVER_ERROR, text),
+        }
+    }
+}
+
+impl From<AlertsError> for Problem {
+    fn from(error: AlertsError) -> Self {
+        Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
+    }
+}
+
 pub fn typed(status: StatusCode, content_type: &'static str, body: String) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
@@ -168,6 +192,16 @@ impl Query {
 
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
+    }
+
+    pub fn get_mut(&mut self, name: &str) -> Option<&mut String> {
+        self.0.iter_mut().find(|(n, _)| n == name).map(|(_, value)| value)
+    }
+
+    /// Returns the value of a parameter that is false by default.
+    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
+        let flag = self.get(name).map_or(Ok(false), str::parse);
+        flag.map_err(|_| Problem::bad_request(format!("the parameter {name} must be true or false")))
     }
 
     /// Returns the page size from the `limit` parameter, or the default.

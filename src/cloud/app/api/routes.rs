@@ -31,6 +31,8 @@ pub const STREAM: &str = "/v1/stream";
 /// The metrics route. Prometheus may scrape it under any host name.
 pub const METRICS: &str = "/metrics";
 
+const WORKER_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/status", METRICS, STREAM];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyKind {
     /// The body is not read.
@@ -68,6 +70,11 @@ const fn change(role: Role, method: &'static str, path: &'static str, body: Body
 
 const fn post(path: &'static str, bytes_max: usize) -> Route {
     change(Operator, "POST", path, BodyKind::Json(bytes_max))
+}
+
+/// Lets `route` take the ID of a gateway that the cloud does not know, with `?reserve=true`.
+const fn reserving(route: Route) -> Route {
+    Route { query: &["reserve"], ..route }
 }
 
 /// All routes except the pages of the web console (`tidegate_console`).
@@ -113,13 +120,14 @@ pub static ROUTES: &[Route] = &[
     change(Admin, "POST", "/v1/join-tokens", BodyKind::Json(ACTION_BYTES_MAX)),
     Route { query: &["gateways"], ..change(Admin, "DELETE", "/v1/join-tokens/{token}", BodyKind::Nothing) },
     view("/v1/unknown-keys", &[]),
+    view("/v1/names", &[]),
     view("/v1/gateways", &["group", "name", "state", "after", "limit"]),
     view("/v1/gateways/{gateway}", &[]),
-    change(Admin, "DELETE", "/v1/gateways/{gateway}", BodyKind::Nothing),
-    change(Admin, "POST", "/v1/gateways/{gateway}/approve", BodyKind::Json(ACTION_BYTES_MAX)),
-    change(Admin, "POST", "/v1/gateways/{gateway}/revoke", BodyKind::Nothing),
-    change(Admin, "POST", "/v1/gateways/{gateway}/replace", BodyKind::Json(ACTION_BYTES_MAX)),
-    post("/v1/gateways/{gateway}/set", ACTION_BYTES_MAX),
+    reserving(change(Admin, "DELETE", "/v1/gateways/{gateway}", BodyKind::Nothing)),
+    reserving(change(Admin, "POST", "/v1/gateways/{gateway}/approve", BodyKind::Json(ACTION_BYTES_MAX))),
+    reserving(change(Admin, "POST", "/v1/gateways/{gateway}/revoke", BodyKind::Nothing)),
+    reserving(change(Admin, "POST", "/v1/gateways/{gateway}/replace", BodyKind::Json(ACTION_BYTES_MAX))),
+    reserving(post("/v1/gateways/{gateway}/set", ACTION_BYTES_MAX)),
     post("/v1/gateways/{gateway}/devices/{device}/commands", ENVELOPE_BYTES_MAX),
     post("/v1/gateways/{gateway}/requests", ACTION_BYTES_MAX),
     // Logs name devices and addresses.
@@ -187,6 +195,15 @@ pub fn find(method: &Method, path: &str) -> Result<(&'static Route, Vec<String>)
         parts.remove(0);
     }
     Ok((route, parts))
+}
+
+pub fn require_served_by_worker(path: &str) -> Result<(), Problem> {
+    if WORKER_PATHS.contains(&path) {
+        return Ok(());
+    }
+    let paths = WORKER_PATHS.join(", ");
+    let text = format!("this process is a worker, and serves only {paths}; send this request to the control process");
+    Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, text))
 }
 
 fn decoded(part: &str) -> Result<String, Problem> {

@@ -147,7 +147,7 @@ impl Joining {
         answer
     }
 
-    /// Like [`Self::join`], for the gateway in this process. It needs no operator, so any token is valid for its name.
+    /// Like [`Self::join`], for the gateway in this process. It needs no operator, so any token is valid for its ID.
     pub async fn join_in_process(&self, body: &[u8]) -> Result<JoinReply, JoinError> {
         let started = Instant::now();
         while self.replica.is_starting() && started.elapsed() < START_WAIT_MAX {
@@ -188,7 +188,7 @@ impl Joining {
             Err(_) => Client::Stranger(from),
         };
         self.charge(client)?;
-        // Another process may just have created the token, or revoked the key.
+        // The reader of the keys may be behind, as after a lost connection.
         self.keys.catch_up().await.map_err(unavailable)?;
         let reply = match admit() {
             Ok(None) => self.reply(secrets, &request, receipt.as_ref(), false).await?,

@@ -1,7 +1,7 @@
-//! Makes the values that every cloud process can verify with `join.secret_file` alone. `[pure]`
+//! Makes the values that the cloud can verify with `join.secret_file` alone. `[pure]`
 //!
 //! To *seal* a value is to append its HMAC, which does not hide it. Challenges and receipts are sealed. Secrets for
-//! renames and for generations of tag secrets are derived with the same key.
+//! moves and for generations of tag secrets are derived with the same key.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,7 +12,6 @@ use crate::state::membership::record::{Generation, Profile};
 use crate::state::operators::AddedOperator;
 use crate::state::rollout::GatewayName;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
-use tidegate_fleet::device_configs::{ConfigGroup, SetVersion};
 use tidegate_fleet::join::{Fingerprint, SharedSecret};
 
 /// Time for which a challenge is valid, in milliseconds. It also covers the difference between two servers' clocks.
@@ -21,10 +20,9 @@ const CHALLENGE_MS: u64 = 300_000;
 /// The purposes of the HMAC, with the versions of their formats. No value of one kind passes as another.
 const CHALLENGE: &str = "challenge1";
 const RECEIPT: &str = "receipt1";
-const RENAME: &str = "rename1";
+const MOVE: &str = "move1";
 const GENERATION: &str = "generation1";
 const OPERATOR: &str = "operator1";
-const DEVICE_CONFIGS: &str = "device-configs1";
 
 pub struct Seal(hmac::Key);
 
@@ -42,6 +40,9 @@ pub struct Receipt {
     pub joined_ms: u64,
     /// The join token with which the gateway came.
     pub token: Option<Sha256Digest>,
+    /// Whether the machine had another ID before.
+    #[serde(default)]
+    pub has_moved: bool,
 }
 
 impl Seal {
@@ -68,9 +69,9 @@ impl Seal {
         serde_json::from_slice(&self.open(RECEIPT, text)?).ok().filter(|receipt: &Receipt| receipt.key == *key)
     }
 
-    /// Returns the secret of the token with which a machine takes another name.
-    pub fn rename_secret(&self, nonce: &str) -> SharedSecret {
-        self.secret(RENAME, nonce)
+    /// Returns the secret of the token with which a machine takes another ID.
+    pub fn move_secret(&self, nonce: &str) -> SharedSecret {
+        self.secret(MOVE, nonce)
     }
 
     /// Returns the generation of tag secrets for this join secret and the key that signs broker tokens.
@@ -83,11 +84,6 @@ impl Seal {
     /// Returns the proof that this cloud has added `operator`.
     pub fn of_operator(&self, operator: &AddedOperator) -> Sha256Digest {
         self.proof(OPERATOR, operator)
-    }
-
-    /// Returns the proof that this cloud has made a set of configurations for the devices of `gateway`.
-    pub fn of_device_configs(&self, gateway: &str, version: SetVersion, groups: &[ConfigGroup]) -> Sha256Digest {
-        self.proof(DEVICE_CONFIGS, &(gateway, version, groups))
     }
 
     fn proof(&self, purpose: &str, content: &impl Serialize) -> Sha256Digest {
@@ -118,7 +114,6 @@ mod tests {
     use tidegate_api::operators::Role;
     use tidegate_common::formats::{Sample, Unknown};
     use tidegate_fleet::artifact::SecretKey;
-    use tidegate_fleet::device_configs::Content;
 
     #[test]
     fn challenge_is_valid_for_minutes_in_every_process_with_the_secret() {
@@ -139,6 +134,7 @@ mod tests {
             hardware: "a".into(),
             joined_ms: 5,
             token: None,
+            has_moved: false,
         };
         let seal = Seal::new(b"ours");
         let text = seal.seal_receipt(&receipt);
@@ -157,18 +153,15 @@ mod tests {
         let receipt = Sample::named("receipt.json").check_json::<Receipt>(Unknown::FieldsIgnored).remove(0);
         let token = Sha256Digest::from_bytes([1; 32]);
         let operator = AddedOperator { name: "ben".into(), role: Role::Viewer, token, by: "ada".into(), at_ms: 5 };
-        let content = Content { content_type: "text/plain".into(), data: b"rate = 2".to_vec() };
-        let groups = [ConfigGroup { content, devices: vec!["pump-3".into()] }];
         let generation = seal.generation(Some(Fingerprint::of(b"token key")));
         let values = [
             seal.seal_receipt(&receipt),
             seal.challenge(5),
-            seal.rename_secret("nonce").reveal(),
+            seal.move_secret("nonce").reveal(),
             generation.join_secret.into(),
             generation.seed.reveal(),
             operator.credential_id().to_string(),
             seal.of_operator(&operator).to_string(),
-            seal.of_device_configs("press-7", SetVersion { changed_ms: 5, digest: 6 }, &groups).to_string(),
         ];
         Sample::named("seals.txt").check_bytes(values.join("\n") + "\n");
         assert_eq!(seal.open_receipt(&values[0], &receipt.key), Some(receipt));

@@ -7,7 +7,6 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::state::is_gateway;
 use crate::state::membership::Standing;
 use crate::state::rollout::GatewayName;
 use crate::topics::{ControlTopics, Replica, RequestError, Topic, Trust};
@@ -100,14 +99,9 @@ impl GatewayRequests {
         request: GatewayActionRequest,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
-        if matches!(request.action, Action::DeviceLists { .. }) {
-            return Err(RequestError::Invalid("upload device lists with POST /v1/device-lists".to_owned()));
-        }
-        if matches!(request.action, Action::AlertRules { .. }) {
-            return Err(RequestError::Invalid("set alert rules with POST /v1/descriptions".to_owned()));
-        }
-        if matches!(request.action, Action::SetDeviceConfigs { .. }) {
-            return Err(RequestError::invalid("set configurations of devices with POST /v1/device-configs"));
+        if matches!(request.action, Action::Set(_)) {
+            let text = "the cloud sends parts by itself; use /v1/descriptions, /v1/device-configs or /v1/device-lists";
+            return Err(RequestError::invalid(text));
         }
         if matches!(request.action, Action::Resend { .. }) {
             return Err(RequestError::Invalid("the cloud asks for missing events by itself".to_owned()));
@@ -124,22 +118,11 @@ impl GatewayRequests {
         expires_in: Option<&str>,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
-        self.send_request_with_id(random::hex16(), gateway, action, expires_in, by).await
-    }
-
-    pub(super) async fn send_request_with_id(
-        &self,
-        id: String,
-        gateway: &str,
-        action: Action,
-        expires_in: Option<&str>,
-        by: &str,
-    ) -> Result<(String, Timestamp), RequestError> {
         let key = self.signing_key_for(gateway)?;
         let (issued_at, expires_at) = self.lifetime(expires_in)?;
         let gateway = gateway.to_owned();
         let by = by.to_owned();
-        let request = GatewayRequest { gateway, id, action, issued_at, expires_at, by };
+        let request = GatewayRequest { gateway, id: random::hex16(), action, issued_at, expires_at, by };
         self.enqueue(&request.gateway, &request.to_envelope().signed_by(&key)).await?;
         Ok((request.id, expires_at))
     }
@@ -154,15 +137,10 @@ impl GatewayRequests {
     fn signing_key_for(&self, gateway_name: &str) -> Result<Arc<SecretKey>, RequestError> {
         self.trust.follow_bundle();
         let Some(key) = self.trust.controller_key() else {
-            let text = "this process cannot sign commands because control.controller_key is not set; send the request \
-                to a process that has the key";
+            let text = "the cloud cannot sign commands because control.controller_key is not set; set it";
             return Err(RequestError::Unavailable(text.to_owned()));
         };
         self.trust.check_controller_key().map_err(RequestError::unavailable)?;
-        if !is_gateway(gateway_name) {
-            let text = format!("invalid gateway name {gateway_name:?}; use 1 to 64 letters, digits, - and _");
-            return Err(RequestError::Invalid(text));
-        }
         self.replica.require_read(Topic::Reports)?;
         let name = GatewayName::from(gateway_name);
         self.replica.with(|state| {

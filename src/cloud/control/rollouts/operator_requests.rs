@@ -3,29 +3,23 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::document_checks::{DocumentChecks, LayerUpdate};
 use crate::state::reports::sanitize;
 use crate::state::rollout::{
     Audience, BATCH_MAX, EventKind, EventRejection, GatewayName, MEMBERS_MAX, Progress, RolloutId, Stage,
 };
-use crate::state::{ControlState, is_gateway, target};
+use crate::state::{ControlState, target};
 use crate::topics::{ControlTopics, Replica, RequestError, RolloutLog, Topic};
 use tidegate_api::rollouts::{RolloutActionRequest, RolloutRequest};
 use tidegate_config::layers::Layer;
+use tidegate_config::syntax::suggest::closest;
 
 /// Maximum number of gateways named in one request, equal to the maximum size of a rollout.
 pub const NAMED_MAX: usize = MEMBERS_MAX;
 
 /// Maximum number of gateways named in the message about gateways that are busy with another rollout.
 const BUSY_SHOWN: usize = 5;
-
-/// Poll interval while waiting to see a change made by another cloud process.
-///
-/// Changes normally arrive within milliseconds, unless the Pulsar connection is down.
-const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const WAIT_POLLS_MAX: u32 = 30;
 
 #[derive(Default)]
 struct ResolvedGateways {
@@ -56,16 +50,10 @@ impl RolloutRequests {
         check_rollout(request)?;
         let id = RolloutId::from(request.id.as_str());
         let is_finished = self.progress(&id).is_some_and(|progress| !progress.stage.is_active());
+        let selected = if is_finished { ResolvedGateways::default() } else { self.resolve_gateways(request)? };
+        let request = &self.with_layer_of_document(request)?;
         let ResolvedGateways { gateways, warnings } =
-            if is_finished { ResolvedGateways::default() } else { self.resolve_gateways(request)? };
-        let request = &self.with_layer_of_document(request).await?;
-        let layer = request.layer.as_ref().map(|layer| (layer, request.document.map(target)));
-        // A rollout without a layer says that it replaces all of them.
-        if (layer.is_some() || request.model.is_some())
-            && let Some(obstacle) = self.replica.with(|state| state.ahead().obstacle(&gateways, layer))
-        {
-            return Err(RequestError::Conflict(obstacle));
-        }
+            self.replica.with(|state| spare_ahead(state, request, selected))?;
         if request.model.is_none() {
             self.check_audience(request)?;
             let update = LayerUpdate { layer: request.layer.clone(), document: request.document.map(target) };
@@ -89,10 +77,11 @@ impl RolloutRequests {
     }
 
     /// Returns `request` with the layer that its document states. Fails if that document is not stored.
-    async fn with_layer_of_document(&self, request: &RolloutRequest) -> Result<RolloutRequest, RequestError> {
+    fn with_layer_of_document(&self, request: &RolloutRequest) -> Result<RolloutRequest, RequestError> {
         let mut completed = request.clone();
         if let Some(sha256) = request.document {
-            if !self.wait_for(|state| state.documents.get(sha256).is_some()).await {
+            self.replica.require_read(Topic::Documents)?;
+            if self.replica.with(|state| state.documents.get(sha256).is_none()) {
                 let text = format!("there is no document {sha256}; upload it first (POST /v1/documents)");
                 return Err(RequestError::NotFound(text));
             }
@@ -186,7 +175,6 @@ impl RolloutRequests {
     ) -> Result<(), RequestError> {
         self.replica.require_read(Topic::Log)?;
         let rollout = RolloutId::from(id);
-        self.wait_for(|state| state.rollouts.progress(&rollout).is_some()).await;
         let Some(before) = self.progress(&rollout) else { return Err(EventRejection::Unknown(rollout).into()) };
         let event = event_of_action(rollout.clone(), action, request, &before)?;
         if is_repetition(&event, &before) {
@@ -222,18 +210,6 @@ impl RolloutRequests {
     fn progress(&self, rollout: &RolloutId) -> Option<Progress> {
         self.replica.with(|state| state.rollouts.progress(rollout))
     }
-
-    /// Waits briefly for `condition` to hold. An operator's previous request may have gone to another cloud process and
-    /// not have reached this one yet.
-    async fn wait_for(&self, condition: impl Fn(&ControlState) -> bool) -> bool {
-        for _ in 0..WAIT_POLLS_MAX {
-            if self.replica.with(&condition) {
-                return true;
-            }
-            tokio::time::sleep(WAIT_POLL_INTERVAL).await;
-        }
-        self.replica.with(condition)
-    }
 }
 
 fn created_event(request: &RolloutRequest) -> EventKind {
@@ -261,18 +237,10 @@ fn check_rollout(request: &RolloutRequest) -> Result<(), RequestError> {
             request.gateways.len()
         ));
     }
-    check_names(&request.gateways)?;
     if request.gateways.is_empty() && request.groups.is_empty() && !request.all {
         return refused("the request selects no gateway; specify gateways, groups, or all".to_owned());
     }
     Ok(())
-}
-
-/// Fails unless all `names` are valid names of gateways.
-pub(crate) fn check_names(names: &[String]) -> Result<(), RequestError> {
-    let Some(name) = names.iter().find(|name| !is_gateway(name)) else { return Ok(()) };
-    let shown: String = name.chars().take(64).collect();
-    Err(RequestError::Invalid(format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _")))
 }
 
 fn select_gateways(state: &ControlState, request: &RolloutRequest) -> Result<ResolvedGateways, RequestError> {
@@ -294,7 +262,7 @@ fn select_gateways(state: &ControlState, request: &RolloutRequest) -> Result<Res
     let never_reported = named.iter().filter(|gateway| state.fleet.get(gateway).is_none()).count();
     if never_reported > 0 {
         warnings.push(format!(
-            "{never_reported} of the named gateways have never reported; check their names, or whether they are \
+            "{never_reported} of the named gateways have never reported; check whether they are \
              installed"
         ));
     }
@@ -303,14 +271,53 @@ fn select_gateways(state: &ControlState, request: &RolloutRequest) -> Result<Res
         warnings.push(format!("skipped gateways that are in active rollouts: {busy}; push to them later"));
     }
     if request.start && gateways.is_empty() {
-        let none = "the rollout has no gateways, because none of the selected ones has reported yet; \"tidegate \
-                    gateways list\" lists the known ones";
-        return Err(RequestError::Conflict(if busy.is_empty() { none.to_owned() } else { warnings.join("\n") }));
+        let none = format!("the rollout has no gateways, because {}", explain_no_gateways(state, &request.groups));
+        return Err(RequestError::Conflict(if busy.is_empty() { none } else { warnings.join("\n") }));
     }
     if request.start && state.rollouts.progress(&id).is_none_or(|progress| progress.stage == Stage::Draft) {
         state.rollouts.check_capacity(request.rollback)?;
     }
     Ok(ResolvedGateways { gateways, warnings })
+}
+
+/// Returns why a rollout to `groups` selects no gateway, with the remedy.
+fn explain_no_gateways(state: &ControlState, groups: &[String]) -> String {
+    let members = &state.members;
+    let known: BTreeSet<&str> =
+        members.after(None).flat_map(|(id, _)| members.groups(id)).map(|group| &**group).collect();
+    let Some(unknown) = groups.iter().find(|group| !known.contains(group.as_str())) else {
+        return "none of the selected ones has reported yet; \"tidegate gateways list\" lists the known ones"
+            .to_owned();
+    };
+    match closest(unknown, known) {
+        Some(near) => format!("there is no group {unknown}; did you mean {near}?"),
+        None => format!("there is no group {unknown}; \"tidegate gateways list\" shows the groups"),
+    }
+}
+
+/// Fails if the rollout would undo what a gateway runs and this cloud has forgotten. Only that gateway's word says so,
+/// and `skip_busy` lets the others go on without it.
+fn spare_ahead(
+    state: &ControlState,
+    request: &RolloutRequest,
+    mut selected: ResolvedGateways,
+) -> Result<ResolvedGateways, RequestError> {
+    let layer = request.layer.as_ref().map(|layer| (layer, request.document.map(target)));
+    let model = request.model.as_ref();
+    // A rollout without a layer says that it replaces all of them.
+    if layer.is_none() && model.is_none() {
+        return Ok(selected);
+    }
+    let Some(obstacle) = state.ahead().obstacle(&selected.gateways, layer, model) else { return Ok(selected) };
+    selected.gateways.retain(|gateway| state.ahead().obstacle([gateway], layer, model).is_none());
+    if selected.gateways.is_empty() {
+        return Err(RequestError::Conflict(obstacle));
+    }
+    if !request.skip_busy {
+        return Err(RequestError::Conflict(format!("{obstacle}; or change only the other gateways with --skip-busy")));
+    }
+    selected.warnings.push(format!("skipped gateways that are ahead: {obstacle}"));
+    Ok(selected)
 }
 
 /// Lists the first gateways with the rollouts that they are in.

@@ -19,7 +19,7 @@ fn machine_views(state: &ControlState, gateway: Option<&Gateway>, now_ms: u64) -
     let view = |machine: &Machine| MachineView {
         hardware: machine.hardware.clone(),
         first_seen_at: time(machine.first_seen_ms),
-        new_name: state.members.rename_of(registration, &machine.hardware, now_ms).map(|(to, _)| to.to_string()),
+        new_id: state.members.move_of(registration, &machine.hardware, now_ms).map(|(to, _)| to.to_string()),
     };
     registration.machines.iter().map(view).collect()
 }
@@ -42,10 +42,11 @@ fn models_view(assigned: Option<&Assignment>, reported: Option<&ReportedState>) 
     }
 }
 
-/// Returns the last heartbeat's health, with the status of the alerts that heartbeats leave out while it is unchanged.
+/// Returns the last heartbeat's health, with the alerts and stamps that heartbeats leave out while they are unchanged.
 fn health_view(reported: &ReportedState) -> Option<Box<Health>> {
     let mut health = reported.health.clone()?;
     health.alerts = reported.alerts.as_ref().map(|alerts| alerts.status.clone());
+    health.parts = Some(reported.parts.clone());
     Some(health)
 }
 
@@ -80,6 +81,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
     let duplicate_identity = reported.is_some_and(|reported| reported.has_duplicate_identity(now_ms));
     GatewayView {
         gateway: name.as_str().to_owned(),
+        name: state.members.name_of(name).to_owned(),
         present: reported.is_some_and(|reported| reported.is_online(now_ms, present_ms)),
         standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
         groups: state.members.groups(name).to_vec(),
@@ -96,8 +98,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
         problems: problems(state, name, now_ms, present_ms),
         health: reported.and_then(health_view),
         clock_offset_ms: reported.and_then(|reported| reported.clock_offset_ms),
-        lacks_device_lists: state.device_lists().differ(name),
-        unknown_device_lists: state.device_lists().unknown(name).iter().map(ToString::to_string).collect(),
+        parts: state.parts(name).states(),
         lacks_trust_bundle: reported.is_some_and(|reported| reported.lacks_bundle(state.documents.trust())),
         committed: reported.map(|reported| running(&reported.committed)),
         trial: reported.and_then(|reported| reported.trial.as_ref()).map(running),

@@ -13,6 +13,8 @@ use tidegate_fleet::health::Problem;
 /// What alerts need to know about a gateway that has joined, and so is expected to report.
 #[derive(Clone, Debug, Default)]
 pub struct GatewayCondition {
+    /// The name that people see, unless that is the ID.
+    pub name: Option<String>,
     pub is_online: bool,
     /// When it joined, in Unix milliseconds.
     pub joined_ms: i64,
@@ -35,11 +37,16 @@ pub struct GatewayCondition {
 }
 
 impl GatewayCondition {
-    /// Returns `None` unless the gateway has joined, and is neither locked out nor renamed.
+    pub fn name_or<'c>(&'c self, id: &'c str) -> &'c str {
+        self.name.as_deref().unwrap_or(id)
+    }
+
+    /// Returns `None` unless the gateway has joined, and is neither locked out nor retired.
     pub(super) fn of(state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> Option<Self> {
         let gateway = state.members.get(name).filter(|gateway| gateway.standing == Standing::Joined)?;
         let joined_ms = timestamp(gateway.registration.as_ref()?.joined_ms).unix_ms();
         let unreported = Self {
+            name: gateway.name.clone(),
             joined_ms,
             offline_since_ms: Some(joined_ms),
             is_unheard: state.members.unheard().contains_key(name) && !state.has_returned(name),
@@ -73,9 +80,16 @@ impl GatewayCondition {
 /// configuration since then.
 pub(super) fn current_rejection<'s>(state: &'s ControlState, gateway: &GatewayName) -> Option<&'s RejectedMessage> {
     let reported = state.fleet.get(gateway)?;
-    let assigned_ms = state.rollouts.assignment(gateway).map_or(0, |assigned| assigned.at_ms);
+    let rejected = reported.rejected.as_ref()?;
+    let assigned = state.rollouts.assignment(gateway);
+    // A rollout that a restore has set back sends what the gateway has already. Rejecting that is no fault.
+    let is_for_number = ["older:", "number-reused:"].iter().any(|code| rejected.reason.starts_with(code));
+    if is_for_number && assigned.as_ref().is_some_and(|assigned| reported.has_content_of(assigned)) {
+        return None;
+    }
+    let assigned_ms = assigned.map_or(0, |assigned| assigned.at_ms);
     let accepted_ms = reported.accepted.map_or(0, |(_, since_ms)| since_ms);
-    reported.rejected.as_ref().filter(|refused| refused.received_ms >= assigned_ms.max(accepted_ms))
+    (rejected.received_ms >= assigned_ms.max(accepted_ms)).then_some(rejected)
 }
 
 /// Returns the problems that `gateway` reports while it is online, and those that only the cloud can see.

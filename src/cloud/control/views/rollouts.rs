@@ -14,7 +14,7 @@ const WAITING_SHOWN: usize = 50;
 
 /// Returns a rollout with at most `shown` of the gateways that it waits for.
 ///
-/// If `shown` is 0, as in the list of all rollouts, the view also leaves out the problems.
+/// If `shown` is 0, as in the list of all rollouts, the view also leaves out the problems and warnings.
 pub fn rollout_view(
     state: &ControlState,
     id: &RolloutId,
@@ -29,6 +29,11 @@ pub fn rollout_view(
         problems.extend(state.ahead().problem(waiting.iter().copied(), now_ms));
         problems.extend(state.trust_check().rejected_in_rollout(id, timestamp(now_ms)));
     }
+    let mut progress = state.rollouts.progress(id)?;
+    for (gateway, _) in &mut progress.failures {
+        let failed = GatewayName::from(gateway.as_str());
+        state.members.name_of(&failed).clone_into(gateway);
+    }
     Some(RolloutView {
         id: id.to_string(),
         document: named_document(state, created.target),
@@ -38,13 +43,43 @@ pub fn rollout_view(
         rollback: created.rollback,
         plan: created.plan.clone(),
         number: created.index,
-        progress: state.rollouts.progress(id)?,
+        progress,
         waiting: waiting
             .iter()
             .map(|gateway| waiting_view(state, gateway, created.model, now_ms, present_ms))
             .collect(),
         waiting_for: state.rollouts.pending_gateways(id).count(),
         problems,
+        abort_warnings: if shown > 0 { abort_warnings(state, id, created.model) } else { Vec::new() },
+    })
+}
+
+/// Returns what an abort would do beyond going back to an earlier version.
+fn abort_warnings(state: &ControlState, id: &RolloutId, model: Option<&ModelAssignment>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(ModelAssignment { name, .. }) = model {
+        let may_run_it = |gateway: &&GatewayName| {
+            let heard = state.fleet.get(gateway).filter(|reported| reported.health.is_some());
+            heard.is_none_or(|reported| reported.models.iter().any(|it| it.name == *name && it.version.is_some()))
+        };
+        let turned_off =
+            state.rollouts.exposed_gateways(id).filter(|gateway| state.rollouts.reverts_to_off(gateway, name));
+        if let Some(gateways) = first_and_count(state, turned_off.filter(may_run_it)) {
+            warnings.push(format!("An abort turns the model {name} off on {gateways}: no earlier version is known."));
+        }
+    }
+    let ahead = state.rollouts.exposed_gateways(id).filter(|gateway| state.ahead().runs_forgotten_change(gateway));
+    if let Some(gateways) = first_and_count(state, ahead) {
+        warnings.push(format!("An abort can also undo later changes on {gateways}, which this cloud does not know."));
+    }
+    warnings
+}
+
+fn first_and_count<'n>(state: &ControlState, mut gateways: impl Iterator<Item = &'n GatewayName>) -> Option<String> {
+    let first = state.members.name_of(gateways.next()?);
+    Some(match gateways.count() {
+        0 => first.to_owned(),
+        others => format!("{first} and {others} more gateways"),
     })
 }
 
@@ -57,6 +92,7 @@ fn waiting_view(
 ) -> WaitingView {
     let mut view = WaitingView {
         gateway: gateway.to_string(),
+        name: state.members.name_of(gateway).to_owned(),
         present: false,
         refused: current_rejection(state, gateway).map(|rejected| rejected.reason.clone()),
         model: None,
@@ -65,8 +101,7 @@ fn waiting_view(
     let Some(reported) = state.fleet.get(gateway) else { return view };
     view.present = reported.is_online(now_ms, present_ms);
     if let Some(model) = model {
-        let result =
-            reported.model_results.iter().find(|result| result.name == model.name && result.version == model.version);
+        let result = reported.model_results.iter().find(|result| result.concerns(model));
         view.model = result.map(|result| result.outcome);
     }
     if let Some((model, _)) = state.rollouts.gates_of(gateway) {

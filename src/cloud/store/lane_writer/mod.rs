@@ -281,6 +281,7 @@ impl LaneWriter {
         let streams = self.sink.refresh(&mut self.checkpoint)?;
         let Checkpoint { audit, without_stream, through } = &self.checkpoint;
         self.monitor.revoke_claims(|partition| through.get(&partition) != before.get(&partition));
+        self.monitor.set_stored_elsewhere(through);
         let changed = streams.iter().filter_map(|name| Some((&**name, audit.summary(name)?)));
         let missing = self.monitor.update_streams(changed, *without_stream);
         self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
@@ -329,7 +330,7 @@ impl LaneWriter {
         match position {
             // A database deduplicates rows by Pulsar position. After a failover to a replica, it may lack rows that the
             // checkpoint covers.
-            None if is_redelivery && self.sink.has_keys() => {}
+            None if is_redelivery && self.sink.is_shared() => {}
             None if is_redelivery => {
                 self.metrics.redelivered.inc();
                 return Ok(());
@@ -348,7 +349,7 @@ impl LaneWriter {
                 match self.checkpoint.audit.observe(stream, seq, EventArrival { partition, at_ms, is_redelivery }) {
                     Verdict::New => {}
                     // Detect the redelivery by its position, as for events without a stream.
-                    Verdict::Unchecked if is_redelivery && !self.sink.has_keys() => {
+                    Verdict::Unchecked if is_redelivery && !self.sink.is_shared() => {
                         self.metrics.redelivered.inc();
                         return Ok(());
                     }

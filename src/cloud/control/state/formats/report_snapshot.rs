@@ -6,11 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::rollout::GatewayName;
 use tidegate_fleet::alerts::AlertStatus;
-use tidegate_fleet::artifact::PublicKey;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::request::AnswerPart;
+use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
+use tidegate_fleet::parts::Stamps;
 use tidegate_fleet::report::{LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, RunningConfig};
 use tidegate_topics::Bookmark;
 
@@ -62,6 +63,8 @@ pub struct ReportedState {
     pub processes: Vec<Process>,
     pub lanes: Vec<LaneBacklog>,
     pub health: Option<Box<Health>>,
+    #[serde(default, skip_serializing_if = "Stamps::is_empty")]
+    pub parts: Stamps,
     pub alerts: Option<ReportedAlerts>,
     pub clock_offset_ms: Option<i64>,
     pub clocks_differ_since_ms: Option<u64>,
@@ -101,6 +104,7 @@ pub struct AssignmentResult {
 pub struct ReportedModel {
     pub name: ModelName,
     pub version: u64,
+    pub digest: Sha256Digest,
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
     pub reason: String,

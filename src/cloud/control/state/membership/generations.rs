@@ -51,6 +51,11 @@ impl Members {
         self.generations.contains(generation)
     }
 
+    /// Like [`Self::has_generation`], whatever the key for broker tokens was.
+    pub fn has_join_secret_of(&self, generation: &Generation) -> bool {
+        self.generations.iter().any(|known| known.join_secret == generation.join_secret)
+    }
+
     pub(super) fn begin_generation(&mut self, generation: Generation, cut: Cut) {
         if self.has_generation(&generation) {
             return;
@@ -88,7 +93,7 @@ impl Members {
         if generation != self.tag_generation() {
             return;
         }
-        let Some(name) = self.names.get(key).cloned() else { return };
+        let Some(name) = self.ids_by_key.get(key).cloned() else { return };
         let gateway = self.edit(&name);
         let Some(registration) =
             gateway.registration.as_mut().filter(|registration| registration.can_end_replaced_secrets())

@@ -8,23 +8,25 @@ pub mod keys;
 pub mod processes;
 pub mod rejection;
 mod snapshot;
+mod verdicts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use crate::state::reports::processes::Processes;
 use crate::state::reports::rejection::ReportRejection;
-use crate::state::rollout::{self, GatewayName, Verdict, VerdictModel};
+use crate::state::rollout::{self, GatewayName, Verdict};
 use tidegate_common::sys::clock::{DRIFT_MS_MAX, SKEW_MS_MAX};
 use tidegate_common::sys::text::shorten;
 use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
-use tidegate_fleet::artifact::{Mode, Sha256Digest, TrustStore};
+use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::health::Health;
+use tidegate_fleet::parts::{Part, Stamps};
 use tidegate_fleet::reason::ConfigFailureReason;
 use tidegate_fleet::report::{
-    GatewayReport, LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
+    GatewayReport, LaneBacklog, LaneProgress, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig, UNNUMBERED,
 };
 
 /// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical gateways
@@ -85,8 +87,9 @@ pub struct ReportedState {
     /// The processes that report under this gateway's name.
     pub processes: Processes,
     pub lanes: Vec<LaneBacklog>,
-    /// The health in the latest heartbeat, without its `alerts`.
+    /// The health in the latest heartbeat, without its `parts` and `alerts`.
     pub health: Option<Box<Health>>,
+    pub parts: Stamps,
     /// From the latest heartbeat of this incarnation that had a status of the alerts.
     pub alerts: Option<ReportedAlerts>,
     /// The gateway's clock minus this machine's, in milliseconds, including the time that a heartbeat was under way.
@@ -114,7 +117,7 @@ pub struct ReportedState {
     counted_bytes: usize,
 }
 
-/// A gateway's report on its alert rules and its open episodes.
+/// A gateway's report on its open episodes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReportedAlerts {
     pub status: AlertStatus,
@@ -140,6 +143,7 @@ pub struct AssignmentResult {
 pub struct ReportedModel {
     pub name: ModelName,
     pub version: u64,
+    pub digest: Sha256Digest,
     /// The assignment that the report is about, and the report's sequence number.
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
@@ -380,6 +384,9 @@ impl ReportedState {
                 if let Some(status) = self.health.as_mut().and_then(|health| health.alerts.take()) {
                     self.alerts = Some(ReportedAlerts { status, received_ms });
                 }
+                if let Some(parts) = self.health.as_mut().and_then(|health| health.parts.take()) {
+                    self.parts = parts;
+                }
                 let sent_ms = report.at_ms.filter(|_| is_live);
                 self.clock_offset_ms = sent_ms.map(|sent_ms| sent_ms.wrapping_sub(received_ms).cast_signed());
                 let clocks_differ = self.clock_offset_ms.is_some_and(|offset| offset.unsigned_abs() > DRIFT_MS_MAX);
@@ -392,10 +399,10 @@ impl ReportedState {
                 self.lanes = lanes.into_iter().take(LANES_MAX).map(sanitized).collect();
             }
             ReportBody::Leaving | ReportBody::DuplicateIdentity | ReportBody::Answer { .. } => {}
-            ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
+            ReportBody::Model { seq, epoch, number, name, version, digest, outcome, reason, detail } => {
                 let at = (AssignmentNumber::new(epoch, number), seq);
                 let reason = format_reason(reason, detail);
-                self.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
+                self.record_model_result(ReportedModel { name, version, digest, at, outcome, reason, received_ms });
             }
             ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
                 self.detect_lost_record(seq, outcome);
@@ -443,6 +450,7 @@ impl ReportedState {
             self.models = Vec::new();
             self.model_results = Vec::new();
             self.health = None;
+            self.parts.retain(|part, _| *part == Part::Rules);
             if let Some(ReportedAlerts { status, .. }) = &mut self.alerts {
                 status.omitted = status.omitted.saturating_add(std::mem::take(&mut status.open).len());
             }
@@ -482,7 +490,8 @@ impl ReportedState {
         self.model_results.retain(|known| known.name != result.name || known.number() == result.number());
         let is_same_version = |known: &&mut ReportedModel| known.name == result.name && known.version == result.version;
         if let Some(known) = self.model_results.iter_mut().find(is_same_version) {
-            if known.at <= result.at {
+            let (_, seq) = result.at;
+            if known.at <= result.at || (seq == UNNUMBERED && known.outcome == ModelOutcome::Fetched) {
                 *known = result;
             }
             return;
@@ -510,7 +519,7 @@ impl ReportedState {
             self.model_results.iter().map(|result| result.name.as_str().len() + result.reason.len() + 2 * ITEM).sum();
         let reasons = self.decided.as_ref().map_or(0, |decided| decided.reason.len())
             + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
-        let health = self.health.as_ref().map_or(0, |health| health.bytes());
+        let health = self.health.as_ref().map_or(0, |health| health.bytes()) + 4 * ITEM * self.parts.len();
         let alerts = self.alerts.as_ref().map_or(0, |alerts| alerts.status.bytes());
         let of_lane = |lane: &LaneProgress| {
             let runs = lane.runs.iter().map(|run| run.id.len() + run.after.as_ref().map_or(0, String::len));
@@ -538,59 +547,6 @@ impl ReportedState {
     /// Returns whether the last report was received by a clock that was ahead. Its age is then unknown.
     pub fn is_from_future(&self, now_ms: u64) -> bool {
         self.last_seen_ms.saturating_sub(now_ms) > SKEW_MS_MAX.unsigned_abs()
-    }
-
-    /// Returns the success or failure of each configuration update that the gateway has reported on.
-    ///
-    /// A gateway that runs the new configuration counts as successful, even if its result report was missed.
-    ///
-    /// Only the trust bundle's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
-    pub fn verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> + use<> {
-        let report = |number, verdict, reason| rollout::GatewayVerdict {
-            gateway: gateway.clone(),
-            number,
-            model: None,
-            verdict,
-            reason,
-        };
-        let decided = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
-        let mut verdicts = Vec::new();
-        let mut failed_number = None;
-        if let Some(decided) = decided {
-            match verdict(decided.outcome) {
-                Some(Verdict::Success) => verdicts.push(report(decided.number, Verdict::Success, String::new())),
-                Some(Verdict::Failure) => {
-                    failed_number = Some(decided.number);
-                    verdicts.push(report(decided.number, Verdict::Failure, decided.reason.clone()));
-                }
-                None => {}
-            }
-        }
-        let running = self.committed.number;
-        if running > 0 && self.committed.epoch == epoch && failed_number != Some(running) {
-            verdicts.push(report(running, Verdict::Success, String::new()));
-        }
-        verdicts.into_iter()
-    }
-
-    /// Returns the success or failure of each model version deployed to the gateway.
-    ///
-    /// Updates that were signed under a different `epoch` are ignored.
-    pub fn model_verdicts(&self, gateway: &GatewayName, epoch: u64) -> impl Iterator<Item = rollout::GatewayVerdict> {
-        let of_epoch = self.model_results.iter().filter(move |result| result.number().epoch == epoch);
-        of_epoch.filter_map(move |result| {
-            let (verdict, mode) = match result.outcome {
-                ModelOutcome::Fetched => return None,
-                ModelOutcome::Active => (Verdict::Success, Some(Mode::Active)),
-                ModelOutcome::Shadowing => (Verdict::Success, Some(Mode::Shadow)),
-                ModelOutcome::Off => (Verdict::Success, Some(Mode::Off)),
-                ModelOutcome::Reverted | ModelOutcome::Refused => (Verdict::Failure, None),
-            };
-            let model = Some(VerdictModel { name: result.name.clone(), version: result.version, mode });
-            let number = result.number().n;
-            let reason = result.reason.clone();
-            Some(rollout::GatewayVerdict { gateway: gateway.clone(), number, model, verdict, reason })
-        })
     }
 
     /// Returns whether the gateway and the cloud associate different configurations with update `number`.

@@ -22,6 +22,7 @@ impl From<ReportedState> for format::ReportedState {
             processes: state.processes.0.into_iter().map(Into::into).collect(),
             lanes: state.lanes,
             health: state.health,
+            parts: state.parts,
             alerts: state.alerts.map(Into::into),
             clock_offset_ms: state.clock_offset_ms,
             clocks_differ_since_ms: state.clocks_differ_since_ms,
@@ -54,6 +55,7 @@ impl From<format::ReportedState> for ReportedState {
             processes: Processes(saved.processes.into_iter().map(Into::into).collect()),
             lanes: saved.lanes,
             health: saved.health,
+            parts: saved.parts,
             alerts: saved.alerts.map(Into::into),
             clock_offset_ms: saved.clock_offset_ms,
             clocks_differ_since_ms: saved.clocks_differ_since_ms,
@@ -123,6 +125,7 @@ impl From<ReportedModel> for format::ReportedModel {
         Self {
             name: model.name,
             version: model.version,
+            digest: model.digest,
             at: model.at,
             outcome: model.outcome,
             reason: model.reason,
@@ -136,6 +139,7 @@ impl From<format::ReportedModel> for ReportedModel {
         Self {
             name: saved.name,
             version: saved.version,
+            digest: saved.digest,
             at: saved.at,
             outcome: saved.outcome,
             reason: saved.reason,

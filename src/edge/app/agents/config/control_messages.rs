@@ -1,19 +1,21 @@
 //! The config agent's reactions to the control link: to its connection, to the messages in the inbox, and to requests.
 
+use super::ConfigAgent;
 use super::document_check::{self, DocumentError};
 use super::gateway::Reconfigurable;
 use super::inbox_reader::{RETRY_DELAY, ReceivedMessage};
+use super::parts::{self, PartWriter};
 use super::reporter::ReportKind;
 use super::requests::RequestContext;
 use super::storage::WriteError;
-use super::{ConfigAgent, device_lists};
 use tidegate_common::sys::blocking::run_blocking;
 use tidegate_downlink::agent::expiry_now;
 use tidegate_downlink::agent::inbox::{InboxOutcome, InboxRequest};
 use tidegate_downlink::agent::store::PendingModels;
 use tidegate_downlink::link::LinkEvent;
-use tidegate_downlink::trial::{AssignmentNumber, Input, OfferedConfig};
+use tidegate_downlink::trial::{AssignmentNumber, ConfigSource, Input, OfferedConfig};
 use tidegate_fleet::artifact::{Action, DesiredState, GatewayRequest, ModelAssignment, Rejection, Sha256Digest};
+use tidegate_fleet::parts::{Part, Set};
 use tidegate_fleet::report::MODELS_NOT_STORED;
 use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
@@ -28,6 +30,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 self.control.note_connected();
                 self.local.membership().control_link_connected();
                 self.reporter.link_up();
+                // These precede the heartbeat, from which a restored cloud concludes that it has heard the gateway.
+                self.models.resend_all();
+                self.report_models();
                 self.confirm_connection().await;
             }
             LinkEvent::Disconnected { generation, why: detail } if generation == self.control.generation() => {
@@ -160,6 +165,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             self.reader.postpone(message);
             return;
         }
+        if self.storage.is_ignored() {
+            let detail = "the gateway runs with --ignore-pushed; restart it without that option";
+            self.reject(&message.bytes, "ignored", detail);
+        }
         if !self.reader.is_open() || !self.storage.is_open() {
             return;
         }
@@ -221,9 +230,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
             let local = self.local.current().clone();
             let running_uplink = self.edge.desired_config().uplink.clone();
+            let committed = self.trial.record().committed.source;
+            let is_committed = matches!(committed, ConfigSource::Slot { digest: known, .. } if known == digest);
             let check = move || -> Result<String, DocumentError<G::Error>> {
                 let text = merged.map_err(DocumentError::Layers)?;
-                document_check::check::<G>(&local, &text, &running_uplink)?;
+                document_check::check::<G>(&local, &text, &running_uplink, is_committed)?;
                 Ok(text)
             };
             match run_blocking(check).await {
@@ -274,36 +285,44 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     pub(super) async fn handle_request(&mut self, request: GatewayRequest) {
-        if let Action::AlertRules { version, rules } = request.action {
-            if let Some(alerts) = self.edge.alerts() {
-                alerts.set_fleet_rules(rules, version);
-            }
+        if let Action::Set(set) = request.action {
+            self.handle_set(set).await;
             return;
         }
-        if let Action::SetDeviceConfigs { replaces, set } = request.action {
-            self.device_configs.replace(replaces, set);
-            return;
-        }
-        let Action::DeviceLists { owners, list } = &request.action else {
-            let context = RequestContext {
-                edge: &self.edge,
-                local: &self.local,
-                store: self.storage.store(),
-                source: self.running.source,
-                header: self.report_header(),
-            };
-            self.requests.handle(request, context).await;
-            return;
+        let context = RequestContext {
+            edge: &self.edge,
+            local: &self.local,
+            store: self.storage.store(),
+            source: self.running.source,
+            header: self.report_header(),
         };
-        if let Some(authenticator) = self.edge.authenticator() {
-            let gateway = &self.local.config().gateway.id;
-            let applied = device_lists::apply(authenticator, self.reader.trust(), gateway, owners, list.as_deref());
-            if let Err(error) = applied.await {
-                self.reject(list.as_deref().unwrap_or_default().as_bytes(), "device-list", &error.to_string());
-                return;
+        self.requests.handle(request, context).await;
+    }
+
+    async fn handle_set(&mut self, set: Set) {
+        let stamps = parts::stamps(&self.edge, self.device_configs.current().as_deref());
+        if !set.applies_to(&stamps, self.reader.trust().epoch()) {
+            tracing::debug!(part = %set.part, "ignored a part that is meant for another stamp or a later epoch");
+            self.reporter.request_full_heartbeat();
+            return;
+        }
+        let writer = PartWriter {
+            alerts: self.edge.alerts(),
+            configs: &self.device_configs,
+            authenticator: self.edge.authenticator(),
+            trust: self.reader.trust(),
+            gateway: &self.local.config().gateway.id,
+        };
+        let applied = writer.apply(&set).await;
+        match applied {
+            Ok(()) if matches!(set.part, Part::DeviceList(_)) => self.reporter.request_full_heartbeat(),
+            // The others take effect in the background, and then ask for their heartbeat.
+            Ok(()) => {}
+            Err(error) => {
+                let identity = format!("{} {:?}", set.part, set.stamp.digest);
+                self.reject(identity.as_bytes(), "part", &format!("{}: {error}", set.part));
             }
         }
-        self.reporter.request_presence();
     }
 
     /// Reports that the message in `bytes` is rejected, unless it was already reported for this reason.

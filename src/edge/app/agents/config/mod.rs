@@ -16,7 +16,6 @@ mod control_link;
 mod control_messages;
 pub mod device_access;
 mod device_commands;
-mod device_lists;
 mod disk_jobs;
 mod document_check;
 mod fallback_link;
@@ -26,6 +25,7 @@ mod inbox_reader;
 mod local_file;
 mod log_selection;
 mod models;
+mod parts;
 mod probe;
 mod reporter;
 pub mod requests;
@@ -75,6 +75,7 @@ use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{Action, AssignmentNumber, ConfigSource, Input, Stage};
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::report::ReportBody;
+use tidegate_identity::{Authenticator, WorkingDevices};
 
 /// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
 const RESULTS_MAX: usize = 32;
@@ -249,8 +250,13 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 () = wait_until(self.reporter.next_presence()) => self.report_presence().await,
             }
         }
+        let authenticator = self.edge.authenticator();
+        let saving = tokio::task::spawn_blocking(move || {
+            authenticator.as_ref().and_then(Authenticator::working_devices).map(WorkingDevices::save)
+        });
         let header = self.report_header();
         self.reporter.send_leaving(&header, self.edge.progress()).await;
+        let _ = saving.await;
         Ok(())
     }
 
@@ -259,10 +265,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let generation = self.running.generation;
         if self.running.is_on_trial() {
             // The gateway has started with the committed configuration, so the candidate must still be applied.
-            let applied = self.apply(generation, self.running.source).await;
-            // It is unknown whether devices were active before the restart.
-            self.running.proof.mark_device_access(&self.edge);
-            return applied;
+            return self.apply(generation, self.running.source).await;
         }
         self.mark_receipts().await;
         self.connect(generation);
@@ -342,7 +345,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                     tracing::warn!(%error, "cannot start to deliver episodes; they are kept on disk");
                 }
             }
-            AlertsChange::Status => self.reporter.request_alert_status(),
+            AlertsChange::Status => self.reporter.request_full_heartbeat(),
         }
     }
 
@@ -377,12 +380,14 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             self.reported_boot_ms = self.clock.wall_boot_ms();
             self.reporter.request_presence();
         }
+        let configs = self.device_configs.current();
         let facts = HeartbeatFacts {
             uptime: self.trial.uptime(),
             models: self.models.statuses(),
             bundle: self.reader.trust().bundle_version().map(str::to_owned),
             alerts: self.edge.alerts().map(Alerts::status).unwrap_or_default(),
-            device_configs: self.device_configs.status(),
+            parts: parts::stamps(&self.edge, configs.as_deref()),
+            device_configs: configs.map(|stored| self.device_configs.status(&stored.set)),
             trial_waits: self.trial.record().candidate.as_ref().is_some_and(|new| matches!(new.stage, Stage::Waiting)),
         };
         self.reporter.send_heartbeat_if_due(&self.report_header(), &self.edge, facts);

@@ -246,6 +246,13 @@ impl Connection {
                 pause = Some(wait.time.min(PAUSE_MAX));
                 break;
             }
+            if let Packet::Subscribe(subscribe) = &packet
+                && let Some(working_devices) = self.shared.authenticator.working_devices()
+            {
+                for options in &subscribe.filters {
+                    working_devices.record_subscription(&self.identity, &options.filter);
+                }
+            }
             let exceeded = over_quota.map(|(wait, _)| wait);
             work.metered.push_back(MeteredPacket { packet, exceeded });
         }
