@@ -4,7 +4,7 @@ use serde_json::json;
 use tidegate_support::gateway::post_event;
 use tidegate_support::mqtt::Options;
 
-use crate::plant::Plant;
+use crate::plant::{Plant, words};
 
 const TO_GATEWAY: &str = "--gateway press-7 --wait";
 const TO_GROUP: &str = "--group plant-7 --waves 100% --soak 0s --wait";
@@ -97,16 +97,25 @@ fn working_devices_are_locked_out_only_on_purpose() {
         plant.fails(&required, "no credential: freezer-1, freezer-2, freezer-3, freezer-4, freezer-5, freezer-6");
     assert!(!output.contains("pump-3") && output.contains("document.lock_out"), "{output}");
     plant.post("freezer-1", json!(-18));
-    plant.ok(&format!("{required} document.lock_out=freezer-*"));
-    assert_eq!(post_event(&url, "pump-3", Some(&token), "3"), Some(202));
+    run_beside(&plant, &format!("{required} document.lock_out=freezer-*"), || {
+        // A request in flight may be denied at the switch.
+        post_event(&url, "pump-3", Some(&token), "3");
+    });
+    assert_eq!(post_event(&url, "pump-3", Some(&token), "4"), Some(202));
 
     // The pump is idle, and only clients that are denied keep trying.
+    run_beside(&plant, &format!("config set uplink.batch_events=7 {TO_GATEWAY}"), || {
+        assert_eq!(post_event(&url, "freezer-1", None, "-18"), Some(401));
+    });
+}
+
+/// Runs a command that must succeed, and repeats `send` meanwhile.
+fn run_beside(plant: &Plant, line: &str, send: impl Fn()) {
     let server = &plant.server;
     std::thread::scope(|scope| {
-        let push = scope
-            .spawn(|| server.succeed(&["config", "set", "uplink.batch_events=7", "--gateway", "press-7", "--wait"]));
-        while !push.is_finished() {
-            assert_eq!(post_event(&url, "freezer-1", None, "-18"), Some(401));
+        let command = scope.spawn(|| server.succeed(&words(line)));
+        while !command.is_finished() {
+            send();
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
     });
