@@ -87,7 +87,7 @@ assert len(texts) > 50, texts
 wrong, later, names = [], set(), set()
 for where, text in texts.items():
     # "up" comes from Prometheus itself and has the labels of service discovery.
-    labels = {"namespace", "cluster"} if re.search(r"\bup\{", text) else set()
+    labels = {"namespace", "cluster", "service"} if re.search(r"\bup\{", text) else set()
     for name, selector in re.findall(r"(tidegate_\w+)(?:\{([^}]*)\})?", text):
         names.add(name)
         if name not in shown:
