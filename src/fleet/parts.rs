@@ -183,8 +183,11 @@ mod tests {
         assert_eq!(bounded(stamps.clone()).into_keys().collect::<Vec<_>>(), [Part::Rules]);
         stamps.extend((0..PARTS_MAX).map(|n| (Part::from(format!("device-list:group:{n}")), Stamp::default())));
         let own = Part::from("device-list:gateway:a".to_owned());
-        stamps.insert(own.clone(), Stamp { digest: Some(Fingerprint::of(b"")), ..Stamp::default() });
+        let with_content = Stamp { digest: Some(Fingerprint::of(b"")), ..Stamp::default() };
+        stamps.insert(own.clone(), with_content);
         let kept = bounded(stamps);
-        assert!(kept.len() == PARTS_MAX && kept.contains_key(&own) && kept.contains_key(&Part::Rules));
+        assert_eq!(kept.len(), PARTS_MAX);
+        assert!(kept.contains_key(&own));
+        assert!(kept.contains_key(&Part::Rules));
     }
 }

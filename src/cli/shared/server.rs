@@ -51,7 +51,7 @@ pub fn run(config: &CloudConfig) -> Result<(), CliError> {
 
 /// Blocks while another control process has the data directory, and then keeps it until this process ends.
 ///
-/// Call it before binding a port, because that process may have the same ones.
+/// Call it before binding a port, because the other control process may still listen on that port.
 pub fn lock_data_dir(config: &CloudConfig) {
     if config.cloud.is_worker() {
         return;

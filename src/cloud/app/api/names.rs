@@ -183,7 +183,8 @@ fn is_accepted(shared: &ApiContext, text: &str, accepts: Accepts) -> bool {
     }
 }
 
-/// Returns whether the fleet's state has this ID. Whatever is saved must pass again, and must be removable.
+/// Returns whether the fleet's state has this ID. An operator must be able to edit or remove a saved rule, even if
+/// its gateway no longer exists.
 fn is_mentioned(state: &ControlState, id: &GatewayName) -> bool {
     let saved = &state.descriptions;
     let of_rules = saved.rules.iter().map(|rule| &rule.gateway);
