@@ -96,8 +96,8 @@ need_rust() {
 need_new_rust() {
   local minor
   minor=$("$1" --version | sed -E 's/^cargo 1\.([0-9]+).*/\1/')
-  if [ "$minor" -lt 89 ]; then
-    echo "Rust 1.$minor is too old; 1.89 is needed. Run: $2" >&2
+  if [ "$minor" -lt 91 ]; then
+    echo "Rust 1.$minor is too old; 1.91 is needed. Run: $2" >&2
     return 64
   fi
 }
