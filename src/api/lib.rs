@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub mod alerts;
 pub mod audit;
+pub mod damage;
 pub mod descriptions;
 pub mod device_configs;
 pub mod documents;
