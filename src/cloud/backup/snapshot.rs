@@ -1,77 +1,70 @@
-//! The list of everything in a backup, and the rule for deleting objects. `[pure]`
+//! The layout of a snapshot, and its description. `[pure]`
 //!
-//! Objects are numbered in the order of their writing, and a snapshot's own object is the last of its round.
+//! ```text
+//! description                     see [`Description`]
+//! config/cloud.toml               and the files that it names
+//! data/, history/                 files of cloud.data_dir and of history.dir
+//! sinks/SINK/LANE/                as on the disk
+//! topics/TENANT/NAMESPACE/NAME    the entries of a topic
+//! ```
+//! restic would write the last chunk of a growing file again and again. So a topic or an open log is a folder
+//! `PATH.pieces`, to which a round adds the new bytes as a *piece*. A piece is named by its offset, and has whole entries
+//! or frames.
 //!
-//! These types are the stored format. A reader ignores unknown fields and sections.
+//! These types are the stored format. A reader ignores unknown fields and folders.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use tidegate_cloud_config::CloudConfig;
+use tidegate_common::sys::state_file::StateFormat;
 use tidegate_pulsar::shard::Shard;
 use tidegate_topics::EntryId;
 
-/// Number of days of which a snapshot is kept.
-const EARLIER_MAX: usize = 7;
-const DAY_MS: i64 = 86_400_000;
+pub const FORMAT: StateFormat = StateFormat::new("backup-snapshot", 2, 1 << 30);
 
-/// The section with `cloud.toml` and the files that it names.
+pub const DESCRIPTION: &str = "description";
 pub const CONFIG: &str = "config";
-/// The sections with small files of `cloud.data_dir`, and of the directory of history.
 pub const DATA: &str = "data";
-pub const ALERTS: &str = "alerts";
-/// The start of the section of a lane, which goes on with `SINK/LANE`.
-pub const SINKS: &str = "sinks/";
+pub const HISTORY: &str = "history";
+pub const SINKS: &str = "sinks";
+pub const TOPICS: &str = "topics";
+/// The folder with the first parts of a file that takes several rounds. A restore ignores it.
+pub const UNFINISHED: &str = "unfinished";
+
+/// The name of the configuration file in [`CONFIG`].
+pub const CONFIG_FILE: &str = "cloud.toml";
+
+const PIECES: &str = ".pieces/";
+const TOPIC_SCHEME: &str = "persistent://";
+
+/// Time by which a snapshot may be late, because of a long round or a restart.
+const GRACE_MS: i64 = 600_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Snapshot {
-    /// The name of its own object. Empty before the first round.
-    pub name: String,
+pub struct Description {
+    /// Counts the snapshots of a repository. It gives their order, which a clock cannot.
+    pub number: u64,
     /// When its round started, in Unix milliseconds.
     pub at_ms: i64,
-    pub content: Content,
-    /// The older snapshots that are kept, oldest first.
-    pub earlier: Vec<EarlierSnapshot>,
-    /// The objects that it no longer names, and that may still exist.
-    pub garbage: Vec<Garbage>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
-    /// The key for which all objects are encrypted.
-    pub public_key: String,
-    /// The files of each section. They fit together.
-    pub sections: BTreeMap<String, Files>,
-    /// The files that are already copied of each section that has more to copy than one round can.
-    pub unfinished: BTreeMap<String, Files>,
-    /// By the topic's full name.
+    /// A server that works writes the next snapshot within this time.
+    pub next_within_ms: i64,
+    /// When the history's database was copied.
+    pub history_ms: Option<i64>,
+    /// By the topic's full name. An empty topic has no piece.
     pub topics: BTreeMap<String, TopicCopy>,
     /// The last shard of the broker.
     pub last_shard: Shard,
+    /// The BLAKE3 hash of each small or growing file, by its path in the snapshot.
+    pub checksums: BTreeMap<String, String>,
+    /// The paths of the lanes and files of which later rounds must copy more.
+    pub unfinished: BTreeSet<String>,
+    /// The paths that were damaged or missing on the server. The snapshot has their earlier copy, if there was one.
+    pub stale: BTreeSet<String>,
     /// The files that `cloud.toml` names, and that the backup lacks.
     pub left_out: Vec<String>,
-}
-
-/// By the path within the section's directory.
-pub type Files = BTreeMap<String, FileCopy>;
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileCopy {
-    pub version: FileVersion,
-    /// The objects with its content, in order.
-    pub pieces: Vec<String>,
-}
-
-/// A file is copied again when this changes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileVersion {
-    pub bytes: u64,
-    /// The permission bits.
-    pub mode: u32,
-    /// In Unix milliseconds. Only for a file of events, whose name stands for its content.
-    pub modified_ms: Option<i64>,
-    /// The BLAKE3 hash of any other file.
-    pub hash: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,116 +72,69 @@ pub struct TopicCopy {
     /// The position and the fingerprint of the last entry.
     pub last: Option<(EntryId, u32)>,
     pub bytes: u64,
-    pub pieces: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EarlierSnapshot {
-    pub name: String,
-    pub at_ms: i64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Garbage {
-    pub name: String,
-    /// The number of the first snapshot that does not name it.
-    since: u64,
-}
-
-/// Returns the name of an object. `writer` keeps a restored server from overwriting the objects of its original.
-pub fn object_name(number: u64, writer: &str) -> String {
-    format!("{number:010}-{writer}")
-}
-
-/// Returns the number in an object's name, or 0.
-pub fn number_of(name: &str) -> u64 {
-    name.split_once('-').and_then(|(number, _)| number.parse().ok()).unwrap_or(0)
-}
-
-impl Content {
-    pub fn objects(&self) -> impl Iterator<Item = &String> {
-        let files = self.sections.values().chain(self.unfinished.values()).flat_map(Files::values);
-        files.flat_map(|file| &file.pieces).chain(self.topics.values().flat_map(|topic| &topic.pieces))
-    }
-
-    /// Leaves out each file and topic that has a piece in `lost`.
-    pub fn forget(&mut self, lost: &BTreeSet<String>) {
-        let is_whole = |pieces: &[String]| !pieces.iter().any(|piece| lost.contains(piece));
-        for files in self.sections.values_mut().chain(self.unfinished.values_mut()) {
-            files.retain(|_, file| is_whole(&file.pieces));
-        }
-        self.topics.retain(|_, topic| is_whole(&topic.pieces));
-    }
-
-    /// Returns the size of all that a restore writes.
-    pub fn bytes(&self) -> u64 {
-        let files = self.sections.values().flat_map(Files::values).map(|file| file.version.bytes);
-        files.chain(self.topics.values().map(|topic| topic.bytes)).sum()
+impl Description {
+    /// Returns whether a server that works would have written another snapshot by now.
+    pub fn is_overdue(&self, now_ms: i64) -> bool {
+        now_ms.saturating_sub(self.at_ms) > self.next_within_ms.saturating_add(GRACE_MS)
     }
 }
 
-impl Snapshot {
-    /// Returns the next snapshot. `written` has all objects of its round, which `content` need not name.
-    pub fn successor(&self, name: String, at_ms: i64, content: Content, written: &[String]) -> Self {
-        let named: BTreeSet<&String> = content.objects().collect();
-        let before = self.content.objects().chain(written).chain([&self.name]).filter(|name| !name.is_empty());
-        let dropped: BTreeSet<&String> = before.filter(|name| !named.contains(name)).collect();
-        let mut garbage = self.garbage.clone();
-        garbage.extend(dropped.into_iter().map(|dropped| Garbage { name: dropped.clone(), since: number_of(&name) }));
-
-        let mut earlier = self.earlier.clone();
-        // A clock that is set back must not stop new ones from being kept.
-        let is_new_day = earlier.last().is_none_or(|last| (self.at_ms - last.at_ms).abs() >= DAY_MS);
-        if is_new_day && !self.name.is_empty() && self.content.unfinished.is_empty() {
-            earlier.push(EarlierSnapshot { name: self.name.clone(), at_ms: self.at_ms });
-        }
-        earlier.drain(..earlier.len().saturating_sub(EARLIER_MAX));
-        Self { name, at_ms, content, earlier, garbage }
-    }
-
-    /// Returns whether no kept snapshot names `garbage`.
-    pub fn may_delete(&self, garbage: &Garbage) -> bool {
-        let named_by = number_of(&garbage.name)..garbage.since;
-        !self.earlier.iter().any(|kept| named_by.contains(&number_of(&kept.name)))
-    }
+/// Returns the start of the paths of all pieces of `path`.
+pub fn pieces_prefix(path: &str) -> String {
+    format!("{path}{PIECES}")
 }
 
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
+pub fn piece_path(path: &str, offset: u64) -> String {
+    format!("{path}{PIECES}{offset:012}")
+}
 
-    use super::*;
+/// Returns the path of the whole file and the offset in it, if `path` is that of a piece.
+pub fn split_piece(path: &str) -> Option<(&str, u64)> {
+    let (whole, offset) = path.rsplit_once(PIECES)?;
+    Some((whole, offset.parse().ok()?))
+}
 
-    proptest! {
-        #![proptest_config(tidegate_common::cases!(256))]
+pub fn topic_path(topic: &str) -> String {
+    format!("{TOPICS}/{}", topic.trim_start_matches(TOPIC_SCHEME))
+}
 
-        /// Each step lets some hours pass, and replaces the only piece of one of four topics.
-        #[test]
-        fn store_has_exactly_the_objects_of_the_kept_snapshots(
-            steps in prop::collection::vec((-30..30_i64, 0..4_u8), 1..80),
-        ) {
-            let mut snapshot = Snapshot::default();
-            let mut all = BTreeMap::new();
-            let mut stored = BTreeSet::new();
-            for ((hours, topic), number) in steps.into_iter().zip((1..).step_by(3)) {
-                let [abandoned, piece, name] = [0, 1, 2].map(|offset| object_name(number + offset, "w"));
-                let mut content = snapshot.content.clone();
-                content.topics.entry(topic.to_string()).or_default().pieces = vec![piece.clone()];
-                let written = [abandoned, piece];
-                snapshot = snapshot.successor(name.clone(), snapshot.at_ms + hours * 3_600_000, content, &written);
-                all.insert(name.clone(), snapshot.clone());
-                stored.extend(written.into_iter().chain([name]));
-                let (deletable, kept) = snapshot.garbage.iter().cloned().partition(|garbage| snapshot.may_delete(garbage));
-                snapshot.garbage = kept;
-                for Garbage { name, .. } in Vec::into_iter(deletable) {
-                    prop_assert!(stored.remove(&name));
-                }
+/// Returns the full name of the topic at `path`.
+pub fn topic_of(path: &str) -> Option<String> {
+    Some(format!("{TOPIC_SCHEME}{}", path.strip_prefix(TOPICS)?.strip_prefix('/')?))
+}
 
-                let kept = snapshot.earlier.iter().map(|earlier| &earlier.name).chain([&snapshot.name]);
-                let needed = kept.flat_map(|name| all[name].content.objects().chain([name]));
-                prop_assert_eq!(&stored, &needed.cloned().collect::<BTreeSet<_>>());
-                prop_assert!(snapshot.earlier.len() <= EARLIER_MAX);
-            }
-        }
+/// Returns where the server of `config` has the file at `path` of a snapshot. No result leaves the server's directories,
+/// because a thief may have written the snapshot.
+pub fn local_path(config: &CloudConfig, path: &str) -> Option<PathBuf> {
+    if !Path::new(path).components().all(|part| matches!(part, Component::Normal(_))) {
+        return None;
     }
+    if Path::new(path) == Path::new(CONFIG).join(CONFIG_FILE) {
+        return config.file.clone();
+    }
+    folders(config).into_iter().find_map(|(folder, dir)| Some(dir.join(Path::new(path).strip_prefix(folder).ok()?)))
+}
+
+/// Returns the path that a snapshot gives to a file of the server.
+pub fn path_of(config: &CloudConfig, file: &Path) -> Option<String> {
+    if config.file.as_deref() == Some(file) {
+        return Some(format!("{CONFIG}/{CONFIG_FILE}"));
+    }
+    let around = folders(config).into_iter().filter(|(_, dir)| file.starts_with(dir));
+    let (folder, dir) = around.max_by_key(|(_, dir)| dir.components().count())?;
+    Some(format!("{folder}/{}", file.strip_prefix(dir).ok()?.to_str()?))
+}
+
+/// Returns each folder of a snapshot with its directory on the server.
+fn folders(config: &CloudConfig) -> Vec<(String, PathBuf)> {
+    let mut folders = Vec::new();
+    folders.extend(config.file.as_deref().and_then(Path::parent).map(|dir| (CONFIG.to_owned(), dir.to_owned())));
+    folders.push((DATA.to_owned(), config.cloud.data_dir.clone()));
+    folders.extend(config.history_dir().map(|dir| (HISTORY.to_owned(), dir)));
+    for sink in &config.sinks {
+        folders.extend(sink.dir().map(|dir| (format!("{SINKS}/{}", sink.name()), dir.to_owned())));
+    }
+    folders
 }
