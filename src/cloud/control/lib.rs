@@ -69,6 +69,7 @@ use self::rollouts::sender::Sender;
 use self::rollouts::uploads::DocumentUploads;
 use self::topics::{ControlTopics, DeviceConfigsTopic, ErasuresTopic, Replica, TopicInputs};
 pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, TopicState, saved_operator_names};
+pub use self::topics::{FleetCopy, Order, OrderSubject};
 use self::views::Views;
 use self::views::metrics::FleetGauges;
 use self::views::models::ModelViews;
