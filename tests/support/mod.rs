@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)] // tests fail by panicking
 #![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
 
+pub mod bad_sector;
 pub mod broker;
 pub mod certificates;
 pub mod clickhouse;

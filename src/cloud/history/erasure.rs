@@ -1,5 +1,6 @@
 //! Carries out the fleet's erasures in history. Neither the follower nor a repair reads an erased event afterward.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::database::Database;
@@ -35,6 +36,9 @@ impl Eraser {
             self.finished_version = set.version;
             return Ok(());
         }
+        if history.is_frozen() {
+            return Ok(());
+        }
         pending.iter().try_for_each(|erasure| erase(history, erasure))?;
 
         erasure::remove_clean_copy(&history.dir)?;
@@ -45,7 +49,7 @@ impl Eraser {
             self.failed_at = Some(Instant::now());
             return Ok(erasure::remove_clean_copy(&history.dir)?);
         }
-        replace_database(history)?;
+        history.reopen_database(erasure::install_clean_copy)?;
         erasures.update_progress(HISTORY, |progress| progress.problem = None);
         history.with_database(|database| {
             pending.iter().try_for_each(|erasure| ErasureWriter::new(database).record_erasure(&erasure.id))?;
@@ -54,24 +58,31 @@ impl Eraser {
     }
 }
 
-fn erase(history: &History, erasure: &Erasure) -> Result<(), HistoryError> {
-    // Slots are computed from these times, which must not overflow.
-    let range_ms = range_ms(erasure);
-    let [from_ms, to_ms] = [range_ms.start, range_ms.end].map(|ms| Timestamp::from_unix_ms(ms).unix_ms());
-    if from_ms >= to_ms {
-        return Ok(());
-    }
-    for device in history.with_database(|database| ErasureWriter::new(database).devices_named_by(erasure))? {
-        history.with_database(|database| ErasureWriter::new(database).erase(&device, &(from_ms..to_ms)))?;
+/// Removes the values of pending erasures before any query can see them. The [`Eraser`] removes their bytes later.
+pub fn hide_pending(history: &History, database: &mut Database) -> rusqlite::Result<()> {
+    let mut writer = ErasureWriter::new(database);
+    let recorded = writer.recorded_erasures()?;
+    for erasure in history.stored.erasures.current().all().iter().filter(|erasure| !recorded.contains(&erasure.id)) {
+        let Some(range_ms) = erased_ms(erasure) else { continue };
+        for device in writer.devices_named_by(erasure)? {
+            writer.erase(&device, &range_ms)?;
+        }
     }
     Ok(())
 }
 
-/// Keeps the lock throughout, so that a query waits instead of failing.
-fn replace_database(history: &History) -> Result<(), HistoryError> {
-    let mut database = history.lock_database();
-    *database = None;
-    erasure::install_clean_copy(&history.dir)?;
-    *database = Some(Database::open(&history.dir, &history.settings, &history.clock)?);
+fn erase(history: &History, erasure: &Erasure) -> Result<(), HistoryError> {
+    let Some(range_ms) = erased_ms(erasure) else { return Ok(()) };
+    for device in history.with_database(|database| ErasureWriter::new(database).devices_named_by(erasure))? {
+        history.with_database(|database| ErasureWriter::new(database).erase(&device, &range_ms))?;
+    }
     Ok(())
+}
+
+/// Returns `None` for an empty range.
+fn erased_ms(erasure: &Erasure) -> Option<Range<i64>> {
+    // Slots are computed from these times, which must not overflow.
+    let range_ms = range_ms(erasure);
+    let [from_ms, to_ms] = [range_ms.start, range_ms.end].map(|ms| Timestamp::from_unix_ms(ms).unix_ms());
+    (from_ms < to_ms).then_some(from_ms..to_ms)
 }

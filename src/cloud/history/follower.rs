@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use super::batch::Batch;
 use super::database::retention::{TrimCause, TrimRound};
-use super::database::{self, Database};
+use super::database::{Database, file};
 use super::erasure::Eraser;
-use super::{History, HistoryError, repair};
+use super::{History, HistoryError, repair, safekeeping};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::{quarantine, random};
+use tidegate_common::sys::random;
 use tidegate_readings::series::SeriesTables;
 use tidegate_store::erasure::ErasureSet;
 use tidegate_store::stored::follow::{Bookmark, Consumer, LaneFollower};
@@ -49,28 +49,33 @@ pub fn run(history: &History, stop: &dyn StopSignal) {
     loop {
         let result = Follower::new(history, stop).follow(&mut backoff);
         history.close_database();
-        let Err(error) = result else { return };
-
-        let error = quarantine_if_damaged(history, error);
-        if history.progress().problem.is_none() {
+        let error = match result {
+            Ok(Ending::Stopped) => return,
+            Ok(Ending::CopyArrived) => continue,
+            Err(error) => error,
+        };
+        let is_first_failure = history.lock_progress().problem.replace(error.to_string()).is_none();
+        if is_first_failure {
             tracing::warn!(%error, "history has stopped; it catches up once it can");
         }
-        history.lock_progress().problem = Some(error.to_string());
+        if let HistoryError::Database(cause) = &error {
+            history.note_if_damage(cause);
+            // Damage can also show as a value of a wrong type, or as a violated constraint.
+            let is_unexplained = is_first_failure && history.damage.lock().is_none() && !history.is_frozen();
+            if is_unexplained && let Err(HistoryError::Database(cause)) = file::connect(&history.dir, u64::MAX) {
+                history.note_if_damage(&cause);
+            }
+        }
         if stop.is_set_within(backoff.after_failure(random::bits())) {
             return;
         }
     }
 }
 
-/// Moves the database away if `error` says that it is damaged. Returns the error to report.
-fn quarantine_if_damaged(history: &History, error: HistoryError) -> HistoryError {
-    if let HistoryError::Database(cause) = &error
-        && database::is_damage(cause)
-        && let Err(failure) = database::quarantine(&history.dir, cause)
-    {
-        return failure.into();
-    }
-    error
+enum Ending {
+    Stopped,
+    /// The backup's copy waits to replace the database.
+    CopyArrived,
 }
 
 struct Follower<'f> {
@@ -122,12 +127,37 @@ impl<'f> Follower<'f> {
         }
     }
 
-    fn follow(mut self, backoff: &mut Backoff) -> Result<(), HistoryError> {
+    /// Quarantines a damaged database, and installs the backup's copy if it has arrived. Breaks if it must stop first.
+    fn prepare_file(&self) -> Result<ControlFlow<()>, HistoryError> {
+        let history = self.history;
+        let has_copy = safekeeping::has_restored_copy(&history.dir);
+        // The copy can have values that were erased since.
+        while history.is_frozen() || (has_copy && !history.stored.erasures.is_known()) {
+            if self.stop.is_set_within(POLL_INTERVAL) {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        let damage = history.damage.lock().clone();
+        if let Some(reason) = damage {
+            file::move_away(&history.dir, &reason)?;
+            *history.damage.lock() = None;
+        }
+        if has_copy {
+            history.install_restored_copy()?;
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn follow(mut self, backoff: &mut Backoff) -> Result<Ending, HistoryError> {
+        if self.prepare_file()?.is_break() {
+            return Ok(Ending::Stopped);
+        }
+        self.history.lock_progress().complete_ms = None;
         self.history.open_database()?;
         self.tables = self.history.with_database(|database| Ok(database.tables()))?;
         let mut eraser = Eraser::default();
+        eraser.run_if_due(self.history)?;
         loop {
-            eraser.run_if_due(self.history)?;
             self.apply_new_tables()?;
             if self.poll()?.is_continue() {
                 self.repair_if_due()?;
@@ -140,8 +170,13 @@ impl<'f> Follower<'f> {
                 self.keep_longer_if_there_is_room()?;
             }
             if self.stop.is_set_within(POLL_INTERVAL) {
-                return self.commit();
+                return self.commit().map(|()| Ending::Stopped);
             }
+            if safekeeping::has_restored_copy(&self.history.dir) {
+                return Ok(Ending::CopyArrived);
+            }
+            // A copy for the backup is of no use while an erasure is pending.
+            eraser.run_if_due(self.history)?;
             self.maintain()?;
         }
     }
@@ -227,17 +262,16 @@ impl<'f> Follower<'f> {
 
     /// Finds the oldest stored file, and the quarantined files.
     fn list_files(&mut self) -> Result<(), HistoryError> {
-        let quarantined = quarantine::list(&self.history.dir);
+        self.history.list_quarantined();
         let files = stored::all_files(self.history.stored.dir())?;
-        let mut progress = self.history.lock_progress();
-        progress.quarantined = quarantined.iter().map(|path| path.display().to_string()).collect();
-        progress.stored_from_ms = files.iter().filter_map(StoredFile::begun_ms).min();
+        self.history.lock_progress().stored_from_ms = files.iter().filter_map(StoredFile::begun_ms).min();
         self.listed_at = Some(Instant::now());
         Ok(())
     }
 
     /// Enforces the size limit, and commits if that is due.
     fn maintain(&mut self) -> Result<(), HistoryError> {
+        self.history.freeze_or_thaw()?;
         let uncommitted_rows = self.history.with_database(|database| Ok(database.uncommitted_rows()))?;
         if uncommitted_rows == 0 {
             return Ok(());
@@ -323,10 +357,13 @@ impl Consumer for LaneReader<'_, '_> {
     fn reach(&mut self, bookmark: &Bookmark, unread_bytes: u64) -> Result<ControlFlow<()>, HistoryError> {
         // Zero would say that the readings are in the database.
         self.follower.history.lock_progress().behind_bytes = unread_bytes.max(1);
-        if self.has_added || self.batch.is_half_full() {
+        let has_saved = self.has_added || self.batch.is_half_full();
+        if has_saved {
             self.save(bookmark)?;
         }
-        Ok(if self.follower.stop.is_set() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        // Deriving years of history is wasted once the backup's copy has arrived.
+        let is_obsolete = has_saved && safekeeping::has_restored_copy(&self.follower.history.dir);
+        Ok(if is_obsolete || self.follower.stop.is_set() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     }
 }
 

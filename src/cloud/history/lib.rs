@@ -11,17 +11,18 @@
 //!
 //! Architecture invariant: history only reads what a sink has committed. No sink knows of it, or waits for it.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 
 use self::axis::AxisError;
-use self::database::Database;
+use self::database::{Database, checksum};
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_api::history::Progress;
 use tidegate_cloud_config::history::History as Settings;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
-use tidegate_common::sys::quarantine::QuarantineError;
+use tidegate_common::sys::quarantine::{self, QuarantineError};
 use tidegate_readings::series::SeriesTables;
 use tidegate_store::erasure::Erasures;
 use tidegate_store::forecast::history::HistoryGrowth;
@@ -47,9 +48,13 @@ pub mod query;
 mod repair;
 mod reread;
 mod room;
+pub mod safekeeping;
 #[cfg(test)]
 mod tests;
 mod windows;
+
+/// A larger database is opened without reading all of it first, because charts wait meanwhile.
+const VERIFIED_AT_START_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
@@ -71,6 +76,10 @@ pub enum HistoryError {
     Axis(#[from] AxisError),
     #[error("the history is not available: it is being opened")]
     Opening,
+    #[error("the history was lost, and waits for the backup's copy; see `tidegate doctor`")]
+    AwaitingCopy,
+    #[error("the history has not finished an erasure yet")]
+    Erasing,
     /// `problem` is the follower's last error, as the console shows it.
     #[error("the history is not available: {problem}")]
     Stopped { problem: String },
@@ -95,18 +104,26 @@ pub struct History {
     progress: Mutex<Progress>,
     /// The fleet's tables. Until they are known, the database's copy applies.
     wanted_tables: Mutex<Option<Arc<SeriesTables>>>,
+    /// Describes damage that any thread has found, until the follower has quarantined the database.
+    damage: Mutex<Option<String>>,
+    /// Alive as long as a [`safekeeping::FrozenFile`] is.
+    freeze_request: Mutex<Weak<AtomicBool>>,
 }
 
 impl History {
     pub fn new(dir: PathBuf, sink_dir: PathBuf, settings: Settings, clock: Clock) -> Self {
+        let stored = StoredEvents::new(sink_dir);
+        stored.erasures.set_known();
         Self {
             dir,
-            stored: Arc::new(StoredEvents::new(sink_dir)),
+            stored: Arc::new(stored),
             settings,
             clock,
             database: Mutex::default(),
             progress: Mutex::default(),
             wanted_tables: Mutex::default(),
+            damage: Mutex::default(),
+            freeze_request: Mutex::default(),
         }
     }
 
@@ -139,9 +156,35 @@ impl History {
     fn open_database(&self) -> Result<(), HistoryError> {
         files::create_dir_durable(&self.dir)
             .map_err(|source| HistoryError::Directory { dir: self.dir.clone(), source })?;
-        let database = Database::open(&self.dir, &self.settings, &self.clock)?;
+        let mut database = Database::open(&self.dir, &self.settings, &self.clock, VERIFIED_AT_START_BYTES_MAX)?;
+        erasure::hide_pending(self, &mut database)?;
+        self.list_quarantined();
         *self.lock_database() = Some(database);
         Ok(())
+    }
+
+    /// Runs `change` on the directory while the database is closed. A query waits meanwhile, instead of failing.
+    fn reopen_database(&self, change: impl FnOnce(&Path) -> std::io::Result<()>) -> Result<(), HistoryError> {
+        let mut database = self.lock_database();
+        *database = None;
+        change(&self.dir)?;
+        // The follower's bookmarks would not fit a new database.
+        if !self.dir.join(safekeeping::FILE).metadata().is_ok_and(|file| file.len() > 0) {
+            return Err(checksum::damage("it is missing or empty").into());
+        }
+        *database = Some(Database::open(&self.dir, &self.settings, &self.clock, 0)?);
+        Ok(())
+    }
+
+    fn list_quarantined(&self) {
+        let paths = quarantine::list(&self.dir);
+        self.lock_progress().quarantined = paths.iter().map(|path| path.display().to_string()).collect();
+    }
+
+    fn note_if_damage(&self, error: &rusqlite::Error) {
+        if checksum::is_damage(error) {
+            *self.damage.lock() = Some(error.to_string());
+        }
     }
 
     /// Discards the changes since the last commit.
@@ -152,7 +195,10 @@ impl History {
     /// Runs `work` while no other thread uses the database.
     fn with_database<T>(&self, work: impl FnOnce(&mut Database) -> rusqlite::Result<T>) -> Result<T, HistoryError> {
         if let Some(database) = self.lock_database().as_mut() {
-            return Ok(work(database)?);
+            if let Some(reason) = self.damage.lock().as_ref() {
+                return Err(checksum::damage(reason).into());
+            }
+            return Ok(work(database).inspect_err(|error| self.note_if_damage(error))?);
         }
         match self.progress().problem {
             Some(problem) => Err(HistoryError::Stopped { problem }),

@@ -29,6 +29,7 @@ fn history_of_another_version_stays_and_raises_an_alert() {
     database
         .execute_batch("create table later (years); insert into later values (5); pragma user_version = 99")
         .unwrap();
+    database.execute_batch("update checksum set version = 99").unwrap();
     database.close().unwrap();
     let before = fs::read(site.path(HISTORY)).unwrap();
 

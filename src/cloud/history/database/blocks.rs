@@ -1,14 +1,15 @@
 //! Reads and writes the table `blocks`, which holds the buckets of every series at every level.
 //!
 //! A *bucket* summarizes one step of time, and its *slot* is the number of that step. The *level* sets the step's
-//! length. One row is a *block*: the buckets of some consecutive slots.
+//! length. One row is a *block*: the buckets of some consecutive slots. It ends with the CRC-32 of its key and its
+//! buckets, so that no chart shows damage that is newer than the last check of the whole database.
 
 use std::ops::Range;
 
-use rusqlite::{Connection, Result, params};
+use rusqlite::{Connection, Result, Row, params};
 
 use super::block_format::Block;
-use super::{select_all, select_one};
+use super::{checksum, select_all, select_one};
 use crate::level::{Buckets, Level};
 use tidegate_readings::steps::Summary;
 
@@ -18,6 +19,7 @@ const SEARCHED_BLOCKS_MAX: i64 = 64;
 const COUNTER_BLOCKS_MAX: i64 = 400;
 /// The size of a row without its buckets.
 const KEY_BYTES: usize = 14;
+const CRC_BYTES: usize = 4;
 /// SQLite's sizes of a page, of the longest row that a table holds whole, and of the least that it holds of a longer one.
 const PAGE_BYTES: usize = 4096;
 const ROW_BYTES_MAX: usize = 1002;
@@ -62,7 +64,7 @@ impl Blocks<'_> {
         ])?;
         let mut buckets = Buckets::new();
         while let Some(row) = rows.next()? {
-            let block = Block { level: self.level, number: row.get(0)?, bytes: row.get_ref(1)?.as_blob()? };
+            let block = self.verified(row)?;
             buckets.extend(block.decode(&slots));
         }
         Ok(buckets)
@@ -76,7 +78,7 @@ impl Blocks<'_> {
         let mut rows =
             statement.query(params![self.series_id, self.level.id, self.level.block_of(slot), SEARCHED_BLOCKS_MAX])?;
         while let Some(row) = rows.next()? {
-            let block = Block { level: self.level, number: row.get(0)?, bytes: row.get_ref(1)?.as_blob()? };
+            let block = self.verified(row)?;
             if let Some(found) = block.decode(&(i64::MIN..slot)).into_iter().rfind(|(_, bucket)| is_wanted(bucket)) {
                 return Ok(Some(found));
             }
@@ -98,7 +100,7 @@ impl Blocks<'_> {
         while slots.len() < count
             && let Some(row) = rows.next()?
         {
-            let block = Block { level: self.level, number: row.get(0)?, bytes: row.get_ref(1)?.as_blob()? };
+            let block = self.verified(row)?;
             let mut buckets = block.decode(&searched);
             if side == Side::Before {
                 buckets.reverse();
@@ -172,11 +174,12 @@ impl Blocks<'_> {
             }
             let stored = next_stored.as_ref().filter(|stored| stored.number == number).map(|stored| &*stored.bytes);
             let block = Block { level: self.level, number, bytes: stored.unwrap_or_default() };
-            let bytes = block.update(in_block, &mut combine);
+            let mut bytes = block.update(in_block, &mut combine);
+            bytes.extend(self.crc(number, &bytes));
             let values = params![self.series_id, self.level.id, number, bytes];
             added_bytes += stored_bytes(bytes.len());
             if let Some(stored) = stored {
-                added_bytes -= stored_bytes(stored.len());
+                added_bytes -= stored_bytes(stored.len() + CRC_BYTES);
                 let update = "update blocks set buckets = ?4 where series = ?1 and level = ?2 and number = ?3";
                 self.sql.prepare_cached(update)?.execute(values)?;
             } else {
@@ -191,7 +194,31 @@ impl Blocks<'_> {
         let query = "select number, buckets from blocks
                      where series = ? and level = ? and number >= ? order by number limit 1";
         let key = params![self.series_id, self.level.id, number];
-        select_one(self.sql, query, key, |row| Ok(StoredBlock { number: row.get(0)?, bytes: row.get(1)? }))
+        select_one(self.sql, query, key, |row| {
+            let block = self.verified(row)?;
+            Ok(StoredBlock { number: block.number, bytes: block.bytes.to_vec() })
+        })
+    }
+
+    /// Reads a row with the columns `number` and `buckets`.
+    fn verified<'r>(&self, row: &'r Row<'_>) -> Result<Block<'r>> {
+        if let Ok(number) = row.get(0)
+            && let Ok(stored) = row.get_ref(1)?.as_blob()
+            && let Some((bytes, crc)) = stored.split_last_chunk::<CRC_BYTES>()
+            && *crc == self.crc(number, bytes)
+        {
+            return Ok(Block { level: self.level, number, bytes });
+        }
+        Err(checksum::damage("a block has a wrong checksum"))
+    }
+
+    fn crc(&self, number: i64, buckets: &[u8]) -> [u8; CRC_BYTES] {
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(&self.series_id.to_le_bytes());
+        hasher.update(&self.level.step_ms.to_le_bytes());
+        hasher.update(&number.to_le_bytes());
+        hasher.update(buckets);
+        hasher.finalize().to_le_bytes()
     }
 }
 

@@ -10,10 +10,14 @@ use tidegate_store::stored::follow::Bookmark;
 
 /// A lane is named by its directory.
 pub struct Bookmarks<'d> {
-    pub(super) sql: &'d Connection,
+    sql: &'d Connection,
 }
 
-impl Bookmarks<'_> {
+impl<'d> Bookmarks<'d> {
+    pub fn new(sql: &'d Connection) -> Self {
+        Self { sql }
+    }
+
     pub fn load(&self, lane: &Path) -> Result<Bookmark> {
         let query = "select json from bookmarks where lane = ?";
         let json: Option<String> = select_one(self.sql, query, [name_of(lane)], |row| row.get(0))?;

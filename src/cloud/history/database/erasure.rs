@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rusqlite::{Result, params};
+use rusqlite::{Connection, Result, params};
 
 use super::activity::SPAN_BYTES;
 use super::catalog::{PageRequest, SeriesRow};
@@ -37,7 +37,7 @@ impl<'d> ErasureWriter<'d> {
     }
 
     pub fn recorded_erasures(&self) -> Result<BTreeSet<String>> {
-        Ok(select_all(&self.database.sql, "select id from erasures", [], |row| row.get(0))?.into_iter().collect())
+        recorded(&self.database.sql)
     }
 
     pub fn record_erasure(&self, id: &str) -> Result<()> {
@@ -170,6 +170,11 @@ impl<'d> ErasureWriter<'d> {
         }
         Ok(added_spans * SPAN_BYTES)
     }
+}
+
+/// Returns the IDs of the erasures that are carried out.
+pub fn recorded(sql: &Connection) -> Result<BTreeSet<String>> {
+    Ok(select_all(sql, "select id from erasures", [], |row| row.get(0))?.into_iter().collect())
 }
 
 /// Puts the result of [`ErasureWriter::write_clean_copy`] in the place of the database, which must be closed.

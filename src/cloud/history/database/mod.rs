@@ -8,13 +8,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, Result, Row};
+use rusqlite::{Connection, OptionalExtension as _, Params, Result, Row};
 
 use self::activity::DeviceActivity;
 use self::blocks::Blocks;
 use self::bookmarks::Bookmarks;
 use self::catalog::Catalog;
+use self::checksum::UnsavedSum;
 use self::deaths::DeviceDeaths;
+use self::file::FILE;
 use self::quota::Quota;
 use self::repairs::Repairs;
 use self::shares::Shares;
@@ -23,17 +25,18 @@ use super::HistoryError;
 use super::level::Level;
 use tidegate_cloud_config::history::History as Settings;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::quarantine::{self, QuarantineError};
 use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_readings::series::SeriesTables;
 
 pub mod activity;
 mod block_format;
 pub mod blocks;
-mod bookmarks;
+pub mod bookmarks;
 pub mod catalog;
+pub mod checksum;
 mod deaths;
 pub mod erasure;
+pub mod file;
 mod insert;
 mod quota;
 pub mod repairs;
@@ -42,12 +45,9 @@ pub mod shares;
 mod tables;
 mod units;
 
-const FILE: &str = "history.db";
-/// The suffix of SQLite's write-ahead log, which lies beside the database.
-const LOG_SUFFIX: &str = "-wal";
 /// The version of the schema. A database of another version is left untouched, and history stops. Without
 /// raising it, a later release can add tables and indexes, but no columns.
-pub const VERSION: i64 = 6;
+pub const VERSION: i64 = 7;
 /// Number of series that [`Database::change_tables`] looks at in one call. Queries can run between two calls.
 const SERIES_PER_CHANGE: i64 = 100;
 /// Enough for every statement in this module.
@@ -136,7 +136,12 @@ create table tables (
 create table bookmarks (
   lane text primary key,
   json text not null
-) without rowid;";
+) without rowid;
+
+create table checksum (
+  version integer not null,
+  sum integer not null
+);";
 
 /// The cache has 32 MiB, and the log shrinks to 4 MiB after a checkpoint.
 const PRAGMAS: &str = "
@@ -159,33 +164,30 @@ pub struct Database {
     last_trimmed_id: i64,
     /// SQLite's count of changed rows at the last commit.
     committed_changes: u64,
+    unsaved_sum: UnsavedSum,
+    was_frozen: bool,
 }
 
 impl Database {
-    pub fn open(dir: &Path, settings: &Settings, clock: &Clock) -> Result<Self, HistoryError> {
-        let path = dir.join(FILE);
-        // SQLite would take a truncated file for a new database, and delete its log.
-        if path.metadata().is_ok_and(|file| file.len() == 0) {
-            quarantine::try_keep(&path, &[LOG_SUFFIX], "it is empty")?;
-        }
-        let sql = Connection::open(&path)?;
+    /// Verifies a file of up to `verified_bytes_max` first.
+    pub fn open(dir: &Path, settings: &Settings, clock: &Clock, verified_bytes_max: u64) -> Result<Self, HistoryError> {
+        let sql = file::connect(dir, verified_bytes_max)?;
         sql.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
         // SQLite 3.55 otherwise compiles a statement such as `number >= ?` again for each value.
         sql.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
-        // An exclusive lock needs no shared memory, which a network file system lacks.
-        sql.execute_batch("pragma locking_mode = exclusive")?;
-
-        let version: i64 = sql.query_row("pragma user_version", [], |row| row.get(0))?;
-        let is_new = version == 0 && !has_tables(&sql)?;
-        if !is_new && version != VERSION {
-            return Err(HistoryError::Version { path, version });
-        }
         sql.execute_batch(PRAGMAS)?;
-        sql.execute_batch("begin")?;
-        if is_new {
-            sql.execute_batch(SCHEMA)?;
-            sql.execute_batch(&format!("pragma user_version = {VERSION}"))?;
+        if !file::has_tables(&sql)? {
+            sql.execute_batch(&format!(
+                "begin; {SCHEMA} insert into checksum values ({VERSION}, 0); pragma user_version = {VERSION}; commit"
+            ))?;
         }
+        if !file::is_expected(dir) {
+            sql.execute_batch("pragma wal_checkpoint(truncate)")?;
+            file::mark_as_expected(dir)?;
+        }
+        let unsaved_sum = UnsavedSum::follow(&sql)?;
+        sql.execute_batch("begin")?;
+        let committed_changes = sql.total_changes();
         let quota = load_quota(&sql)?;
         let tables = Arc::new(tables::load(&sql)?);
         Ok(Self {
@@ -197,7 +199,9 @@ impl Database {
             tables,
             quota,
             last_trimmed_id: 0,
-            committed_changes: 0,
+            committed_changes,
+            unsaved_sum,
+            was_frozen: false,
         })
     }
 
@@ -206,8 +210,21 @@ impl Database {
     /// The caller must first save how far it has read each lane (the bookmarks). Otherwise a restart would count some
     /// readings twice.
     pub fn commit(&mut self) -> Result<()> {
+        self.unsaved_sum.save(&self.sql)?;
         self.committed_changes = self.sql.total_changes();
         self.sql.execute_batch("commit; begin")
+    }
+
+    /// Commits, and moves the log into the file. This connection then writes only the log, also when it is closed.
+    pub fn freeze(&mut self) -> Result<()> {
+        self.commit()?;
+        self.was_frozen = true;
+        self.sql.execute_batch("commit; pragma wal_checkpoint(truncate); pragma wal_autocheckpoint = 0; begin")?;
+        self.sql.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map(drop)
+    }
+
+    pub fn was_frozen(&self) -> bool {
+        self.was_frozen
     }
 
     pub fn uncommitted_rows(&self) -> u64 {
@@ -266,23 +283,8 @@ impl Database {
     }
 
     pub fn bookmarks(&self) -> Bookmarks<'_> {
-        Bookmarks { sql: &self.sql }
+        Bookmarks::new(&self.sql)
     }
-}
-
-pub fn is_damage(error: &rusqlite::Error) -> bool {
-    matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
-}
-
-/// Moves a damaged database away, so that a new one is derived from the stored events.
-///
-/// The file is not deleted, because it may be the only record of events that are no longer stored.
-pub fn quarantine(dir: &Path, damage: &rusqlite::Error) -> Result<(), QuarantineError> {
-    quarantine::try_keep(&dir.join(FILE), &[LOG_SUFFIX], damage)
-}
-
-fn has_tables(sql: &Connection) -> Result<bool> {
-    sql.query_row("select count(*) > 0 from sqlite_schema", [], |row| row.get(0))
 }
 
 fn load_quota(sql: &Connection) -> Result<Quota> {

@@ -58,6 +58,7 @@ fn sample_is_read_beside_a_table_of_a_later_release() {
 #[test]
 fn unreadable_tables_do_not_count_as_none() {
     let rig = sample_rig(r#"update tables set json = '[{"later":1}]';"#);
-    let error = rig.history.open_database().unwrap_err().to_string();
+    // This skips the checksum, which a later release would have updated.
+    let error = rig.history.reopen_database(|_| Ok(())).unwrap_err().to_string();
     assert!(error.contains("later"), "{error}");
 }

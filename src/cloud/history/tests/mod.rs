@@ -22,6 +22,7 @@ use tidegate_common::event::Timestamp;
 use tidegate_readings::series::{Marker, SeriesTable};
 
 mod counters;
+mod damage;
 mod deaths;
 mod format;
 mod lists;

@@ -101,6 +101,10 @@ impl Erasures {
         });
     }
 
+    pub fn is_known(&self) -> bool {
+        self.0.known_at_start.borrow().is_some()
+    }
+
     pub async fn wait_until_known(&self) -> Result<(), UnknownErasuresError> {
         let mut known = self.0.known_at_start.subscribe();
         let waited = tokio::time::timeout(KNOWN_TIMEOUT, known.wait_for(Option::is_some)).await;

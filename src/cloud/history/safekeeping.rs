@@ -1,0 +1,248 @@
+//! Checks the database, gives the backup a copy of it, and puts that copy back. Every function blocks on disk I/O.
+//!
+//! A damaged database is quarantined, and a new one is derived from the stored events. The quarantined file is the
+//! record of that [`Loss`], until the backup's copy is back or an operator deletes the file.
+//!
+//! Architecture invariant: the backup gets only a verified database, and none that was derived after a loss.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+use super::database::bookmarks::Bookmarks;
+pub use super::database::file::FILE;
+use super::database::file::{self, LOG_SUFFIX};
+use super::database::{Database, checksum, erasure};
+use super::{History, HistoryError};
+use tidegate_common::sys::{files, quarantine};
+use tidegate_store::stored::{FrameId, StoredFile, listing};
+
+/// The backup's copy while it is fetched, and then until the follower takes it.
+const INCOMING_FILE: &str = "history.db.incoming";
+const RESTORED_FILE: &str = "history.db.restored";
+/// The name under which a database is quarantined if the backup's copy was too old to replace all of it.
+const GAP_FILE: &str = "history-gap.db";
+/// Time limit for the follower to freeze the file. A round of the backup waits meanwhile.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The database's file, which does not change while this value lives. History writes only its log meanwhile, and
+/// erasures wait.
+#[derive(Debug)]
+pub struct FrozenFile {
+    path: PathBuf,
+    /// Set by the follower, which thaws the file once no such reference is left.
+    is_frozen: Arc<AtomicBool>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    pub path: PathBuf,
+    /// Says what is missing, and the remedy.
+    pub text: String,
+    /// Whether [`put_back`] would help.
+    pub needs_copy: bool,
+}
+
+impl FrozenFile {
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Loss {
+    fn of_database(path: PathBuf) -> Self {
+        let text = "history was damaged, so charts have only the events that are still stored; if no backup has it, \
+                    delete this file to accept that";
+        Self { path, text: text.to_owned(), needs_copy: true }
+    }
+}
+
+impl History {
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the verified database, without the values of any known erasure. Capture the stored events afterward, so
+    /// that its bookmarks are not ahead of them.
+    pub fn frozen_copy(&self) -> Result<FrozenFile, HistoryError> {
+        let erasures = self.stored.erasures.current();
+        let frozen = self.verified(&mut |_| true)?;
+        let recorded = erasure::recorded(&file::open_unchanging(&frozen.path)?)?;
+        if !erasures.all().iter().all(|erasure| recorded.contains(&erasure.id)) {
+            return Err(HistoryError::Erasing);
+        }
+        Ok(frozen)
+    }
+
+    /// Reads the whole database. Damage is no error: [`Self::loss`] has it afterward. `pace` gets the bytes that were
+    /// read, and ends the check with `false`.
+    pub fn check(&self, pace: &mut dyn FnMut(u64) -> bool) -> Result<(), HistoryError> {
+        match self.verified(pace) {
+            Err(error) if !self.awaits_copy() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn loss(&self) -> Option<Loss> {
+        let is_damaged = self.damage.lock().is_some();
+        if is_damaged && !has_restored_copy(&self.dir) {
+            return Some(Loss::of_database(self.dir.join(FILE)));
+        }
+        recorded_loss(&self.dir)
+    }
+
+    fn awaits_copy(&self) -> bool {
+        self.loss().is_some_and(|loss| loss.needs_copy) || has_restored_copy(&self.dir)
+    }
+
+    fn verified(&self, pace: &mut dyn FnMut(u64) -> bool) -> Result<FrozenFile, HistoryError> {
+        let frozen = self.request_freeze();
+        let started = Instant::now();
+        loop {
+            let is_frozen = frozen.is_frozen.load(SeqCst);
+            if self.awaits_copy() {
+                return Err(HistoryError::AwaitingCopy);
+            }
+            if is_frozen {
+                break;
+            }
+            if let Some(problem) = self.progress().problem {
+                return Err(HistoryError::Stopped { problem });
+            }
+            if started.elapsed() > FREEZE_TIMEOUT {
+                return Err(HistoryError::Stopped { problem: "it is busy".to_owned() });
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let outcome = if frozen.path.try_exists()? {
+            file::verify_unchanging(&frozen.path, pace)
+        } else {
+            Err(checksum::damage("it is missing"))
+        };
+        outcome.inspect_err(|error| self.note_if_damage(error))?;
+        Ok(frozen)
+    }
+
+    fn request_freeze(&self) -> FrozenFile {
+        let mut request = self.freeze_request.lock();
+        let is_frozen = request.upgrade().unwrap_or_default();
+        *request = Arc::downgrade(&is_frozen);
+        FrozenFile { path: self.dir.join(FILE), is_frozen }
+    }
+
+    pub(super) fn is_frozen(&self) -> bool {
+        self.freeze_request.lock().upgrade().is_some_and(|is_frozen| is_frozen.load(SeqCst))
+    }
+
+    /// Only the follower may call this, at a point where it may commit.
+    pub(super) fn freeze_or_thaw(&self) -> Result<(), HistoryError> {
+        let request = self.freeze_request.lock().upgrade();
+        if let Some(is_frozen) = request {
+            if !is_frozen.load(SeqCst) {
+                self.with_database(Database::freeze)?;
+                is_frozen.store(true, SeqCst);
+            }
+        } else if self.with_database(|database| Ok(database.was_frozen()))? {
+            // A process loses its POSIX locks on a file when any of its threads closes that file.
+            self.with_database(Database::commit)?;
+            self.reopen_database(|_| Ok(()))?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the closed database with the backup's copy. After a crash, the next call goes on.
+    pub(super) fn install_restored_copy(&self) -> Result<(), HistoryError> {
+        let restored = self.dir.join(RESTORED_FILE);
+        // The check at the start finds a copy that cannot be read.
+        if !self.reaches_stored_events(&restored).unwrap_or(false) {
+            let gap = self.dir.join(GAP_FILE);
+            match quarantined(&self.dir, FILE).first() {
+                Some(damaged) => fs::rename(damaged, &gap)?,
+                None => fs::write(&gap, "")?,
+            }
+            quarantine::try_keep(&gap, &[], "the backup's history ends before the oldest stored events")?;
+        }
+        quarantined(&self.dir, FILE).iter().try_for_each(fs::remove_file)?;
+        files::remove_if_exists(&self.dir.join(format!("{FILE}{LOG_SUFFIX}")))?;
+        files::sync_dir(&self.dir)?;
+        fs::rename(restored, self.dir.join(FILE))?;
+        files::sync_dir(&self.dir)?;
+        tracing::info!("history has the backup's copy; it catches up from the stored events");
+        Ok(())
+    }
+
+    /// Returns whether the database at `path` has read each lane at least up to its oldest stored log.
+    fn reaches_stored_events(&self, path: &Path) -> Result<bool, HistoryError> {
+        let sql = file::open_unchanging(path)?;
+        for lane in listing::lanes(self.stored.dir())? {
+            let bookmark = Bookmarks::new(&sql).load(&lane)?;
+            let mut stored = listing::logs(&lane)?;
+            stored.extend(listing::all_parquet_files(&lane)?);
+            let oldest = stored.iter().map(StoredFile::first_log).min();
+            let oldest = oldest.or_else(|| listing::lane_state(&lane).map(|state| state.next)).unwrap_or(0);
+            let is_reached = oldest <= 1
+                || bookmark.has_read(FrameId { log: oldest, frame: 0 })
+                || bookmark.has_read(FrameId { log: oldest - 1, frame: u64::MAX });
+            if !is_reached {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Checks the database in `dir` while no server uses it, and quarantines it if it is damaged.
+pub fn check_stopped(dir: &Path) -> Result<Option<Loss>, HistoryError> {
+    if file::is_expected(dir) && !has_restored_copy(dir) {
+        match file::connect(dir, u64::MAX).map(drop) {
+            Err(HistoryError::Database(error)) if checksum::is_damage(&error) => {
+                file::move_away(dir, &error.to_string())?
+            }
+            outcome => outcome?,
+        }
+    }
+    Ok(recorded_loss(dir))
+}
+
+/// Returns the place to which the backup's copy is fetched for [`put_back`].
+pub fn incoming_path(dir: &Path) -> PathBuf {
+    dir.join(INCOMING_FILE)
+}
+
+/// Verifies the file at [`incoming_path`], and hands it to the follower, which need not run yet.
+pub fn put_back(dir: &Path) -> Result<(), HistoryError> {
+    let incoming = incoming_path(dir);
+    if let Err(error) = file::verify_unchanging(&incoming, &mut |_| true) {
+        files::remove_if_exists(&incoming)?;
+        return Err(error.into());
+    }
+    fs::File::open(&incoming)?.sync_all()?;
+    fs::rename(incoming, dir.join(RESTORED_FILE))?;
+    Ok(files::sync_dir(dir)?)
+}
+
+pub(super) fn has_restored_copy(dir: &Path) -> bool {
+    dir.join(RESTORED_FILE).exists()
+}
+
+/// Returns the quarantined files of the database `name`, each before its log.
+pub(super) fn quarantined(dir: &Path, name: &str) -> Vec<PathBuf> {
+    let mut paths = quarantine::list(dir);
+    paths.retain(|path| path.file_stem().is_some_and(|stem| stem == name));
+    paths
+}
+
+fn recorded_loss(dir: &Path) -> Option<Loss> {
+    if !has_restored_copy(dir)
+        && let Some(path) = quarantined(dir, FILE).into_iter().next()
+    {
+        return Some(Loss::of_database(path));
+    }
+    let text = "charts may lack the time between the backup's copy of history and the oldest stored events; delete \
+                this file to accept that";
+    let path = quarantined(dir, GAP_FILE).into_iter().next()?;
+    Some(Loss { path, text: text.to_owned(), needs_copy: false })
+}
