@@ -20,6 +20,7 @@ use crate::refusal::Refusal;
 use crate::roles::{RECEIVE_BYTES, Roles};
 use crate::store::{Pool, Space, Store, lock};
 use crate::topic::{Action, CommitTimer, Policies, Topic, TopicRow};
+use tidegate_api::damage;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
@@ -68,22 +69,26 @@ impl Broker {
         };
         let dir: Arc<Path> = settings.dir.join("segments").into();
         files::create_data_dir(&settings.dir).and_then(|()| files::create_dir_durable(&dir)).map_err(failed)?;
-        let catalog = Catalog::open(&settings.dir.join("catalog"), &clock).map_err(unavailable)?;
-        let segments = Segment::list(&dir).map_err(failed)?;
+        let copy_dir: Arc<Path> = settings.dir.join("segments-copy").into();
+        files::create_dir_durable(&copy_dir).map_err(failed)?;
+        let catalog = Catalog::open(&settings.dir).map_err(unavailable)?;
+        let segments = Segment::list_with_copies(&dir, &copy_dir).map_err(failed)?;
         if !segments.is_empty() {
             // A killed process may have created a file without syncing its name.
-            files::sync_dir(&dir).map_err(failed)?;
+            files::sync_dir(&dir).and_then(|()| files::sync_dir(&copy_dir)).map_err(failed)?;
         }
         let retention_clock = RetentionClock::open(&settings.dir, clock.clone());
         let ages = retention_clock.ages();
         for segment in segments.values().flatten().filter(|segment| ages.is_in_future(segment.stamp_ms())) {
             // After a failure, the segment only starts to age again with each start.
-            let _ = ages.restamp(&segment.path());
+            for path in segment.paths() {
+                let _ = ages.restamp(&path);
+            }
         }
         let saved_ledger = catalog.get::<u64>(&Kind::NextLedger.of(""));
         let after_segments = segments.values().flatten().map(|segment| segment.ledger + 1).max();
         let next_ledger = saved_ledger.unwrap_or(1).max(after_segments.unwrap_or(0));
-        let used = segments.values().flatten().map(|segment| segment.file_bytes).sum();
+        let used = segments.values().flatten().map(Segment::disk_bytes).sum();
         let store = Store {
             catalog,
             next_ledger: AtomicU64::new(next_ledger),
@@ -93,6 +98,7 @@ impl Broker {
             readers: Pool::new("broker read", READER_THREADS).map_err(unavailable)?,
             commit_timer: CommitTimer::default(),
             dir,
+            copy_dir,
             clock,
             retention_clock,
             disk_errors: Default::default(),
@@ -135,8 +141,7 @@ impl Broker {
             lock(&self.trash).push(self.build(name, row, segments.remove(&id).unwrap_or_default()));
         }
         for orphan in segments.values().flatten() {
-            let path = orphan.path();
-            tracing::warn!(path = %path.display(), "the catalog has lost the topic of a segment; keeping the file");
+            damage::report(orphan.path(), "the broker's catalog has lost the topic of this file", crate::ACCEPT_LOSS);
         }
     }
 
@@ -151,6 +156,13 @@ impl Broker {
         topics.iter().for_each(Topic::tick);
         self.store.space.set_deletable(topics.iter().map(|topic| topic.recount()).sum());
         self.store.roles.tick();
+        // The IDs in the newest file must not be used again if that file is lost.
+        let next_ledger = self.store.next_ledger.load(SeqCst);
+        if self.store.catalog.get::<u64>(&Kind::NextLedger.of("")) < Some(next_ledger) {
+            // This lock keeps a deletion from saving a higher ID meanwhile.
+            let _topics = lock(&self.topics);
+            self.store.catalog.change(vec![Kind::NextLedger.of("").set(&self.store.next_ledger.load(SeqCst))]);
+        }
     }
 
     /// Saves all cursors and closes the catalog.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! listener ─┬─► connection ─► topic ─┬─► log       messages, in segment files
-//!           └─► admin ──────► broker ┴─► catalog   everything else, in one journal
+//!           └─► admin ──────► broker ┴─► catalog   everything else, in a journal
 //! ```
 //! A topic is a mutex around pure state (`producers`, `dedup`, `subscription`). Connections change it directly, and
 //! the threads of a `pool` do its disk work. Responses go to a connection's queue (`peer`), so a topic never waits.
@@ -14,6 +14,7 @@
 //!   Otherwise the failed one would count as a duplicate.
 //! - A segment is never written after a failed sync or a restart. The next segment's name says where it ends.
 //! - The newest segment with a deduplication snapshot is never deleted.
+//! - The catalog and the fleet's topics are kept twice, and nothing in them is confirmed before both copies are synced.
 
 mod admin;
 mod auth;
@@ -39,9 +40,12 @@ mod subscription;
 mod tests;
 mod topic;
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use tokio::runtime::Handle;
 
 pub use auth::{TokenError, token};
 pub use listener::SharedPort;
@@ -63,6 +67,16 @@ const STOP_MAX: Duration = Duration::from_secs(5);
 /// The file in `broker.dir` with which `tidegate broker migrate` closes the broker. Events that it accepted afterward
 /// would never reach the new cluster.
 pub const MIGRATED_FILE: &str = "migrated";
+
+/// The remedy for damage that no copy can heal.
+const ACCEPT_LOSS: &str = "restore the server from its backup, or run \"tidegate backup repair --accept-loss\"";
+
+/// The files of a running broker.
+#[derive(Clone)]
+pub struct BrokerFiles {
+    broker: Arc<Broker>,
+    runtime: Handle,
+}
 
 /// A broker that accepts connections until [`RunningBroker::stop`] is called.
 pub struct RunningBroker {
@@ -116,7 +130,35 @@ async fn open(config: &CloudConfig, clock: &Clock, shared: Option<SharedPort>) -
     Ok(RunningBroker { address, tls_address, tasks, broker, ports })
 }
 
+impl BrokerFiles {
+    /// Reads and heals all files, and reports to the process's list of damage. Blocks.
+    ///
+    /// `pace` gets the bytes of each segment that was read. It may sleep, or end the check with `false`.
+    pub fn check(&self, pace: &mut dyn FnMut(u64) -> bool) -> io::Result<()> {
+        let mut result = self.runtime.block_on(self.broker.store.catalog.check());
+        for topic in self.broker.topics("") {
+            if let Err(refusal) = self.runtime.block_on(topic.load()) {
+                result = Err(io::Error::other(refusal.message));
+                continue;
+            }
+            for ledger in topic.ledgers(|_| true) {
+                match topic.check_segment(ledger) {
+                    Ok(bytes) if pace(bytes) => {}
+                    Ok(_) => return result,
+                    Err(error) => result = Err(error),
+                }
+            }
+        }
+        result
+    }
+}
+
 impl RunningBroker {
+    /// Must be called within the runtime.
+    pub fn files(&self) -> BrokerFiles {
+        BrokerFiles { broker: self.broker.clone(), runtime: Handle::current() }
+    }
+
     /// Returns the broker's tasks, which stop if one of them fails. Pass them to `StopSignals::requested` and
     /// `exit_result`.
     pub fn tasks(&self) -> &Tasks {

@@ -1,4 +1,4 @@
-//! The broker's periodic work: delayed commits, saving cursors, retention, and freeing disk space.
+//! The broker's periodic work: delayed commits, saving cursors, retention, healing, and freeing disk space.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::broker::Broker;
 use crate::catalog::Kind;
+use crate::log::Segment;
 use crate::store::lock;
 use crate::topic::Trim;
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -17,6 +18,8 @@ const TICK: Duration = Duration::from_millis(500);
 
 const RETENTION_EVERY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 5 });
 
+const HEALING_EVERY: Duration = Duration::from_secs(2);
+
 /// Minimum pause between two searches for space, each of which looks at all topics.
 const RECLAIM_PAUSE: Duration = Duration::from_millis(10);
 
@@ -25,6 +28,24 @@ pub fn start(broker: &Arc<Broker>, tasks: &Tasks) {
     spawn(tasks, "broker retention", retain(broker.clone()));
     spawn(tasks, "broker cursors", save_cursors(broker.clone()));
     spawn(tasks, "broker commits", start_delayed_commits(broker.clone()));
+    spawn(tasks, "broker healing", check_suspects(broker.clone()));
+}
+
+/// Checks the segments in which a read has missed something. After an error, the segment stays suspect.
+async fn check_suspects(broker: Arc<Broker>) {
+    loop {
+        tokio::time::sleep(HEALING_EVERY).await;
+        for topic in broker.topics("") {
+            for ledger in topic.ledgers(Segment::is_suspect) {
+                let topic = topic.clone();
+                if topic.load().await.is_ok()
+                    && let Err(error) = broker.store.readers.run(move || topic.check_segment(ledger)).await
+                {
+                    broker.store.disk_error("read", &error);
+                }
+            }
+        }
+    }
 }
 
 async fn start_delayed_commits(broker: Arc<Broker>) {

@@ -52,6 +52,11 @@ impl TopicName {
         self.split().map_or(-1, |(_, index)| index)
     }
 
+    /// Returns whether the topic holds the fleet's state, which nobody could send again.
+    pub fn is_kept_twice(&self) -> bool {
+        tidegate_pulsar::names::is_fleet_topic(&self.0)
+    }
+
     pub fn partition(&self, index: u32) -> Self {
         Self(tidegate_pulsar::names::partition(&self.0, index))
     }

@@ -32,6 +32,8 @@ pub struct Store {
     pub catalog: Catalog,
     /// The directory of all segment files.
     pub dir: Arc<Path>,
+    /// The directory of the copies of those that are kept twice.
+    pub copy_dir: Arc<Path>,
     pub next_ledger: AtomicU64,
     pub space: Space,
     pub roles: Roles,

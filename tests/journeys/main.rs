@@ -19,6 +19,7 @@ mod deaths;
 mod delivery;
 mod devices;
 mod first_event;
+mod fleet_state;
 mod imports;
 mod lapses;
 mod late_readings;

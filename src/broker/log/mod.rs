@@ -2,6 +2,8 @@
 //!
 //! Ledger IDs rise across all topics and are never reused. A segment is written only by the process that created it.
 
+mod inspection;
+mod reader;
 pub mod record;
 mod recovery;
 mod segment;
@@ -13,6 +15,7 @@ use std::ops::Range;
 
 use pulsar::message::proto::MessageIdData;
 
+pub use inspection::Inspection;
 pub use recovery::{Recovered, recover};
 pub use segment::Segment;
 

@@ -25,7 +25,7 @@ pub const SNAPSHOT: u32 = u32::MAX;
 /// A producer's name and its highest sequence ID in an entry.
 pub type Sequence<'a> = (&'a str, u64);
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub length: u32,
     pub entry: u32,

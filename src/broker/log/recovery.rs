@@ -3,7 +3,6 @@
 //! Each segment starts with a snapshot of that state, so normally only the last one is read. Nothing is written: the
 //! next entry goes to a new segment, whose name says where the old one ends.
 
-use std::fs::File;
 use std::io;
 
 use super::record::{self, SNAPSHOT};
@@ -45,7 +44,7 @@ pub fn recover(segments: &[Segment]) -> io::Result<Recovered> {
 
 fn scan_last(segment: &Segment) -> io::Result<Recovered> {
     // After `kill -9`, the last records may be only in the page cache. They are about to count as stored.
-    File::open(segment.path())?.sync_data()?;
+    segment.records(0)?.sync()?;
     match scan(segment, Offset::MAX)? {
         // Records behind a torn write had no receipt. Keeping them would make the lost ones look like duplicates.
         (_, Some(torn_at)) => Ok(scan(segment, torn_at)?.0),

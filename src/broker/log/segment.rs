@@ -1,4 +1,7 @@
 //! Writes and reads one segment file. A file is open only during the call, so topics cost no file descriptors.
+//!
+//! A segment of the fleet's state has a *copy*: a second file with the same name and bytes, in another directory. A
+//! commit counts once both are synced.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -6,10 +9,11 @@ use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::reader::{Record, Records};
 use super::record::{self, HEAD_BYTES, Head, SNAPSHOT, Sequence};
 use crate::entry::{Entry, Metadata, Offset};
 use crate::store::lock;
@@ -21,9 +25,6 @@ use tidegate_storage::{bad_sectors, preallocation};
 /// Distance in bytes between the records whose position is kept in memory.
 const INDEX_EVERY: u64 = 64 << 10;
 
-/// Minimum size of a read from the file, in bytes.
-const BLOCK_BYTES: u64 = 128 << 10;
-
 /// A segment has at most its size divided by this value in zeros, so that many small topics stay small.
 const ZEROS_DIVISOR: u64 = 8;
 
@@ -31,6 +32,8 @@ const ZEROS_DIVISOR: u64 = 8;
 #[derive(Clone, Debug)]
 pub struct Segment {
     dir: Arc<Path>,
+    /// The directory of the copy, if the segment is kept twice.
+    pub copy_dir: Option<Arc<Path>>,
     /// The topic's random ID, which clients never see.
     topic: u64,
     pub ledger: u64,
@@ -44,11 +47,24 @@ pub struct Segment {
     pub modified_ms: u64,
     /// Entry IDs and positions of some records, in order. It grows as the file is written or read.
     index: Arc<Mutex<Vec<(u32, u64)>>>,
+    /// Whether a read has missed something since the segment was last inspected.
+    is_suspect: Arc<AtomicBool>,
 }
 
 impl Segment {
     pub fn new(dir: Arc<Path>, topic: u64, ledger: u64, base: Offset) -> Self {
-        Self { dir, topic, ledger, base, bytes: 0, file_bytes: 0, modified_ms: 0, index: Arc::default() }
+        Self {
+            dir,
+            copy_dir: None,
+            topic,
+            ledger,
+            base,
+            bytes: 0,
+            file_bytes: 0,
+            modified_ms: 0,
+            index: Arc::default(),
+            is_suspect: Arc::default(),
+        }
     }
 
     /// Lists the segments in `dir` by topic ID, each topic's in order. Reads none of them.
@@ -62,9 +78,16 @@ impl Segment {
         for file in fs::read_dir(dir)? {
             let file = file?;
             let Some(segment) = file.file_name().to_str().and_then(parse) else { continue };
-            let metadata = file.metadata()?;
-            let modified_ms = u64::try_from(metadata.mtime()).unwrap_or(0).saturating_mul(1000);
-            let bytes = metadata.len();
+            let (bytes, modified_s) = match file.metadata() {
+                Ok(metadata) => (metadata.len(), metadata.mtime()),
+                // This tells a bad sector from a passing fault, and from a disk that is gone.
+                Err(_) => match bad_sectors::open_retrying(&file.path(), dir).and_then(|file| file.metadata()) {
+                    Ok(metadata) => (metadata.len(), metadata.mtime()),
+                    Err(error) if files::is_missing(&error) => (0, 0),
+                    Err(error) => return Err(error),
+                },
+            };
+            let modified_ms = u64::try_from(modified_s).unwrap_or(0).saturating_mul(1000);
             topics.entry(segment.topic).or_default().push(Self { bytes, file_bytes: bytes, modified_ms, ..segment });
         }
         for segments in topics.values_mut() {
@@ -73,8 +96,53 @@ impl Segment {
         Ok(topics)
     }
 
+    /// Like [`Self::list`], and includes the segments of which only the copy is left.
+    pub fn list_with_copies(dir: &Arc<Path>, copy_dir: &Arc<Path>) -> io::Result<HashMap<u64, Vec<Self>>> {
+        let mut topics = Self::list(dir)?;
+        for copy in Self::list(copy_dir)?.into_values().flatten() {
+            let segments = topics.entry(copy.topic).or_default();
+            let index = segments.partition_point(|segment| segment.ledger < copy.ledger);
+            if segments.get(index).is_none_or(|segment| segment.ledger != copy.ledger) {
+                segments.insert(index, Self::new(dir.clone(), copy.topic, copy.ledger, copy.base));
+            }
+            let segment = &mut segments[index];
+            segment.set_suspect(segment.bytes != copy.bytes);
+            segment.copy_dir = Some(copy_dir.clone());
+            segment.bytes = segment.bytes.max(copy.bytes);
+            segment.file_bytes = segment.bytes;
+            segment.modified_ms = segment.modified_ms.max(copy.modified_ms);
+        }
+        Ok(topics)
+    }
+
     pub fn path(&self) -> PathBuf {
-        self.dir.join(format!("{:016x}-{}-{}.log", self.topic, self.ledger, self.base))
+        self.dir.join(self.file_name())
+    }
+
+    /// Returns the path of the file, and then that of its copy.
+    pub fn paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.dirs().map(|dir| dir.join(self.file_name()))
+    }
+
+    fn dirs(&self) -> impl Iterator<Item = &Arc<Path>> {
+        std::iter::once(&self.dir).chain(&self.copy_dir)
+    }
+
+    fn file_name(&self) -> String {
+        format!("{:016x}-{}-{}.log", self.topic, self.ledger, self.base)
+    }
+
+    /// Returns the disk space that the file and its copy take.
+    pub fn disk_bytes(&self) -> u64 {
+        self.file_bytes * self.dirs().count() as u64
+    }
+
+    pub fn is_suspect(&self) -> bool {
+        self.is_suspect.load(Relaxed)
+    }
+
+    pub fn set_suspect(&self, is_suspect: bool) {
+        self.is_suspect.store(is_suspect, Relaxed);
     }
 
     /// Returns the time of the last write as a retention clock takes it.
@@ -82,14 +150,14 @@ impl Segment {
         self.modified_ms.cast_signed()
     }
 
-    fn salt(&self) -> u64 {
+    pub(super) fn salt(&self) -> u64 {
         self.topic ^ self.ledger
     }
 
     /// Returns how many zeros should follow a commit of `appended` bytes, if the segment is full at `bytes_max`.
     pub fn zeros_after(&self, appended: u64, bytes_max: u64) -> u64 {
         let end = self.bytes + appended;
-        if self.bytes == 0 || end + HEAD_BYTES as u64 <= self.file_bytes {
+        if self.bytes == 0 || self.copy_dir.is_some() || end + HEAD_BYTES as u64 <= self.file_bytes {
             return 0;
         }
         preallocation::bytes_ahead(end, appended, bytes_max.saturating_sub(end).min(end / ZEROS_DIVISOR))
@@ -127,28 +195,44 @@ impl Segment {
             position += HEAD_BYTES as u64 + u64::from(length);
         }
         let slices = parts.into_iter().flat_map(|(head, bytes)| [IoSlice::new(&heads.0[head]), IoSlice::new(bytes)]);
-        let is_new = snapshot.is_some();
-        let mut file = OpenOptions::new().write(true).create_new(is_new).open(self.path())?;
-        file.seek(SeekFrom::Start(self.bytes))?;
-        let written = write_all(&mut file, &mut slices.collect::<Vec<_>>())
-            .and_then(|()| {
-                self.file_bytes = self.file_bytes.max(preallocation::extend(&file, position, zeros));
-                file.sync_data()
-            })
-            .and_then(|()| if is_new { files::sync_dir(&self.dir) } else { Ok(()) });
-        if written.is_err() {
-            // Otherwise a restart could find the records in the page cache, and take them for stored.
-            let _ = if is_new { fs::remove_file(self.path()) } else { file.set_len(self.bytes) };
-        } else {
-            // The entries are safe without the marker, so it needs no sync and may fail.
-            let marker = Head::marker((first - self.base) as u32 + entries.len() as u32, position);
-            let _ = file.write_all_at(&marker.encode(self.salt(), position), position);
-            self.bytes = position;
-        }
-        written
+        let marker = Head::marker((first - self.base) as u32 + entries.len() as u32, position);
+        self.commit(&slices.collect::<Vec<_>>(), marker, zeros, snapshot.is_some())
     }
 
-    fn remember(&self, entry: u32, position: u64) {
+    /// Writes `records` to the file and to its copy, or to neither.
+    fn commit(&mut self, records: &[IoSlice<'_>], marker: Head, zeros: u64, is_new: bool) -> io::Result<()> {
+        let end = u64::from(marker.settled);
+        let mut file_bytes = self.file_bytes;
+        let mut opened = Vec::new();
+        let written = self.dirs().try_for_each(|dir| {
+            let path = dir.join(self.file_name());
+            // If one of two files was deleted, the other still has the earlier records.
+            let may_create = self.copy_dir.is_some();
+            let mut file =
+                OpenOptions::new().write(true).create(may_create).truncate(false).create_new(is_new).open(&path)?;
+            let synced = write_all_at(&mut file, self.bytes, &mut records.to_vec()).and_then(|()| {
+                file_bytes = file_bytes.max(preallocation::extend(&file, end, zeros));
+                file.sync_data()
+            });
+            opened.push((path, file));
+            synced.and_then(|()| if is_new { files::sync_dir(dir) } else { Ok(()) })
+        });
+        for (path, file) in opened {
+            if written.is_err() {
+                // Otherwise a restart could find the records in the page cache, and take them for stored.
+                let _ = if is_new { fs::remove_file(path) } else { file.set_len(self.bytes) };
+            } else {
+                // The entries are safe without the marker, so it needs no sync and may fail.
+                let _ = file.write_all_at(&marker.encode(self.salt(), end), end);
+            }
+        }
+        written?;
+        self.bytes = end;
+        self.file_bytes = file_bytes;
+        Ok(())
+    }
+
+    pub(super) fn remember(&self, entry: u32, position: u64) {
         let mut index = lock(&self.index);
         if entry != SNAPSHOT && position >= index.last().map_or(0, |(_, last)| *last) + INDEX_EVERY {
             index.push((entry, position));
@@ -162,11 +246,7 @@ impl Segment {
             let known = index.partition_point(|(entry, _)| self.base + u64::from(*entry) <= from);
             index[..known].last().map_or(0, |(_, position)| *position)
         };
-        let mut records = match self.records(start) {
-            // Retention has just deleted the file.
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Window::new(from..end, Vec::new())),
-            records => records?,
-        };
+        let mut records = self.records(start)?;
         let mut entries = Vec::new();
         let mut bytes = 0;
         while let Some(record) = records.next()? {
@@ -187,9 +267,8 @@ impl Segment {
     }
 
     fn window(&self, from: Offset, to: Offset, entries: Vec<Entry>) -> Window {
-        let lost = (to - from).saturating_sub(entries.len() as u64);
-        if lost > 0 {
-            tracing::error!(path = %self.path().display(), lost, "a segment is damaged; skipping the lost entries");
+        if (entries.len() as u64) < to - from {
+            self.set_suspect(true);
         }
         Window::new(from..to, entries)
     }
@@ -200,16 +279,14 @@ impl Segment {
         Some(Entry { offset: self.base + id.1, id, metadata: Metadata::parse(&bytes)?, bytes })
     }
 
-    /// Returns the valid records from byte `position` on.
+    /// Returns the valid records from byte `position` on. A missing file has none.
     pub fn records(&self, position: u64) -> io::Result<Records<'_>> {
-        let path = self.path();
-        let file = File::open(&path)?;
-        let size = file.metadata()?.len().min(self.bytes);
-        Ok(Records { segment: self, path, file, size, position, block: Bytes::new(), block_start: 0 })
+        Records::open(self, position..self.bytes)
     }
 }
 
-fn write_all(file: &mut File, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+fn write_all_at(file: &mut File, position: u64, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+    file.seek(SeekFrom::Start(position))?;
     while !slices.is_empty() {
         match file.write_vectored(slices) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -219,60 +296,4 @@ fn write_all(file: &mut File, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> 
         }
     }
     Ok(())
-}
-
-pub struct Record {
-    pub head: Head,
-    pub body: Bytes,
-    pub position: u64,
-    /// Whether invalid bytes precede this record.
-    pub follows_gap: bool,
-}
-
-pub struct Records<'s> {
-    segment: &'s Segment,
-    path: PathBuf,
-    file: File,
-    size: u64,
-    position: u64,
-    /// The bytes read last, and their position.
-    block: Bytes,
-    /// The position of `block` in the file.
-    block_start: u64,
-}
-
-impl Records<'_> {
-    pub fn next(&mut self) -> io::Result<Option<Record>> {
-        let start = self.position;
-        while let Some(head) = self.fetch(self.position, HEAD_BYTES as u64)? {
-            let position = self.position;
-            let Some(head) = Head::decode(&head, self.segment.salt(), position) else {
-                self.position += 1;
-                continue;
-            };
-            let body = self.fetch(position + HEAD_BYTES as u64, head.length.into())?;
-            self.position += HEAD_BYTES as u64 + u64::from(head.length);
-            if let Some(body) = body.filter(|body| record::crc(&[body]) == head.body_crc) {
-                self.segment.remember(head.entry, position);
-                return Ok(Some(Record { head, body, position, follows_gap: position > start }));
-            }
-        }
-        Ok(None)
-    }
-
-    fn fetch(&mut self, position: u64, length: u64) -> io::Result<Option<Bytes>> {
-        if position + length > self.size {
-            return Ok(None);
-        }
-        if position < self.block_start || position + length > self.block_start + self.block.len() as u64 {
-            let mut block = vec![0; (length + HEAD_BYTES as u64).max(BLOCK_BYTES).min(self.size - position) as usize];
-            if bad_sectors::read_retrying(&self.file, &self.path, &mut block, position)?.len < block.len() {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            self.block = block.into();
-            self.block_start = position;
-        }
-        let start = (position - self.block_start) as usize;
-        Ok(Some(self.block.slice(start..start + length as usize)))
-    }
 }

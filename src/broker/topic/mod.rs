@@ -2,6 +2,7 @@
 
 mod consume;
 mod grouping;
+mod healing;
 mod publish;
 mod retention;
 
@@ -31,6 +32,7 @@ use crate::store::{Store, lock};
 use crate::subscription::Volume;
 use grouping::Grouping;
 use publish::Pending;
+use tidegate_api::damage;
 use tidegate_common::sys::files;
 use tidegate_provision::desired::Retention;
 
@@ -72,6 +74,8 @@ pub enum Action {
 pub struct Topic {
     pub name: TopicName,
     pub id: u64,
+    /// The number of files that each segment has.
+    copies: u64,
     store: Arc<Store>,
     state: Mutex<State>,
     loaded: OnceCell<()>,
@@ -107,7 +111,19 @@ pub struct State {
 }
 
 impl Topic {
-    pub fn new(name: TopicName, row: TopicRow, policies: Policies, segments: Vec<Segment>, store: Arc<Store>) -> Self {
+    pub fn new(
+        name: TopicName,
+        row: TopicRow,
+        policies: Policies,
+        mut segments: Vec<Segment>,
+        store: Arc<Store>,
+    ) -> Self {
+        // These segments have lost their copy.
+        for segment in segments.iter_mut().filter(|segment| segment.copy_dir.is_none() && name.is_kept_twice()) {
+            segment.copy_dir = Some(store.copy_dir.clone());
+            segment.set_suspect(true);
+            store.space.count(segment.file_bytes.cast_signed());
+        }
         let cursors = store.catalog.items::<Cursor>(Kind::Cursor, &row.id.to_string()).into_iter();
         let subscriptions = cursors.map(|(key, cursor)| (key, Subscriber::new(cursor, name.index(), true))).collect();
         let state = State {
@@ -127,6 +143,7 @@ impl Topic {
             is_deleted: false,
         };
         Self {
+            copies: if name.is_kept_twice() { 2 } else { 1 },
             name,
             id: row.id,
             store,
@@ -163,6 +180,12 @@ impl Topic {
             // If damage has shortened the log, new entries must not get offsets that count as acknowledged.
             let acknowledged = state.subscriptions.values().map(|s| s.subscription.cursor().top());
             state.log.end = acknowledged.fold(state.log.end.max(end), u64::max);
+            if state.log.end > end {
+                match state.log.segments.last() {
+                    Some(newest) => newest.set_suspect(true),
+                    None => self.report_loss(self.name.to_string().as_ref(), state.log.end),
+                }
+            }
             state.dedup = dedup;
             state.log.last = last;
             state.log.snapshot_ledger = snapshot_ledger.unwrap_or(0);
@@ -282,9 +305,17 @@ impl Topic {
         }
         let oldest = state.log.segments.remove(0);
         drop(state);
-        files::remove_if_exists(&oldest.path())?;
-        self.store.space.count(-oldest.file_bytes.cast_signed());
+        self.remove_files(&oldest)?;
         Ok(true)
+    }
+
+    fn remove_files(&self, segment: &Segment) -> io::Result<()> {
+        for path in segment.paths() {
+            files::remove_if_exists(&path)?;
+            damage::clear(&path);
+        }
+        self.store.space.count(-segment.disk_bytes().cast_signed());
+        Ok(())
     }
 
     /// Deletes all files of a deleted topic. Blocks.
@@ -292,10 +323,10 @@ impl Topic {
         let _files = lock(&self.files);
         let next = || self.lock().log.segments.last().cloned();
         while let Some(segment) = next() {
-            files::remove_if_exists(&segment.path())?;
+            self.remove_files(&segment)?;
             self.lock().log.segments.pop();
-            self.store.space.count(-segment.file_bytes.cast_signed());
         }
+        files::sync_dir(&self.store.copy_dir)?;
         files::sync_dir(&self.store.dir)
     }
 
@@ -336,6 +367,6 @@ impl Topic {
         if !changes.is_empty() && !state.is_deleted {
             store.catalog.change(changes);
         }
-        log.segments[..deletable].iter().map(|segment| segment.file_bytes).sum()
+        log.segments[..deletable].iter().map(Segment::disk_bytes).sum()
     }
 }

@@ -161,7 +161,7 @@ impl Topic {
         let entry = NewEntry { sequence: is_deduplicated.then(|| (producer.clone(), highest(&send))), metadata, bytes };
         let disk_bytes = entry.disk_bytes();
         self.check_share(peer, disk_bytes)?;
-        self.store.space.reserve(disk_bytes, self.spare_bytes()).inspect_err(|_| report_full(peer))?;
+        self.store.space.reserve(disk_bytes * self.copies, self.spare_bytes()).inspect_err(|_| report_full(peer))?;
         if let Some(account) = &peer.account {
             account.reserve(disk_bytes);
         }
@@ -256,7 +256,8 @@ impl Topic {
             Some(last) if is_open && last.bytes < self.store.space.segment_bytes() => Ok((last.clone(), None)),
             _ => {
                 let ledger = self.store.next_ledger.fetch_add(1, SeqCst);
-                let segment = Segment::new(self.store.dir.clone(), self.id, ledger, state.log.end);
+                let mut segment = Segment::new(self.store.dir.clone(), self.id, ledger, state.log.end);
+                segment.copy_dir = self.name.is_kept_twice().then(|| self.store.copy_dir.clone());
                 Ok((segment, Some(state.dedup.snapshot())))
             }
         }
@@ -273,10 +274,10 @@ impl Topic {
         let space = &self.store.space;
         let appended = entries.iter().map(|(sequence, bytes)| record::size(*sequence, bytes)).sum();
         let zeros = space.reserve_zeros(segment.zeros_after(appended, space.segment_bytes()));
-        let before = segment.file_bytes;
+        let before = segment.disk_bytes();
         let written = segment.append(snapshot, first, entries, zeros);
         if written.is_ok() {
-            space.count((segment.file_bytes - before).cast_signed());
+            space.count((segment.disk_bytes() - before).cast_signed());
         }
         space.release(zeros);
         written.map(|()| segment).map_err(|e| self.store.disk_error("write", &e))
@@ -302,7 +303,7 @@ impl Topic {
         for Pending { peer, work, .. } in batch {
             if let Work::Store(_, entry) = &work {
                 let bytes = entry.disk_bytes();
-                self.store.space.release(bytes);
+                self.store.space.release(bytes * self.copies);
                 if let Some(account) = &peer.account {
                     account.release(bytes);
                     if result.is_ok() {

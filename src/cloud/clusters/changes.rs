@@ -53,6 +53,7 @@ fn describe_record(Record { by, change, .. }: &Record) -> Option<String> {
         | Change::CleanedUp(_)
         | Change::GenerationBegun { .. }
         | Change::TagSecretTaken { .. }
+        | Change::RevokedAgain(_)
         | Change::Restored { .. }
         | Change::Accounted { .. } => return None,
     };

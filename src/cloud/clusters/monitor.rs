@@ -251,6 +251,8 @@ impl Monitored {
                     newest.clone().map_or(Holding::Nothing, Holding::Term)
                 }
                 TopicEvent::CaughtUp => newest.clone().map_or(Holding::Nothing, Holding::Term),
+                // Only the newest term counts, and the other clusters have it too.
+                TopicEvent::Skipped => return,
                 TopicEvent::Rewound => {
                     newest = None;
                     Holding::Unreachable("it has lost its terms".to_owned())

@@ -212,6 +212,7 @@ fn start_senders(tasks: &Tasks, topics: &ControlTopics, requests: &Arc<GatewayRe
 fn follow_topics(tasks: &Tasks, topics: &ControlTopics) {
     let stop = tasks.stopping();
     tasks.spawn_contained("control readers", topics::read(topics.clone(), stop.clone()));
+    tasks.spawn_contained("control revocations", topics.keys.clone().maintain(stop.clone()));
     tasks.spawn_contained("control erasures", topics.erasures.clone().maintain(stop.clone()));
     tasks.spawn_contained("control operators", topics.operators.clone().maintain(stop.clone()));
     tasks.spawn_contained("control snapshots", topics.reports.clone().save_snapshots(stop.clone()));

@@ -10,6 +10,17 @@ pub struct EntryId {
     pub entry: u64,
 }
 
+impl EntryId {
+    /// Returns how many entries at least lie between `previous` and this one. Each ledger counts from 0.
+    pub fn skipped_since(self, previous: Self) -> u64 {
+        if self.ledger == previous.ledger {
+            self.entry.saturating_sub(previous.entry).saturating_sub(1)
+        } else {
+            self.entry
+        }
+    }
+}
+
 impl From<&MessageIdData> for EntryId {
     fn from(id: &MessageIdData) -> Self {
         Self { ledger: id.ledger_id, entry: id.entry_id }

@@ -5,6 +5,7 @@
 mod channel;
 pub mod chunked;
 mod consumer;
+mod continuity;
 mod cut;
 mod entry_id;
 mod fanout_writer;
@@ -21,6 +22,7 @@ pub mod unpack;
 mod writer;
 
 pub use consumer::{Consumer, ConsumerDriver};
+pub use continuity::{Continuity, LossWatch, RECORDS_BEFORE};
 pub use cut::Cut;
 pub use entry_id::EntryId;
 pub use fanout_writer::{FanoutWriter, OutgoingMessage, SendError};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
+use super::continuity::{LossWatch, report_unusable};
 use super::reader::Entry;
 use super::writer::{OutgoingMessage, WriteError, Writer};
 use tidegate_common::sys::random;
@@ -52,6 +53,16 @@ impl<T> ReadBackWriter<T> {
             Ok(()) => Err(not_read_back),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Returns the watch for a reader that starts at the topic's first record. This writer then numbers its records.
+    pub fn loss_watch(&self) -> LossWatch {
+        LossWatch::numbering(&self.writer)
+    }
+
+    /// Lists a record of this topic as damage. `reason` must not quote the record, which may have secrets.
+    pub fn report_unusable(&self, entry: &Entry, reason: &str) {
+        report_unusable(&self.writer.topic, entry, reason);
     }
 
     pub fn notify(&self, entry: &Entry, result: T) {

@@ -199,6 +199,8 @@ impl EntryReader {
 #[derive(Debug)]
 pub enum TopicEvent {
     Message(Entry),
+    /// The broker has left out entries at this place, or one is unreadable.
+    Skipped,
     /// All messages that existed when the reader connected have been delivered. A timeout alone never triggers this
     /// event.
     CaughtUp,
@@ -282,8 +284,11 @@ async fn read(
                 return Ok(());
             }
             if Some(position) > position_of(*last) {
+                let left_out = position_of(*last).map_or(0, |previous| position.skipped_since(previous));
+                if left_out > 0 || payload.is_err() {
+                    take(TopicEvent::Skipped);
+                }
                 *last = Some(bookmark);
-                // An unreadable entry cannot come from Tidegate, so skip it.
                 if let Ok(payload) = payload {
                     take(TopicEvent::Message(Entry::new(position, payload)));
                 }
@@ -298,6 +303,9 @@ async fn read(
         if expected.is_some() && entries.is_at_end {
             return Ok(());
         } else if (expected.is_none() && position_of(*last) >= end) || entries.is_at_end {
+            if position_of(*last) < end {
+                take(TopicEvent::Skipped);
+            }
             is_caught_up = true;
             take(TopicEvent::CaughtUp);
         } else if last_received.elapsed() > SILENT_MAX {

@@ -1,5 +1,7 @@
 //! Writes messages to one topic sequentially, waiting for Pulsar's receipt after each.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -8,6 +10,7 @@ use pulsar::message::proto::{CommandSend, KeyValue, MessageMetadata, ProducerAcc
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::continuity::RECORDS_BEFORE;
 use super::topic::{Cluster, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -57,8 +60,10 @@ pub struct OutgoingMessage {
 /// Handle for writing to one topic. Clones share the same producer.
 #[derive(Clone, Debug)]
 pub struct Writer {
-    topic: String,
+    pub(super) topic: String,
     requests: mpsc::Sender<WriteRequest>,
+    /// The number of records that the topic has had at least, or 0 unless a [`LossWatch`](super::LossWatch) knows it.
+    pub(super) records: Arc<AtomicU64>,
 }
 
 impl Writer {
@@ -70,8 +75,9 @@ impl Writer {
         stop: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (requests, waiting) = mpsc::channel(WAITING_MAX);
-        let work = WriterTask { cluster, topic: topic.clone(), clock, open: None };
-        (Self { topic, requests }, work.run(waiting, stop))
+        let records = Arc::new(AtomicU64::new(0));
+        let work = WriterTask { cluster, topic: topic.clone(), clock, open: None, records: records.clone() };
+        (Self { topic, requests, records }, work.run(waiting, stop))
     }
 
     /// Writes one message and waits for its receipt, which times out after about 30 seconds.
@@ -89,6 +95,7 @@ struct WriterTask {
     topic: String,
     clock: Clock,
     open: Option<OpenProducer>,
+    records: Arc<AtomicU64>,
 }
 
 pub(super) struct OpenProducer {
@@ -118,12 +125,12 @@ impl WriterTask {
                 () = idle(&mut self.open) => continue,
             };
             let Some(WriteRequest { message, done }) = request else { return };
-            let Some(outcome) = stop.run_until_cancelled(self.write(&message)).await else { return };
+            let Some(outcome) = stop.run_until_cancelled(self.write(message)).await else { return };
             let _ = done.send(outcome);
         }
     }
 
-    async fn write(&mut self, message: &OutgoingMessage) -> Result<(), WriteError> {
+    async fn write(&mut self, mut message: OutgoingMessage) -> Result<(), WriteError> {
         let topic = self.topic.clone();
         let mut open = match self.open.take() {
             Some(open) => open,
@@ -135,11 +142,19 @@ impl WriterTask {
         let sender = Sender { producer_id: PRODUCER, name: &open.name, publish_time_ms: self.clock.unix_ms_or_zero() };
         let sequence = open.next;
         open.next += 1;
-        append(open.connection.output(), sender, sequence, &topic, message);
+        let before = self.records.load(SeqCst);
+        if before > 0 {
+            message.properties.push((RECORDS_BEFORE, before.to_string()));
+        }
+        append(open.connection.output(), sender, sequence, &topic, &message);
         let unknown = |e: TopicError| WriteError::Unknown { topic: topic.clone(), reason: e.to_string() };
         let outcome = receipt(&mut open.connection, &topic, Some(sequence), RECEIPT_MAX).await.map_err(unknown);
         if outcome.is_ok() {
             self.open = Some(open);
+            if before > 0 {
+                // The next write may come before the reader has counted this one.
+                let _ = self.records.compare_exchange(before, before.saturating_add(1), SeqCst, SeqCst);
+            }
         }
         outcome
     }

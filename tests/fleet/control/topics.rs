@@ -48,6 +48,7 @@ pub fn take(hears: &mpsc::Receiver<TopicEvent>, n: usize) -> Vec<Entry> {
         match hears.recv_timeout(Duration::from_secs(60)).expect("too few messages") {
             TopicEvent::Message(entry) => entries.push(entry),
             TopicEvent::CaughtUp => caught_up = true,
+            TopicEvent::Skipped => {}
             TopicEvent::Problem(why) => println!("{why}"),
             TopicEvent::Rewound => panic!("the broker has lost nothing"),
         }
@@ -168,6 +169,7 @@ async fn pulsar_topic_reader_catches_up_despite_unparsable_last_message() {
             match hears.recv_timeout(Duration::from_secs(50)).unwrap() {
                 TopicEvent::Message(_) => read += 1,
                 TopicEvent::CaughtUp => break,
+                TopicEvent::Skipped => {}
                 TopicEvent::Problem(why) => println!("{why}"),
                 TopicEvent::Rewound => panic!("the broker has lost nothing"),
             }

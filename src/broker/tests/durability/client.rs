@@ -14,6 +14,7 @@ use pulsar::message::proto::{
 
 use super::WITHIN;
 use crate::frame;
+use crate::name::TopicName;
 use crate::refusal::Refusal;
 use crate::tests::entry_bytes;
 use tidegate_common::sys::random;
@@ -35,7 +36,7 @@ pub fn content(number: u64) -> Vec<u8> {
 
 impl Client {
     pub fn connect(address: SocketAddr, topic: &str) -> Self {
-        let topic = format!("persistent://public/default/{topic}");
+        let topic = TopicName::parse(topic).unwrap().to_string();
         let stream = TcpStream::connect(address).unwrap();
         stream.set_nodelay(true).and_then(|()| stream.set_read_timeout(Some(WITHIN))).unwrap();
         let mut client = Self { stream: BufReader::new(stream), topic, last_id: 0 };

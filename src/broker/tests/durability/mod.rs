@@ -1,6 +1,7 @@
 //! Tests that the broker keeps its promises when the power fails, the disk is full, or files are damaged.
 
 mod client;
+mod copies;
 mod damage;
 mod disk_space;
 mod power_cuts;
@@ -14,12 +15,16 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::{WITHIN, run};
 use crate::RunningBroker;
+use crate::catalog::Kind;
 use crate::log::Segment;
 use crate::name::TopicName;
 use crate::topic::{Topic, Trim};
 use client::Client;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
+
+/// A topic that the broker keeps twice.
+const FLEET_TOPIC: &str = "public/rollouts/keys";
 
 const MIB: u64 = 1 << 20;
 
@@ -45,8 +50,13 @@ impl Server {
     /// Turns deduplication on and sets the retention, where -1 means no limit.
     fn configure(&self, minutes: i64, megabytes: i64) {
         let retention = format!(r#"{{"retentionTimeInMinutes":{minutes},"retentionSizeInMB":{megabytes}}}"#);
-        self.admin("POST", "namespaces/public/default/retention", &retention);
-        self.admin("POST", "namespaces/public/default/deduplication", "true");
+        if !self.running.broker.store.catalog.contains(&Kind::Namespace.of("public/rollouts")) {
+            self.admin("PUT", "namespaces/public/rollouts", "{}");
+        }
+        for namespace in ["default", "rollouts"] {
+            self.admin("POST", &format!("namespaces/public/{namespace}/retention"), &retention);
+            self.admin("POST", &format!("namespaces/public/{namespace}/deduplication"), "true");
+        }
     }
 
     fn admin(&self, method: &str, path: &str, body: &str) {
@@ -66,6 +76,10 @@ impl Server {
     fn trim(&self, name: &str, why: Trim) {
         let topic = self.topic(name).unwrap();
         while self.runtime.block_on(topic.trim(why)).unwrap() {}
+    }
+
+    fn check_files(&self) {
+        self.runtime.block_on(async { self.running.files() }).check(&mut |_| true).unwrap();
     }
 
     /// Returns the numbers of all messages in the topic.
@@ -97,6 +111,10 @@ fn segment_files(dir: &Path) -> Vec<PathBuf> {
         Segment::list(&dir.join("broker/segments").into()).unwrap().into_values().flatten().collect();
     segments.sort_by_key(|segment| segment.ledger);
     segments.iter().map(Segment::path).collect()
+}
+
+fn damage_in(dir: &Path) -> Vec<tidegate_api::damage::Damage> {
+    tidegate_api::damage::list().into_iter().filter(|damage| Path::new(&damage.file).starts_with(dir)).collect()
 }
 
 fn segment_bytes(dir: &Path) -> u64 {

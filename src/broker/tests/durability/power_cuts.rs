@@ -6,19 +6,18 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::client::{Client, Id};
 use super::*;
-use crate::catalog::Kind;
 use crate::log::NONE;
 use tidegate_common::testing::size;
 use tidegate_storage::testing::Seeded;
 use tidegate_storage::testing::power_cuts::{self, Disk, Recording};
 
-const TOPICS: [&str; 3] = ["a", "b", "c"];
+const TOPICS: [&str; 3] = ["a", "b", FLEET_TOPIC];
 /// The producers take turns: the first one sends the messages with even numbers.
 const PRODUCERS: [&str; 2] = ["even", "odd"];
 /// Number of times that the broker is started during one recording.
 const STARTS: usize = 12;
 /// Size at which a topic is emptied, so that producers are never refused.
-const TOPIC_BYTES_MAX: u64 = 160 << 10;
+const TOPIC_BYTES_MAX: u64 = 120 << 10;
 /// The number of the message that is published after the power cut.
 const PROBE: u64 = 1 << 32;
 
@@ -117,7 +116,8 @@ impl Workload<'_> {
 
     fn recreate(&mut self) {
         self.note(|promise| (promise.exists, promise.subscriptions) = (false, BTreeMap::new()));
-        self.server.admin("DELETE", &format!("persistent/public/default/{}?force=true", self.history.topic), "");
+        let name = TopicName::parse(self.history.topic).unwrap();
+        self.server.admin("DELETE", &format!("persistent/{}?force=true", name.path()), "");
         self.note(|promise| promise.receipted.start = promise.receipted.end);
         (self.client, self.consumers) = (self.server.connect(self.history.topic), HashMap::new());
         self.open();
@@ -168,7 +168,9 @@ fn compact(server: &Server, dir: &Path) {
     let (catalog, key) = (&server.running.broker.store.catalog, Kind::Schema.of("filler"));
     catalog.change(vec![key.clone().set(&"x".repeat(4 << 20)), key.remove()]);
     server.runtime.block_on(catalog.settle()).unwrap();
-    wait_until("the catalog is compacted", || bytes_in(&dir.join("broker/catalog")) < MIB);
+    for journal in ["broker/catalog", "broker/catalog-copy"] {
+        wait_until("the catalog is compacted", || bytes_in(&dir.join(journal)) < MIB);
+    }
 }
 
 fn record(disk: Disk<'_>, seed: u64) -> [History; 3] {
@@ -242,7 +244,13 @@ fn broker_keeps_confirmed_messages_after_power_cut() {
             let receipts = histories.iter().flat_map(|h| &h.ids[..h.at(cut.moment).receipted.end as usize]);
             let ledger_max = receipts.map(|(ledger, _)| *ledger).max().unwrap_or(0);
             let server = Server::start(&cut.root, 16 * MIB);
+            // The power may have failed before the namespace existed.
+            if !server.running.broker.store.catalog.contains(&Kind::Namespace.of("public/rollouts")) {
+                server.configure(0, 0);
+            }
             histories.iter().for_each(|history| judge(&server, history, history.at(cut.moment), ledger_max));
+            server.check_files();
+            assert!(damage_in(&cut.root).iter().all(|damage| damage.is_healed), "{:?}", damage_in(&cut.root));
             server.stop();
         }
     }

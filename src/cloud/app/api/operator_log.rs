@@ -83,6 +83,7 @@ impl OperatorLog {
                 cache.is_read = true;
                 cache.problem = None;
             }
+            TopicEvent::Skipped => tracing::warn!("the broker has lost entries of the operator log"),
             TopicEvent::Rewound => *cache = EntryCache::default(),
             TopicEvent::Problem(reason) => cache.problem = Some(reason),
         }

@@ -12,7 +12,7 @@ use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, TopicEvent, Writer
 
 pub struct CatalogTopic {
     state: Mutex<CatalogState>,
-    writer: ReadBackWriter<Result<Version, CatalogRejection>>,
+    pub(super) writer: ReadBackWriter<Result<Version, CatalogRejection>>,
     /// Notified when this process has published a version.
     pub(super) published: Notify,
 }
@@ -70,6 +70,7 @@ impl CatalogTopic {
                 state.is_read = true;
                 state.problem = None;
             }
+            TopicEvent::Skipped => {}
             TopicEvent::Rewound => self.lock().forget_topic(),
             TopicEvent::Problem(reason) => self.set_problem(reason),
         }
@@ -79,7 +80,9 @@ impl CatalogTopic {
         let mut state = self.lock();
         state.problem = None;
         let applied = state.catalog.apply(entry.payload.as_deref().unwrap_or_default()).cloned();
-        if let Err(reason) = &applied {
+        if let Err(reason @ CatalogRejection::Unreadable) = &applied {
+            self.writer.report_unusable(entry, &reason.to_string());
+        } else if let Err(reason) = &applied {
             tracing::warn!(%reason, "skipping an invalid entry in the model catalog");
         }
         self.writer.notify(entry, applied);

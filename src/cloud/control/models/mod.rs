@@ -43,7 +43,7 @@ use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_pulsar::names;
-use tidegate_topics::Writer;
+use tidegate_topics::{TopicEvent, Writer};
 
 /// The running services for models. Cheap to clone.
 #[derive(Clone)]
@@ -76,7 +76,11 @@ impl Models {
         }
         let on_event = {
             let catalog = catalog.clone();
-            move |event| catalog.handle(event)
+            let mut losses = catalog.writer.loss_watch();
+            move |event: TopicEvent| {
+                losses.observe(&event);
+                catalog.handle(event);
+            }
         };
         let reader = tidegate_topics::tail(replica.cluster.clone(), catalog_topic, stop.clone(), on_event);
         tasks.spawn_contained("model catalog reader", reader);

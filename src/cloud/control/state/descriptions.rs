@@ -44,8 +44,8 @@ pub struct Descriptions {
     pub tables_version: u64,
     /// The version at which each rule was last changed, by its name.
     rule_versions: Arc<BTreeMap<String, u64>>,
-    /// The record of each version, from version 1 on.
-    records: Arc<Vec<RecordId>>,
+    /// The record of each version that the topic still has.
+    records: Arc<BTreeMap<u64, RecordId>>,
     /// The author of the last change.
     changed_by: String,
     label_bytes: usize,
@@ -136,7 +136,7 @@ impl Descriptions {
     }
 
     pub fn last_record(&self) -> Option<RecordId> {
-        self.records.last().copied()
+        self.records.last_key_value().map(|(_, record)| *record)
     }
 
     /// Returns the version at which a rule was last changed, or 0 for a default rule.
@@ -146,12 +146,27 @@ impl Descriptions {
 
     /// Returns the version from which the rules with `stamp` were made, if this cloud knows it.
     pub fn version_of(&self, stamp: &Stamp) -> Option<u64> {
-        self.records.iter().rposition(|record| stamp.records.contains(record)).map(|index| index as u64 + 1)
+        self.records.iter().rfind(|(_, record)| stamp.records.contains(record)).map(|(version, _)| *version)
+    }
+
+    /// Lets a change from the topic apply although changes before it are lost. Returns the names of the receivers that
+    /// it takes out of `change`, because only a lost change had their secrets.
+    ///
+    /// The writer has checked the change against the version that it names. If that version is higher than this one,
+    /// the change is not outdated, and refusing it would also cost all later ones.
+    pub fn bridge_lost_changes(&mut self, change: &mut DescriptionsChange) -> Vec<String> {
+        let Some(version) = change.version.filter(|version| *version >= self.version) else { return Vec::new() };
+        self.version = version;
+        let is_incomplete = |receiver: &mut Receiver| {
+            receiver.completed(self.receivers.iter().find(|stored| stored.name == receiver.name)).is_err()
+        };
+        let Some(receivers) = &mut change.receivers else { return Vec::new() };
+        receivers.extract_if(.., is_incomplete).map(|receiver| receiver.name).collect()
     }
 
     pub fn apply(&mut self, change: &DescriptionsChange, origin: ChangeOrigin) -> Result<(), DescriptionsError> {
         let Some(effect) = self.effect_of(change)? else { return Ok(()) };
-        self.version += 1;
+        self.version = self.version.saturating_add(1);
         if let Some(tables) = effect.tables {
             self.tables = Arc::new(tables.clone());
             self.table_bytes = json_bytes(tables);
@@ -176,7 +191,7 @@ impl Descriptions {
             }
         }
         self.label_bytes = effect.label_bytes;
-        Arc::make_mut(&mut self.records).push(origin.record);
+        Arc::make_mut(&mut self.records).insert(self.version, origin.record);
         self.changed_by = origin.by;
         Ok(())
     }
@@ -307,6 +322,19 @@ mod tests {
     fn apply(state: &mut Descriptions, change: Value) -> Result<u64, DescriptionsError> {
         let origin = ChangeOrigin { by: "anna".into(), ..ChangeOrigin::default() };
         state.apply(&serde_json::from_value(change).unwrap(), origin).map(|()| state.version)
+    }
+
+    #[test]
+    fn lost_change_costs_no_later_one() {
+        let mut state = Descriptions::default();
+        let lost: Receiver = serde_json::from_value(json!({ "name": "lost", "url": "https://a/secret" })).unwrap();
+        let receivers = json!([lost.without_secrets(), { "name": "phone", "url": "https://b/secret" }]);
+        let mut change = serde_json::from_value(json!({ "version": 1, "receivers": receivers })).unwrap();
+        assert!(state.effect_of(&change).is_err(), "a request must name the present version");
+        assert_eq!(state.bridge_lost_changes(&mut change), ["lost"]);
+        state.apply(&change, ChangeOrigin::default()).unwrap();
+        assert_eq!(state.receivers[0].name, "phone");
+        assert_eq!(apply(&mut state, json!({ "version": 2, "series": [{ "unit": "K" }] })), Ok(3));
     }
 
     #[test]

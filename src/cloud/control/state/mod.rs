@@ -89,6 +89,7 @@ pub struct ControlState {
 pub struct ApplyResult {
     /// Index of the event in the log.
     pub index: u64,
+    pub is_readable: bool,
     /// `Err` with the reason if the event had no effect.
     pub result: Result<(), EventRejection>,
 }
@@ -131,7 +132,7 @@ impl ControlState {
         let result = self.rollouts.apply(&event);
         self.recent.apply(&event, &result, &self.rollouts);
         let result = result.map(|changed| self.follow_event(&event, changed));
-        ApplyResult { index: self.rollouts.index(), result }
+        ApplyResult { index: self.rollouts.index(), is_readable: true, result }
     }
 
     /// Updates the other parts after an event that has changed the assignments of `changed`.
@@ -165,7 +166,7 @@ impl ControlState {
         };
         let result = self.rollouts.apply(&nothing);
         self.recent.apply(&nothing, &result, &self.rollouts);
-        ApplyResult { index: self.rollouts.index(), result: result.map(|_| ()) }
+        ApplyResult { index: self.rollouts.index(), is_readable: false, result: result.map(|_| ()) }
     }
 
     /// Stores an uploaded configuration document or device list, and queues the affected gateways for an update.

@@ -2,7 +2,7 @@
 //!
 //! The topic has the receivers' secrets. Like the keys topic, it is in a namespace that no gateway may read.
 //!
-//! A message's key says what it holds, and all kinds share one version. A reader skips a key that it does not know. After
+//! A message's key says what it holds, and all kinds share one version. A reader reports and skips an unknown key. After
 //! a message of an unknown version, it accepts no further changes.
 
 use std::sync::Arc;
@@ -76,7 +76,7 @@ impl MessageKind {
 
 pub struct DescriptionsTopic {
     replica: Arc<Replica>,
-    writer: ReadBackWriter<Result<Descriptions, DescriptionsError>>,
+    pub(super) writer: ReadBackWriter<Result<Descriptions, DescriptionsError>>,
 }
 
 impl DescriptionsTopic {
@@ -166,14 +166,23 @@ impl DescriptionsTopic {
         shared.progress.descriptions.problem = None;
         let state = &mut shared.state;
         match change {
-            Ok(change) => {
+            Ok(mut change) => {
+                let dropped = state.descriptions.bridge_lost_changes(&mut change);
+                if !dropped.is_empty() {
+                    let reason = format!("the secrets of the receivers {dropped:?} are lost; the rest of it applies");
+                    self.writer.report_unusable(entry, &reason);
+                }
                 let applied = state.apply_descriptions(&change, origin_of(entry));
+                match &applied {
+                    // Of two concurrent changes, the second is refused, and its author is told.
+                    Ok(()) | Err(DescriptionsError::Outdated { .. } | DescriptionsError::LabelsTooLarge(_)) => {}
+                    Err(_) if change.version.is_some_and(|version| version < state.descriptions.version) => {}
+                    Err(error) => self.writer.report_unusable(entry, &error.to_string()),
+                }
                 self.writer.notify(entry, applied.map(|()| state.descriptions.clone()));
             }
             // The error's text can quote a secret.
-            Err(error) => {
-                tracing::warn!(column = error.column(), "skipping an invalid message in the descriptions topic")
-            }
+            Err(_) => self.writer.report_unusable(entry, "it is not a change of tables, labels, rules or receivers"),
         }
     }
 }

@@ -46,7 +46,7 @@ impl DeviceConfigsTopic {
 
     pub(super) fn apply(&self, entry: &Entry) {
         let Ok(record) = serde_json::from_slice::<ConfigsRecord>(entry.payload.as_deref().unwrap_or_default()) else {
-            return tracing::warn!("skipping an invalid change of device configurations in the descriptions topic");
+            return self.writer.report_unusable(entry, "it is not a valid change of device configurations");
         };
         let applied = self.replica.lock().state.apply_device_configs(&record);
         self.writer.notify(entry, applied);

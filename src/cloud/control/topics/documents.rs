@@ -14,7 +14,7 @@ const BY: &str = "tg_by";
 
 pub struct DocumentsTopic {
     replica: Arc<Replica>,
-    writer: ReadBackWriter<Result<DocumentUpdate, Rejection>>,
+    pub(super) writer: ReadBackWriter<Result<DocumentUpdate, Rejection>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -67,8 +67,14 @@ impl DocumentsTopic {
         if shared.progress.log.is_read {
             shared.state.trim_documents();
         }
-        if let Err(reason) = &applied {
-            tracing::warn!(%reason, "skipping an invalid document or device list read from the broker");
+        match &applied {
+            // Of two concurrent changes of a list, the second is refused, and its author is told.
+            Ok(_) | Err(Rejection::DeviceListOlder { .. }) => {}
+            // The owner has taken the key out of the trust bundle, or this process has none.
+            Err(reason @ (Rejection::UnknownKey { .. } | Rejection::RevokedKey { .. })) => {
+                tracing::warn!(%reason, "skipping a document or device list whose signer is not trusted");
+            }
+            Err(reason) => self.writer.report_unusable(entry, &reason.to_string()),
         }
         shared.discard_sends_unless_leader();
         self.writer.notify(entry, applied);

@@ -70,7 +70,7 @@ impl ErasuresTopic {
     pub(super) fn apply(&self, entry: &Entry) {
         let erasure = serde_json::from_slice::<Erasure>(entry.payload.as_deref().unwrap_or_default());
         let Some(erasure) = erasure.ok().filter(|erasure| set::check(erasure).is_ok()) else {
-            return tracing::warn!("skipping an invalid erasure in the descriptions topic");
+            return self.writer.report_unusable(entry, "it is not a valid erasure");
         };
         let mut shared = self.replica.lock();
         let at_ms = shared.appended_erasures.entry(erasure.id.clone()).or_insert(erasure.at_ms);

@@ -4,13 +4,15 @@
 //! secrets, which the process records in the topic if it is new.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use super::error::{AppendError, RequestError};
 use super::progress::Topic;
-use super::replica::Replica;
+use super::replica::{Replica, SharedState};
+use super::revocations::RevocationsFile;
 use crate::state::ControlState;
 use crate::state::membership::record::{Change, Generation, Record, RecordError};
 use crate::state::membership::{Members, Refused};
@@ -20,9 +22,12 @@ use tidegate_pulsar::names;
 use tidegate_store::senders::Senders;
 use tidegate_topics::{Cut, Entry, OutgoingMessage, ReadBackWriter, TopicError, Writer};
 
+/// Time after which a revocation is saved or appended again if that has failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
 pub struct KeysTopic {
     replica: Arc<Replica>,
-    writer: ReadBackWriter<Result<(), Refused>>,
+    pub(super) writer: ReadBackWriter<Result<(), Refused>>,
     /// The table of tag secrets, with which the store checks who has sent each batch.
     pub senders: Senders,
     /// The generation of tag secrets that this process's files give, or `None` if gateways cannot join.
@@ -30,6 +35,10 @@ pub struct KeysTopic {
     is_join_required: bool,
     is_worker: bool,
     lane_topics: Vec<String>,
+    /// `None` in a worker.
+    revocations: Option<RevocationsFile>,
+    /// Notified when the file or the topic may lack a revocation.
+    revocations_due: Notify,
     /// Notified when the topic has been read, or has a new record.
     pub changed: Notify,
     /// Notified when the topic has been read, or has cleanups that are still to be done.
@@ -50,6 +59,8 @@ impl KeysTopic {
             is_join_required: config.join.required,
             is_worker: config.cloud.is_worker(),
             lane_topics: config.all_lanes().iter().map(|lane| names::lane_topic(&replica.tenant, &lane.name)).collect(),
+            revocations: (!config.cloud.is_worker()).then(|| RevocationsFile::open(config)),
+            revocations_due: Notify::new(),
             changed: Notify::new(),
             cleanups_due: Notify::new(),
             replica,
@@ -75,7 +86,11 @@ impl KeysTopic {
         self.replica.with(|state| state.members.check(&change, now_ms)).map_err(RequestError::conflict)?;
         // The change may take a gateway's key, and with that its reports.
         self.record_returned().await?;
-        self.append(by, change).await?.map_err(RequestError::conflict)
+        self.append(by, change).await?.map_err(RequestError::conflict)?;
+        if let Some(file) = &self.revocations {
+            file.save().await;
+        }
+        Ok(())
     }
 
     /// Records the gateways that have reported since a restore, if that is new.
@@ -156,12 +171,63 @@ impl KeysTopic {
         !is_known && !members.tag_generation().is_empty()
     }
 
+    /// Saves the revocations, and appends those that the topic has lost, until `stop` is canceled.
+    pub async fn maintain(self: Arc<Self>, stop: CancellationToken) {
+        let maintaining = async {
+            loop {
+                let _ = tokio::time::timeout(RETRY_INTERVAL, self.revocations_due.notified()).await;
+                if let Some(file) = &self.revocations {
+                    file.save().await;
+                }
+                let lost = {
+                    let shared = self.replica.lock();
+                    if shared.progress.keys.is_current { self.lost_revocations(&shared) } else { Vec::new() }
+                };
+                for change in lost {
+                    if let Err(error) = self.offer("", change).await {
+                        tracing::warn!(%error, "cannot append a revocation to the keys topic again; retrying");
+                        break;
+                    }
+                }
+            }
+        };
+        stop.run_until_cancelled(maintaining).await;
+    }
+
+    /// Applies the lost revocations, before the topic counts as read and a revoked key could get credentials.
+    pub(super) fn caught_up(&self) {
+        let mut shared = self.replica.lock();
+        // A snapshot of the reports counts only the records that are in the topic.
+        let records = shared.state.records;
+        for change in self.lost_revocations(&shared) {
+            tracing::warn!("the keys topic has lost a revocation; applying it again");
+            // This change is never refused.
+            let _ = self.apply_record(&mut shared.state, Record::new(self.replica.now_ms(), "", change));
+        }
+        shared.state.records = records;
+        shared.progress.keys.is_current = true;
+        self.revocations_due.notify_one();
+        self.cleanups_due.notify_one();
+    }
+
+    fn lost_revocations(&self, shared: &SharedState) -> Vec<Change> {
+        let lost = self.revocations.iter().flat_map(|file| file.missing_in(&shared.appended_revocations));
+        lost.map(|revocation| Change::RevokedAgain(Box::new(revocation))).collect()
+    }
+
     pub(super) fn apply(&self, entry: &Entry) {
         let mut shared = self.replica.lock();
         shared.progress.keys.problem = None;
-        match Record::decode(entry.payload.as_deref().unwrap_or_default()) {
+        let bytes = entry.payload.as_deref().unwrap_or_default();
+        match Record::decode(bytes) {
             Ok(record) => {
+                let revocation = shared.state.members.revocation_by(&record, bytes);
                 let applied = self.apply_record(&mut shared.state, record);
+                if let (Ok(()), Some(revocation), Some(file)) = (&applied, revocation, &self.revocations) {
+                    shared.appended_revocations.insert(revocation.record);
+                    file.add(revocation);
+                    self.revocations_due.notify_one();
+                }
                 shared.discard_sends_unless_leader();
                 self.writer.notify(entry, applied);
             }
@@ -169,7 +235,7 @@ impl KeysTopic {
                 tracing::error!("{error}");
                 shared.state.unsupported_record = Some(error.to_string());
             }
-            Err(reason) => tracing::warn!(%reason, "skipping a message"),
+            Err(reason) => self.writer.report_unusable(entry, &reason.to_string()),
         }
         // After a record that this version cannot read, the table is incomplete. Calling it up to date would make
         // genuine events look forged.

@@ -62,6 +62,8 @@ impl RolloutLog {
                 "the rollout log has an event from another Tidegate version, so this process cannot manage rollouts; \
                  run that version"
             );
+        } else if !applied.is_readable {
+            self.writer.report_unusable(entry, "it is not an event of the rollout log");
         }
         shared.discard_sends_unless_leader();
         shared.unsaved_events.add(entry);

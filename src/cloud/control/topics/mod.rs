@@ -19,6 +19,7 @@ mod readers;
 mod replica;
 mod report_snapshot;
 mod reports;
+mod revocations;
 mod trust;
 
 use std::sync::Arc;

@@ -69,7 +69,7 @@ impl OperatorsTopic {
 
     pub(super) fn apply(&self, entry: &Entry) {
         let Ok(record) = serde_json::from_slice::<OperatorRecord>(entry.payload.as_deref().unwrap_or_default()) else {
-            return tracing::warn!("skipping an invalid operator in the descriptions topic");
+            return self.writer.report_unusable(entry, "it is not a valid change of the operators");
         };
         self.replica.lock().appended_operators.apply(&record);
         self.roster.send_if_modified(|roster| Arc::make_mut(roster).apply(&record));

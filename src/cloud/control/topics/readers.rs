@@ -12,7 +12,7 @@ use super::progress::ReaderId;
 use super::{ControlTopics, log_snapshot};
 use crate::state::formats::report_snapshot::Snapshot;
 use tidegate_pulsar::{names, shard};
-use tidegate_topics::{Bookmark, Entry, EntryId, TopicEvent};
+use tidegate_topics::{Bookmark, Entry, EntryId, LossWatch, TopicEvent};
 
 /// Builds the state from the control topics until `stop` is canceled. Starts over, like a new process, if the broker
 /// has lost what was read.
@@ -55,12 +55,12 @@ impl Session {
         let apply = |entry: Option<Entry>| {
             match entry {
                 Some(entry) => keys.apply(&entry),
-                None => keys.cleanups_due.notify_one(),
+                None => keys.caught_up(),
             }
             keys.changed.notify_one();
             self.changed.notify_one();
         };
-        self.follow(ReaderId::Keys, None, apply).await;
+        self.follow(ReaderId::Keys, None, keys.writer.loss_watch(), apply).await;
     }
 
     async fn read_log(&self) {
@@ -79,7 +79,7 @@ impl Session {
                 self.changed.notify_one();
             }
         };
-        self.follow(ReaderId::Log, after, apply).await;
+        self.follow(ReaderId::Log, after, LossWatch::new(self.topic_of(ReaderId::Log)), apply).await;
     }
 
     async fn read_documents(&self) {
@@ -88,7 +88,7 @@ impl Session {
                 self.topics.documents.apply(&entry);
             }
         };
-        self.follow(ReaderId::Documents, None, apply).await;
+        self.follow(ReaderId::Documents, None, self.topics.documents.writer.loss_watch(), apply).await;
     }
 
     async fn read_descriptions(&self) {
@@ -98,12 +98,12 @@ impl Session {
                 Ok(Some(MessageKind::Erasure)) => self.topics.erasures.apply(&entry),
                 Ok(Some(MessageKind::DeviceConfigs)) => self.topics.device_configs.apply(&entry),
                 Ok(Some(MessageKind::Operator)) => self.topics.operators.apply(&entry),
-                Ok(None) => {}
+                Ok(None) => self.topics.descriptions.writer.report_unusable(&entry, "its kind is unknown"),
                 Err(_) => self.topics.descriptions.record_newer_change(),
             },
             None => self.topics.erasures.erasures.set_known(),
         };
-        self.follow(ReaderId::Descriptions, None, apply).await;
+        self.follow(ReaderId::Descriptions, None, self.topics.descriptions.writer.loss_watch(), apply).await;
     }
 
     /// Reads all partitions of the reports, and adds a reader whenever there is a new partition.
@@ -159,9 +159,18 @@ impl Session {
     }
 
     /// Passes each entry to `apply`, and `None` whenever the reader has caught up.
-    async fn follow(&self, reader: ReaderId, after: Option<Bookmark>, mut apply: impl FnMut(Option<Entry>) + Send) {
+    async fn follow(
+        &self,
+        reader: ReaderId,
+        after: Option<Bookmark>,
+        mut losses: LossWatch,
+        mut apply: impl FnMut(Option<Entry>) + Send,
+    ) {
         let cluster = self.topics.replica.cluster.clone();
-        let handle = |event| self.handle(reader, event, &mut apply);
+        let handle = |event: TopicEvent| {
+            losses.observe(&event);
+            self.handle(reader, event, &mut apply);
+        };
         tidegate_topics::tail_after(cluster, self.topic_of(reader), after, self.stop.clone(), handle).await;
     }
 
@@ -169,6 +178,7 @@ impl Session {
         match event {
             TopicEvent::Rewound => self.stop.cancel(),
             TopicEvent::Message(entry) => apply(Some(entry)),
+            TopicEvent::Skipped => {}
             TopicEvent::CaughtUp => {
                 apply(None);
                 self.topics.replica.caught_up(reader);

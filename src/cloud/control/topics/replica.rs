@@ -1,6 +1,6 @@
 //! Holds this process's copy of the fleet's state, together with how far each topic has been read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::erasures::AppendedErasures;
@@ -17,6 +17,7 @@ use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::duration::millis;
+use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_pulsar::names;
 use tidegate_topics::{Cluster, LeaderLease, TopicError};
 
@@ -58,6 +59,8 @@ pub struct SharedState {
     pub(super) appended_erasures: AppendedErasures,
     /// The operators as the topic alone has them.
     pub(super) appended_operators: Roster,
+    /// The records of the revocations that the keys topic has.
+    pub(super) appended_revocations: BTreeSet<Sha256Digest>,
 }
 
 /// One term of this process as the leader, which drives the rollouts.

@@ -49,6 +49,7 @@ impl Members {
             | Change::MachineSeen { .. }
             | Change::GenerationBegun { .. }
             | Change::TagSecretTaken { .. }
+            | Change::RevokedAgain(_)
             | Change::Restored { .. }
             | Change::Accounted { .. }
             | Change::CleanedUp(_) => Ok(()),

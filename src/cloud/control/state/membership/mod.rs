@@ -29,6 +29,7 @@ mod check;
 mod gateway;
 mod generations;
 pub mod record;
+mod revocations;
 
 #[cfg(test)]
 mod tests;
@@ -136,6 +137,7 @@ impl Members {
                 gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
             }
             Change::Excluded(exclusion) => self.exclude(*exclusion, by, at_ms),
+            Change::RevokedAgain(revocation) => self.revoke_again(*revocation),
             Change::CleanedUp(cleanup) => {
                 self.cleanups.remove(&cleanup);
             }
@@ -611,8 +613,7 @@ impl Members {
             self.revoked_keys.insert(key);
         }
         self.cleanups.extend(roles.into_iter().map(|role| Cleanup::Withdraw { gateway: name.clone(), role }));
-        let moves_away = |spec: &TokenSpec| spec.mover.as_ref().is_some_and(|mover| mover.gateway == *name);
-        self.revoke_tokens(|spec| spec.gateway.as_ref() == Some(name) || moves_away(spec));
+        self.revoke_tokens(|spec| spec.involves(name));
         self.effects.excluded.push(name.clone());
     }
 

@@ -3,7 +3,7 @@
 //! A `cut` is the end of all lanes when the record was written. A key or a secret that ends at a cut stays valid for
 //! the events before it. The parent module defines *receipt*, *claim* and *mover*.
 //!
-//! These types are the stored format. A reader ignores unknown fields, and skips an unknown change with a warning. A
+//! These types are the stored format. A reader ignores unknown fields, and reports and skips an unknown change. A
 //! record that must not be ignored therefore needs a higher version, which makes the reader's table incomplete.
 
 use std::collections::BTreeMap;
@@ -114,6 +114,25 @@ pub enum Change {
     Accounted {
         gateways: Vec<GatewayName>,
     },
+    /// Takes the place of a record that the topic has lost.
+    RevokedAgain(Box<Revocation>),
+}
+
+/// All that one record has forbidden. It names keys, so it can be applied later without hitting a successor.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revocation {
+    /// The digest of the record's bytes.
+    pub record: Sha256Digest,
+    /// Unix milliseconds.
+    pub at_ms: u64,
+    pub by: String,
+    pub keys: Vec<PublicKey>,
+    /// The ID that nobody may use.
+    pub gateway: Option<GatewayName>,
+    pub tokens: Vec<Sha256Digest>,
+    /// The token that was revoked with its gateways.
+    pub leaked_token: Option<Sha256Digest>,
+    pub cut: Cut,
 }
 
 /// The tag secrets that the cloud gives out under one join secret and one key for broker tokens.
@@ -305,6 +324,11 @@ impl Mover {
 }
 
 impl TokenSpec {
+    /// Returns whether the token leads to or from the ID.
+    pub(super) fn involves(&self, id: &GatewayName) -> bool {
+        self.gateway.as_ref() == Some(id) || self.mover.as_ref().is_some_and(|mover| mover.gateway == *id)
+    }
+
     /// Returns the name by which operators refer to the token.
     pub fn id(&self) -> String {
         token_id(&self.digest)

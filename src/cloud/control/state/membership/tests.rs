@@ -483,3 +483,22 @@ fn no_report_accounts_for_a_clone_after_a_restore() {
     let awaited: Vec<_> = log.0.members.unheard().values().map(|machine| machine.key.clone()).collect();
     assert_eq!(awaited, [None, Some(key(2))]);
 }
+
+#[test]
+fn lost_revocation_ends_its_key_and_spares_a_successor() {
+    let joined_with = |key| {
+        let mut log = Log::new();
+        log.join(PRESS, key, 0).unwrap();
+        log
+    };
+    let exclusion = Exclusion { gateway: PRESS.into(), kind: ExclusionKind::Revoke, cut: Cut::default() };
+    let lost = Record::new(25, "anna", Change::Excluded(Box::new(exclusion)));
+    let revocation = joined_with(1).0.members.revocation_by(&lost, &lost.encode()).unwrap();
+    for (mut log, standing) in
+        [(joined_with(1), Standing::Revoked), (Log::new(), Standing::Revoked), (joined_with(2), Standing::Joined)]
+    {
+        log.apply(Change::RevokedAgain(Box::new(revocation.clone()))).unwrap();
+        assert_eq!(log.0.members.get(&PRESS.into()).unwrap().standing, standing);
+        assert_eq!(log.join("other", 1, 0), Err(JoinRefusal::Revoked));
+    }
+}

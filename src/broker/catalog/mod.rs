@@ -1,28 +1,26 @@
-//! Keeps everything but the messages: a table of JSON values in memory, with every change in one journal.
+//! Keeps everything but the messages: a table of JSON values in memory, with every change in two journals.
 //!
 //! A later release can add fields to a value. The broker does not start with a higher version, an unknown kind of row,
 //! or a value that it cannot read.
 
+mod journals;
+
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tokio::sync::RwLock;
 
 use crate::cursor::Cursor;
 use crate::refusal::Refusal;
 use crate::store::lock;
 use crate::topic::{Action, TopicRow};
-use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::fair_share::FairShare;
-use tidegate_storage::journal::running_timeline::RunningTimeline;
-use tidegate_storage::journal::timeline::{TimeSample, TimelineState};
-use tidegate_storage::journal::{Journal, JournalMetricsFamily, OpenError};
-use tidegate_storage::persisted::{self, JournaledState, PersistentState};
+use tidegate_storage::journal::{Journal, OpenError};
 
 /// The version of the catalog and of the segment files.
 pub const VERSION: u32 = 2;
@@ -42,7 +40,7 @@ const ROW_BYTES: usize = 40;
 /// The kinds of rows, with the owner and item of their [`Key`]. The names are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
-    /// No owner: a ledger ID above those of all deleted topics.
+    /// No owner: a ledger ID above those of all deleted topics and lost files.
     NextLedger,
     /// Tenant: its settings, as in the admin API.
     Tenant,
@@ -66,6 +64,8 @@ pub enum Kind {
     Usage,
     /// No owner: the [`VERSION`].
     Version,
+    /// No owner: the number of changes so far, which tells the newer of the two journals.
+    Serial,
 }
 
 /// The kind, owner and item of a row. The journal stores them as a JSON array.
@@ -87,7 +87,9 @@ impl Kind {
             serde_json::from_str::<T>(value.get()).map(drop)
         }
         match self {
-            Self::NextLedger | Self::Partitions | Self::MessageMax | Self::Version => parse::<u64>(value),
+            Self::NextLedger | Self::Partitions | Self::MessageMax | Self::Version | Self::Serial => {
+                parse::<u64>(value)
+            }
             Self::Topic => parse::<TopicRow>(value),
             Self::Grant => parse::<Vec<Action>>(value),
             Self::Cursor => parse::<Cursor>(value),
@@ -158,30 +160,30 @@ impl Table {
             self.grants.insert(role.to_owned(), count);
         }
     }
-}
 
-impl JournaledState for Table {
-    type JournalRecord = Vec<Change>;
-    type Cursor = Key;
-
-    fn encode(record: &Vec<Change>) -> Vec<u8> {
-        serde_json::to_vec(record).unwrap_or_default()
+    fn serial(&self) -> u64 {
+        self.rows.get(&Kind::Serial.of("")).and_then(|serial| serial.get().parse().ok()).unwrap_or(0)
     }
 
-    /// Nothing in the catalog expires.
-    fn time_record(_: TimeSample) -> Vec<Change> {
-        Vec::new()
+    /// Returns the changes that turn `other` into this table. The serial number comes last.
+    fn changes_since(&self, other: &Self) -> Vec<Change> {
+        let removed = other.rows.keys().filter(|key| !self.rows.contains_key(key));
+        let mut changes: Vec<Change> = removed.map(|key| key.clone().remove()).collect();
+        for (key, value) in &self.rows {
+            if other.rows.get(key).is_none_or(|old| old.get() != value.get()) {
+                changes.push((key.clone(), Some(value.clone())));
+            }
+        }
+        changes.sort_by_key(|(key, _)| key.kind() == Kind::Serial);
+        changes
     }
 
-    fn live_bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    fn live_records(&self, from: Option<&Key>, bytes_max: usize) -> (Vec<Vec<Change>>, Option<Key>) {
+    /// Returns about `bytes_max` bytes of the rows after `from` as records, and the last key unless the table ends.
+    fn live_records(&self, from: Option<&Key>, bytes_max: usize) -> (Vec<Vec<u8>>, Option<Key>) {
         let mut records = Vec::new();
         let mut bytes = 0;
         for (key, value) in self.rows.range((from.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)) {
-            records.push(vec![(key.clone(), Some(value.clone()))]);
+            records.push(encode(&[(key.clone(), Some(value.clone()))]));
             bytes += key.bytes(value);
             if bytes >= bytes_max as u64 {
                 return (records, Some(key.clone()));
@@ -208,37 +210,17 @@ pub enum CatalogError {
 }
 
 pub struct Catalog {
-    table: PersistentState<Table>,
+    table: Mutex<Table>,
+    dirs: [PathBuf; 2],
+    /// Locked after `table`, whose lock gives both journals the same order.
+    journals: Mutex<[Journal; 2]>,
+    /// Locked for writing while a journal is closed for its check.
+    is_open: RwLock<bool>,
     /// The bytes that each role has added to the table since the start.
     added_by_role: Mutex<HashMap<String, u64>>,
 }
 
 impl Catalog {
-    /// Reads the journal in `dir`, and locks it against other processes. Blocks.
-    pub fn open(dir: &Path, clock: &Clock) -> Result<Self, CatalogError> {
-        let mut table = Table::default();
-        let mut unknown = None;
-        let metrics = JournalMetricsFamily::new(&Metrics::default()).of("broker");
-        // Twice the limit, because changes to existing rows are never refused.
-        let settings = persisted::settings(true, 2 * BYTES_MAX);
-        let replay = |record: &[u8]| match serde_json::from_slice::<Vec<Change>>(record) {
-            Ok(changes) => table.apply(&changes),
-            Err(reason) => unknown = Some(reason),
-        };
-        let journal = Journal::open(dir, settings, metrics, replay)?;
-        let version = table.rows.get(&Kind::Version.of("")).and_then(|version| version.get().parse().ok());
-        if let Some(found) = version.filter(|found| *found != VERSION) {
-            return Err(CatalogError::OtherVersion { dir: dir.to_owned(), found });
-        }
-        let unknown = unknown.or_else(|| table.rows.iter().find_map(|(key, value)| key.kind().check(value).err()));
-        // The next compaction would drop a record that was skipped.
-        if let Some(reason) = unknown {
-            return Err(CatalogError::UnknownRecord { dir: dir.to_owned(), reason });
-        }
-        let timeline = RunningTimeline::resume(&TimelineState::default(), clock);
-        Ok(Self { table: PersistentState::new(table, journal, timeline), added_by_role: Mutex::default() })
-    }
-
     pub fn get<T: DeserializeOwned>(&self, key: &Key) -> Option<T> {
         serde_json::from_str(self.table.lock().rows.get(key)?.get()).ok()
     }
@@ -283,12 +265,15 @@ impl Catalog {
     }
 
     /// Applies `changes` at once. A crash keeps all or none of them, and [`Self::settle`] makes them durable.
-    pub fn change(&self, changes: Vec<Change>) {
-        // If the append fails, the journal is later rewritten from memory. Until then, `settle` returns an error.
-        let _ = self.table.change(|table, _| {
-            table.apply(&changes);
-            ((), vec![changes])
-        });
+    pub fn change(&self, mut changes: Vec<Change>) {
+        let mut table = self.table.lock();
+        changes.push(Kind::Serial.of("").set(&(table.serial() + 1)));
+        table.apply(&changes);
+        let record = encode(&changes);
+        for journal in self.journals.lock().iter() {
+            // If the append fails, the journal is later rewritten from memory. Until then, `settle` returns an error.
+            let _ = journal.append(&[&record]);
+        }
     }
 
     /// Like [`Self::change`], for changes that add rows.
@@ -325,23 +310,9 @@ impl Catalog {
     pub fn has_room_for_details(&self) -> bool {
         self.table.lock().bytes < BYTES_MAX / 4 * 3
     }
+}
 
-    /// Waits until all changes so far are on disk.
-    pub async fn settle(&self) -> Result<(), Refusal> {
-        let settled = self.table.read_durable::<(), Box<dyn std::error::Error + Send + Sync>>(|_, _| ());
-        settled.await.map_err(Refusal::disk)
-    }
-
-    /// Compacts the journal whenever that is due, which also repairs it after a disk error.
-    pub async fn maintain(&self) {
-        while self.table.journal().compaction_due().await {
-            if let Err(reason) = self.table.compact().await {
-                tracing::debug!(%reason, "cannot compact the broker's catalog");
-            }
-        }
-    }
-
-    pub async fn close(&self) {
-        self.table.close("the broker").await;
-    }
+fn encode(changes: &[Change]) -> Vec<u8> {
+    // Serializing strings and JSON cannot fail.
+    serde_json::to_vec(changes).unwrap_or_default()
 }
