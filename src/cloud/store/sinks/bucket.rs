@@ -49,6 +49,8 @@ pub enum BucketError {
     Trust(#[from] TlsError),
     #[error("a request to {bucket} ({name}) failed: {reason}; nothing is lost, and it will be retried")]
     Request { bucket: String, name: String, reason: String },
+    #[error("{bucket} is full: {reason}; give it more space")]
+    Full { bucket: String, reason: String },
 }
 
 /// Background task that uploads the completed files of one sink.

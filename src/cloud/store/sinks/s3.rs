@@ -31,6 +31,10 @@ const ERROR_BODY_BYTES_MAX: u64 = 64 << 10;
 /// Maximum size of an object that is read, in bytes.
 const OBJECT_BYTES_MAX: u64 = 1 << 30;
 
+/// Limits of a listing. A page has up to 1,000 keys.
+const PAGES_MAX: usize = 20_000;
+const PAGE_BYTES_MAX: u64 = 16 << 20;
+
 /// All keys are relative to the prefix of the URL.
 pub struct S3Client {
     agent: Agent,
@@ -115,6 +119,61 @@ impl S3Client {
         self.check_found(key, self.agent.delete(url.as_str()).call()).map(drop)
     }
 
+    /// Returns the key and the size of each object whose key starts with `start`.
+    pub fn list(&self, start: &str) -> Result<Vec<(String, u64)>, BucketError> {
+        self.list_pages(start, None, "Contents", |object| {
+            let key = text_of(object, "Key")?.strip_prefix(&self.prefix)?.to_owned();
+            Some((key, text_of(object, "Size")?.parse().ok()?))
+        })
+    }
+
+    /// Returns the names of the folders at the top.
+    pub fn list_folders(&self) -> Result<Vec<String>, BucketError> {
+        self.list_pages("", Some("/"), "CommonPrefixes", |folder| {
+            Some(text_of(folder, "Prefix")?.strip_prefix(&self.prefix)?.trim_end_matches('/').to_owned())
+        })
+    }
+
+    /// Parses each element named `tag` of a listing (S3 API, ListObjectsV2). It never returns only a part.
+    fn list_pages<T>(
+        &self,
+        start: &str,
+        delimiter: Option<&str>,
+        tag: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Vec<T>, BucketError> {
+        let name = format!("{start}*");
+        let invalid = || self.error(&name, "the response is no complete list of S3");
+        let mut found = Vec::new();
+        let mut token: Option<String> = None;
+        for _ in 0..PAGES_MAX {
+            // A listing is a GET of the bucket itself. rusty-s3's own action would add an XML library.
+            let mut action = self.bucket.get_object(Some(&self.key), "");
+            action.query_mut().insert("list-type", "2");
+            action.query_mut().insert("prefix", format!("{}{start}", self.prefix));
+            if let Some(delimiter) = delimiter {
+                action.query_mut().insert("delimiter", delimiter);
+            }
+            if let Some(token) = token.take() {
+                action.query_mut().insert("continuation-token", token);
+            }
+            let answer = self.check(&name, self.agent.get(action.sign(SIGNATURE_VALIDITY).as_str()).call())?;
+            let page = answer.into_body().into_with_config().limit(PAGE_BYTES_MAX).read_to_string();
+            let page = page.map_err(|e| self.error(&name, e))?;
+            if !page.contains("</ListBucket") {
+                return Err(invalid());
+            }
+            for element in page.split(&format!("<{tag}>")).skip(1) {
+                found.push(parse(element).ok_or_else(invalid)?);
+            }
+            if text_of(&page, "IsTruncated").as_deref() != Some("true") {
+                return Ok(found);
+            }
+            token = Some(text_of(&page, "NextContinuationToken").ok_or_else(invalid)?);
+        }
+        Err(invalid())
+    }
+
     fn check_found(&self, key: &str, sent: Sent) -> Result<Option<Response<Body>>, BucketError> {
         let is_missing = sent.as_ref().is_ok_and(|answer| answer.status() == StatusCode::NOT_FOUND);
         (!is_missing).then(|| self.check(key, sent)).transpose()
@@ -127,7 +186,13 @@ impl S3Client {
         }
         let mut text = String::new();
         let _ = answer.body_mut().as_reader().take(ERROR_BODY_BYTES_MAX).read_to_string(&mut text);
-        Err(self.error(key, format!("{} ({})", parse_s3_error(&text), answer.status())))
+        let reason = format!("{} ({})", parse_s3_error(&text), answer.status());
+        // S3 itself has no quota. The codes of Ceph and MinIO end alike.
+        let is_over_quota = text_of(&text, "Code").is_some_and(|code| code.ends_with("QuotaExceeded"));
+        if is_over_quota || answer.status() == StatusCode::INSUFFICIENT_STORAGE {
+            return Err(BucketError::Full { bucket: self.url.clone(), reason });
+        }
+        Err(self.error(key, reason))
     }
 
     fn error(&self, key: &str, reason: impl ToString) -> BucketError {
@@ -139,9 +204,16 @@ type Sent = Result<Response<Body>, ureq::Error>;
 
 /// Extracts the code and the message from an S3 XML error response.
 fn parse_s3_error(text: &str) -> String {
-    let of = |tag: &str| Some(text.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0.to_owned());
-    let parts: Vec<String> = [of("Code"), of("Message")].into_iter().flatten().collect();
+    let parts: Vec<String> = [text_of(text, "Code"), text_of(text, "Message")].into_iter().flatten().collect();
     if parts.is_empty() { "request rejected".to_owned() } else { parts.join(": ") }
+}
+
+/// Returns the text of the first element named `tag`.
+fn text_of(xml: &str, tag: &str) -> Option<String> {
+    const ENTITIES: [(&str, &str); 7] =
+        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&#34;", "\""), ("&apos;", "'"), ("&#39;", "'"), ("&amp;", "&")];
+    let escaped = xml.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0;
+    Some(ENTITIES.iter().fold(escaped.to_owned(), |text, (entity, character)| text.replace(entity, character)))
 }
 
 fn load_credentials(config: &FilesSink) -> Result<Credentials, BucketError> {

@@ -1,0 +1,192 @@
+//! The directory or bucket that holds the repositories. Keys are paths within it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, fs, io};
+
+use parking_lot::Mutex;
+
+use super::password::number_of;
+use super::{Password, Repository, RepositoryError, Result};
+use tidegate_cloud_config::Backup;
+use tidegate_common::sys::files;
+use tidegate_store::sinks::bucket::BucketError;
+use tidegate_store::sinks::s3::S3Client;
+use tidegate_store::stored::FileError;
+
+/// The file that only a backup in Tidegate's former format has.
+const OLD_FORMAT_FILE: &str = "latest";
+
+const OBJECT_BYTES_MAX: u64 = 1 << 30;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Place(Medium);
+
+#[derive(Clone)]
+enum Medium {
+    Dir(PathBuf),
+    Bucket(Arc<Bucket>),
+}
+
+struct Bucket {
+    url: String,
+    config: Backup,
+    client: Mutex<Arc<S3Client>>,
+}
+
+impl Place {
+    /// Reads a bucket's credentials. It creates no directory, because a missing one is a disk that is not mounted.
+    pub fn open(config: &Backup) -> Result<Self> {
+        if let Some(url) = &config.bucket {
+            let client = Mutex::new(Arc::new(S3Client::new(url, &config.bucket_access())?));
+            return Ok(Self(Medium::Bucket(Arc::new(Bucket { url: url.clone(), config: config.clone(), client }))));
+        }
+        let dir = config.dir.clone().unwrap_or_default();
+        fs::read_dir(&dir).map_err(FileError::at(&dir))?;
+        Ok(Self(Medium::Dir(dir)))
+    }
+
+    /// Returns the names of the repositories, with the highest number last.
+    pub fn repositories(&self) -> Result<Vec<String>> {
+        let mut names = match &self.0 {
+            Medium::Dir(dir) => list_folders(dir).map_err(FileError::at(dir))?,
+            Medium::Bucket(bucket) => bucket.request(S3Client::list_folders)?,
+        };
+        names.retain(|name| number_of(name).is_some());
+        names.sort_by_cached_key(|name| (number_of(name), name.clone()));
+        Ok(names)
+    }
+
+    pub fn has_old_format(&self) -> Result<bool> {
+        self.has(OLD_FORMAT_FILE)
+    }
+
+    /// Returns the password of a new repository that follows all those that `passphrase` opens, whatever the clock says.
+    pub fn next_password(&self, passphrase: &str, now_ms: i64) -> Result<Password> {
+        let seconds = u64::try_from(now_ms / 1000).unwrap_or_default();
+        for name in self.repositories()?.iter().rev() {
+            let password = Password::derive(passphrase, name);
+            match Repository::open_read_only(self, name, &password) {
+                Ok(_) => return Ok(Password::generate(passphrase, seconds.max(password.number().saturating_add(1)))),
+                Err(error @ (RepositoryError::File(_) | RepositoryError::Bucket(_))) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(Password::generate(passphrase, seconds))
+    }
+
+    /// Returns the key and the size of each file below `folder`.
+    pub(super) fn list(&self, folder: &str) -> Result<Vec<(String, u64)>> {
+        match &self.0 {
+            Medium::Dir(dir) => Ok(list_files(dir, folder).map_err(FileError::at(&dir.join(folder)))?),
+            Medium::Bucket(bucket) => bucket.request(|client| client.list(&format!("{folder}/"))),
+        }
+    }
+
+    pub(super) fn has(&self, key: &str) -> Result<bool> {
+        match &self.0 {
+            Medium::Dir(dir) => Ok(dir.join(key).try_exists().map_err(FileError::at(&dir.join(key)))?),
+            Medium::Bucket(bucket) => bucket.request(|client| client.exists(key)),
+        }
+    }
+
+    /// Returns `None` for a missing file. A file with an unreadable sector reads as empty, and so fails its checksum.
+    pub(super) fn read(&self, key: &str) -> Result<Option<Vec<u8>>> {
+        match &self.0 {
+            Medium::Dir(dir) => match files::read_regular(&dir.join(key), OBJECT_BYTES_MAX) {
+                Err(error) if files::is_missing(&error) => Ok(None),
+                Err(error) if files::is_bad_sector(&error) => Ok(Some(Vec::new())),
+                read => Ok(Some(read.map_err(FileError::at(&dir.join(key)))?)),
+            },
+            Medium::Bucket(bucket) => bucket.request(|client| client.get(key)),
+        }
+    }
+
+    /// Returns once the file is durable.
+    pub(super) fn write(&self, key: &str, bytes: &[u8]) -> Result<()> {
+        match &self.0 {
+            Medium::Dir(dir) => Ok(write_file(dir, &dir.join(key), bytes).map_err(FileError::at(dir))?),
+            Medium::Bucket(bucket) => bucket.request(|client| client.put_bytes(key, bytes)),
+        }
+    }
+
+    /// Returns once the deletion is durable, so that a snapshot cannot come back without its data.
+    pub(super) fn delete(&self, key: &str) -> Result<()> {
+        match &self.0 {
+            Medium::Dir(dir) => Ok(delete_file(&dir.join(key)).map_err(FileError::at(&dir.join(key)))?),
+            Medium::Bucket(bucket) => bucket.request(|client| client.delete(key)),
+        }
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Medium::Dir(dir) => write!(f, "{}", dir.display()),
+            Medium::Bucket(bucket) => f.write_str(&bucket.url),
+        }
+    }
+}
+
+impl Bucket {
+    /// Tries once more with a new client, because the server may have closed the connection or got new credentials.
+    fn request<T>(&self, send: impl Fn(&S3Client) -> Result<T, BucketError>) -> Result<T> {
+        let client = self.client.lock().clone();
+        if let Ok(answer) = send(&client) {
+            return Ok(answer);
+        }
+        let client = Arc::new(S3Client::new(&self.url, &self.config.bucket_access())?);
+        *self.client.lock() = client.clone();
+        Ok(send(&client)?)
+    }
+}
+
+fn list_folders(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.path().is_dir() {
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    Ok(names)
+}
+
+fn list_files(dir: &Path, folder: &str) -> io::Result<Vec<(String, u64)>> {
+    let mut found = Vec::new();
+    let entries = match fs::read_dir(dir.join(folder)) {
+        Err(error) if files::is_missing(&error) => return Ok(found),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let key = format!("{folder}/{}", entry.file_name().display());
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => found.extend(list_files(dir, &key)?),
+            Ok(metadata) => found.push((key, metadata.len())),
+            Err(error) if files::is_missing(&error) => {}
+            Err(error) if files::is_bad_sector(&error) => found.push((key, 0)),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
+}
+
+fn write_file(place: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    // The place itself is never created.
+    fs::metadata(place)?;
+    files::create_dir_durable(path.parent().unwrap_or(place))?;
+    files::replace(path, bytes).inspect_err(|_| {
+        // The part that was written would keep a full disk full.
+        let _ = fs::remove_file(files::staged(path));
+    })
+}
+
+fn delete_file(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Ok(()) => path.parent().map_or(Ok(()), files::sync_dir),
+        Err(error) if files::is_missing(&error) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
