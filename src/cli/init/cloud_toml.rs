@@ -2,6 +2,7 @@
 
 use super::staging::Place;
 use super::{BUNDLE_FILE, InitArgs, OPERATORS_FILE, SERVICE_DIR};
+use tidegate_backup::repository::PASSWORD_FILE;
 use tidegate_cloud_config::Pulsar;
 use tidegate_config::CONFIG_DIR;
 
@@ -28,7 +29,7 @@ pub fn is_example(text: &str) -> bool {
 }
 
 /// Returns the text of `cloud.toml`. `clusters` has a section for each cluster, and none for the embedded broker.
-pub fn text(args: &InitArgs, place: &Place, clusters: &[Pulsar], backup_key: &str) -> String {
+pub fn text(args: &InitArgs, place: &Place, clusters: &[Pulsar]) -> String {
     let data = if place.is_installed() { INSTALLED_DATA_DIR.to_owned() } else { format!("{CONFIG_DIR}/data") };
     let certificate = certificate_keys();
     let broker = match clusters.first() {
@@ -52,7 +53,7 @@ pub fn text(args: &InitArgs, place: &Place, clusters: &[Pulsar], backup_key: &st
          [tls]\n{certificate}\n\
          [[lane]]\nname = \"telemetry\"\n\n\
          [[sink]]\nkind = \"files\"\n\n\
-         [backup]\n#dir = \"/mnt/backup/tidegate\"\npublic_key = \"{backup_key}\"\n\n\
+         [backup]\n#dir = \"/mnt/backup/tidegate\"\npassword_file = \"{CONFIG_DIR}/{PASSWORD_FILE}\"\n\n\
          [control]\noperators_file = \"{CONFIG_DIR}/{OPERATORS_FILE}\"\n{controller}\n\
          [join]\nbundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\n{secret}{issuer}required = true\n",
         tenant = quoted(&args.tenant),

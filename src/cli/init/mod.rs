@@ -32,7 +32,7 @@ use crate::shared::passphrase::Passphrase;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS};
 use crate::shared::terminal::print;
-use tidegate_backup::keys::PrivateKey;
+use tidegate_backup::repository::{PASSWORD_FILE, Password};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -208,8 +208,9 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
         root: create_encrypted_key(&offline.join(ROOT_KEYS[0]), &passphrase)?,
         spare_root: SecretKey::from_pem(spare_root_key.as_bytes()).map_err(CliError::internal)?,
     };
-    let backup_key = PrivateKey::of_passphrase(passphrase.reveal()).public_key();
-    let config = create_config(dir, &cloud_toml::text(args, place, &clusters, &backup_key))?;
+    let password = Password::generate(passphrase.reveal(), u64::try_from(now.unix_ms() / 1000).unwrap_or_default());
+    password.save(&dir.join(PASSWORD_FILE)).map_err(CliError::failed)?;
+    let config = create_config(dir, &cloud_toml::text(args, place, &clusters))?;
     let bundle = create_bundle(args, &config, keys)?;
     let login = create_administrator(dir, &bundle, args.api_port())?;
     if !args.pulsar.is_empty() {

@@ -37,7 +37,10 @@ pub enum Source {
     Bytes(Bytes),
     /// Content of exactly `bytes`, which is read to its end. It is not opened if the parent has the file whole, with
     /// the same size and a known, equal time.
-    Reader { bytes: u64, open: Opener },
+    Reader {
+        bytes: u64,
+        open: Opener,
+    },
     /// The parent's copy, with its mode and time.
     Parent,
 }

@@ -210,8 +210,15 @@ fn parse_s3_error(text: &str) -> String {
 
 /// Returns the text of the first element named `tag`.
 fn text_of(xml: &str, tag: &str) -> Option<String> {
-    const ENTITIES: [(&str, &str); 7] =
-        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&#34;", "\""), ("&apos;", "'"), ("&#39;", "'"), ("&amp;", "&")];
+    const ENTITIES: [(&str, &str); 7] = [
+        ("&lt;", "<"),
+        ("&gt;", ">"),
+        ("&quot;", "\""),
+        ("&#34;", "\""),
+        ("&apos;", "'"),
+        ("&#39;", "'"),
+        ("&amp;", "&"),
+    ];
     let escaped = xml.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0;
     Some(ENTITIES.iter().fold(escaped.to_owned(), |text, (entity, character)| text.replace(entity, character)))
 }
