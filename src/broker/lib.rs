@@ -60,6 +60,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
+use topic::healing;
 
 /// Time limit at shutdown for closing the connections, and again for finishing the disk work.
 const STOP_MAX: Duration = Duration::from_secs(5);
@@ -141,8 +142,8 @@ impl BrokerFiles {
                 result = Err(io::Error::other(refusal.message));
                 continue;
             }
-            for ledger in topic.ledgers(|_| true) {
-                match topic.check_segment(ledger) {
+            for ledger in healing::ledgers(&topic, |_| true) {
+                match healing::check_segment(&topic, ledger) {
                     Ok(bytes) if pace(bytes) => {}
                     Ok(_) => return result,
                     Err(error) => result = Err(error),

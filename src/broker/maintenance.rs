@@ -8,7 +8,7 @@ use crate::broker::Broker;
 use crate::catalog::Kind;
 use crate::log::Segment;
 use crate::store::lock;
-use crate::topic::Trim;
+use crate::topic::{Trim, healing};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
@@ -36,10 +36,10 @@ async fn check_suspects(broker: Arc<Broker>) {
     loop {
         tokio::time::sleep(HEALING_EVERY).await;
         for topic in broker.topics("") {
-            for ledger in topic.ledgers(Segment::is_suspect) {
+            for ledger in healing::ledgers(&topic, Segment::is_suspect) {
                 let topic = topic.clone();
                 if topic.load().await.is_ok()
-                    && let Err(error) = broker.store.readers.run(move || topic.check_segment(ledger)).await
+                    && let Err(error) = broker.store.readers.run(move || healing::check_segment(&topic, ledger)).await
                 {
                     broker.store.disk_error("read", &error);
                 }

@@ -2,7 +2,7 @@
 
 mod consume;
 mod grouping;
-mod healing;
+pub mod healing;
 mod publish;
 mod retention;
 
@@ -183,7 +183,7 @@ impl Topic {
             if state.log.end > end {
                 match state.log.segments.last() {
                     Some(newest) => newest.set_suspect(true),
-                    None => self.report_loss(self.name.to_string().as_ref(), state.log.end),
+                    None => healing::report_loss(self, self.name.to_string().as_ref(), state.log.end),
                 }
             }
             state.dedup = dedup;

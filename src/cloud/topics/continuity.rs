@@ -103,6 +103,12 @@ fn time(unix_ms: u64) -> Timestamp {
 mod tests {
     use super::*;
     use crate::EntryId;
+    use tidegate_common::formats::Sample;
+
+    #[test]
+    fn property_matches_its_sample() {
+        Sample::named("records-before.txt").check_bytes(format!("{RECORDS_BEFORE}\n"));
+    }
 
     #[test]
     fn hole_is_found_once_and_other_writers_cause_none() {

@@ -15,7 +15,7 @@ use super::replica::{Replica, SharedState};
 use super::revocations::RevocationsFile;
 use crate::state::ControlState;
 use crate::state::membership::record::{Change, Generation, Record, RecordError};
-use crate::state::membership::{Members, Refused};
+use crate::state::membership::{Members, Refused, revocation_by};
 use crate::state::rollout::{BATCH_MAX, GatewayName};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_pulsar::names;
@@ -221,7 +221,7 @@ impl KeysTopic {
         let bytes = entry.payload.as_deref().unwrap_or_default();
         match Record::decode(bytes) {
             Ok(record) => {
-                let revocation = shared.state.members.revocation_by(&record, bytes);
+                let revocation = revocation_by(&shared.state.members, &record, bytes);
                 let applied = self.apply_record(&mut shared.state, record);
                 if let (Ok(()), Some(revocation), Some(file)) = (&applied, revocation, &self.revocations) {
                     shared.appended_revocations.insert(revocation.record);

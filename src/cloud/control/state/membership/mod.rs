@@ -50,6 +50,7 @@ use tidegate_topics::Cut;
 
 pub use check::Refused;
 pub use gateway::{Claim, Gateway, Machine, Registration, Standing, Token, TokenState};
+pub use revocations::revocation_by;
 
 /// Maximum number of IDs, including removed ones. Each takes less than 1 KB of memory.
 pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
@@ -137,7 +138,7 @@ impl Members {
                 gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
             }
             Change::Excluded(exclusion) => self.exclude(*exclusion, by, at_ms),
-            Change::RevokedAgain(revocation) => self.revoke_again(*revocation),
+            Change::RevokedAgain(revocation) => revocations::revoke_again(self, *revocation),
             Change::CleanedUp(cleanup) => {
                 self.cleanups.remove(&cleanup);
             }

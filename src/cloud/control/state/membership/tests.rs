@@ -493,7 +493,7 @@ fn lost_revocation_ends_its_key_and_spares_a_successor() {
     };
     let exclusion = Exclusion { gateway: PRESS.into(), kind: ExclusionKind::Revoke, cut: Cut::default() };
     let lost = Record::new(25, "anna", Change::Excluded(Box::new(exclusion)));
-    let revocation = joined_with(1).0.members.revocation_by(&lost, &lost.encode()).unwrap();
+    let revocation = revocation_by(&joined_with(1).0.members, &lost, &lost.encode()).unwrap();
     for (mut log, standing) in
         [(joined_with(1), Standing::Revoked), (Log::new(), Standing::Revoked), (joined_with(2), Standing::Joined)]
     {
