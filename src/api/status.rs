@@ -44,8 +44,14 @@ pub struct BackupStatus {
     pub place: String,
     /// The backup has everything from before this time, in Unix milliseconds. Null until this process has seen that.
     pub complete_ms: Option<i64>,
+    /// The same for the fleet's state alone, which is copied more often than the events.
+    pub state_ms: Option<i64>,
     /// Why the last attempt failed, and the remedy.
     pub problem: Option<String>,
+    /// The name of the repository that this server writes. Null until it has been opened.
+    pub repository: Option<String>,
+    /// The names of the other repositories in that place, such as the one from before a restore.
+    pub other_repositories: Vec<String>,
 }
 
 /// Status of a lane in one sink, as returned by the API.

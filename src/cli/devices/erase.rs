@@ -228,7 +228,7 @@ fn describe_result(id: &str, progress: &[ErasureProgress], is_in_history: bool) 
 /// Returns whether the backup has the order, without which a restore brings the data back.
 fn progress_of_backup(cloud: &CloudClient, erasure: &Erasure) -> Option<ErasureProgress> {
     let (is_done, problem) = match cloud.get::<Status>("/v1/status") {
-        Ok(Status { backup, .. }) => backup.map(|backup| (backup.complete_ms > Some(erasure.at_ms), backup.problem))?,
+        Ok(Status { backup, .. }) => backup.map(|backup| (backup.state_ms > Some(erasure.at_ms), backup.problem))?,
         Err(error) => (false, Some(error.to_string())),
     };
     Some(ErasureProgress { place: "the order in the backup".to_owned(), is_done, events: 0, problem })

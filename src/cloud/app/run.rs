@@ -177,6 +177,7 @@ pub fn start(
     let clusters = ClusterMonitor::start(tasks, config, &control, &monitors, &clock)?;
     let conditions = Conditions::new(config, control.clone(), monitors.clone(), backup.clone(), clusters.clone());
     let monitoring = Monitoring::start(tasks, config, &control, &monitors, conditions, &clock);
+    backup.set_history(monitoring.history_source());
     let sinks = SinkStarter {
         tasks,
         config,

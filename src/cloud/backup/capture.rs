@@ -1,95 +1,170 @@
-//! Finds the files of each section of a backup, in a state in which they fit together. Every function blocks.
+//! Adds the configuration and the small state files to a snapshot. Every function blocks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::snapshot::FileVersion;
-use tidegate_common::sys::files;
-use tidegate_config::CONFIG_DIR;
-use tidegate_store::sinks::state;
-use tidegate_store::stored::{FileError, StoredFile, listing};
-
-/// The name of the configuration file in a backup.
-pub const CONFIG_FILE: &str = "cloud.toml";
+use super::draft::{DATA_MODE, Draft};
+use super::snapshot::{CONFIG, CONFIG_FILE, DATA, HISTORY};
+use tidegate_api::damage;
+use tidegate_cloud_config::CloudConfig;
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
+use tidegate_common::sys::{files, quarantine, retention_clock};
+use tidegate_config::{CONFIG_DIR, joined};
+use tidegate_store::stored::{FileError, listing};
 
 /// Files beside `cloud.toml` that no key names. The installed service cannot read the second.
 const UNNAMED_FILES: [&str; 2] = ["cloud.env", "admin.token"];
 
+/// A standalone has its gateway's configuration and its signing keys beside `cloud.toml`.
+const EDGE_FILE: &str = "edge.toml";
+const OFFLINE_DIR: &str = "offline-keys";
+
 /// A larger file that `cloud.toml` names is left out.
 const CONFIG_BYTES_MAX: u64 = 16 << 20;
 
-const EVENTS_MODE: u32 = 0o640;
+/// The kinds of state files that `cloud.data_dir` has as `KIND-TENANT`.
+const KINDS_OF_TENANT: [&str; 3] = ["erasures", "operators", "revocations"];
 
-pub struct CapturedFile {
-    /// The path within the section's directory.
-    pub name: String,
-    pub path: PathBuf,
-    pub version: FileVersion,
-    /// The content of a file that may change. Any other file can only vanish.
-    pub content: Option<Vec<u8>>,
+/// The configuration as this process has loaded it. The file may since have got a typo, which would block a restore.
+pub struct RunningConfig {
+    file: PathBuf,
+    text: String,
+    /// The text of [`EDGE_FILE`], in a standalone.
+    edge_text: Option<String>,
+    /// The files that the texts name, and that this process has seen.
+    named: BTreeSet<PathBuf>,
+    password_file: Option<PathBuf>,
 }
 
-pub struct CapturedConfig {
-    pub files: Vec<CapturedFile>,
-    pub left_out: Vec<String>,
-}
-
-/// Returns `cloud.toml`, the files below its directory that it names, and the others in their subdirectories. Those
-/// are the keys of the CA, for example.
-pub fn config(file: &Path) -> Result<CapturedConfig, FileError> {
-    let file = std::path::absolute(file).map_err(FileError::at(file))?;
-    let dir = file.parent().unwrap_or(Path::new("/"));
-    let main = read(CONFIG_FILE, &file, u64::MAX)?;
-    let text = String::from_utf8_lossy(main.content.as_deref().unwrap_or_default());
-    let table: toml::Table = text.parse().map_err(std::io::Error::other).map_err(FileError::at(&file))?;
-    let mut named = BTreeSet::new();
-    collect_files(&table.into(), dir, &mut named);
-
-    let mut others = BTreeSet::from(UNNAMED_FILES.map(|name| dir.join(name)));
-    let subdirs: BTreeSet<&Path> = named.iter().filter_map(|path| path.parent()).collect();
-    for subdir in subdirs.into_iter().filter(|subdir| *subdir != dir && subdir.starts_with(dir)) {
-        others.extend(listing::names(subdir).unwrap_or_default().into_iter().map(|name| subdir.join(name)));
+impl RunningConfig {
+    /// Returns `None` for a configuration without a file.
+    pub fn of(config: &CloudConfig) -> Option<Self> {
+        let file = std::path::absolute(config.file.as_ref()?).ok()?;
+        let text = config.text.as_ref()?.reveal().to_owned();
+        let edge_text = files::read_text_prefix(&file.with_file_name(EDGE_FILE), CONFIG_BYTES_MAX).ok();
+        let edge_text = edge_text.filter(|text| is_of_standalone(text));
+        let password_file = config.backup.password_file.as_ref().and_then(|file| std::path::absolute(file).ok());
+        Some(Self { file, text, edge_text, named: BTreeSet::new(), password_file })
     }
-    let mut captured = CapturedConfig { files: vec![main], left_out: Vec::new() };
-    for path in named.union(&others) {
-        let is_small = fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() <= CONFIG_BYTES_MAX);
-        let name = path.strip_prefix(dir).ok().and_then(Path::to_str).filter(|name| is_small && !name.contains(".."));
-        match name.map(|name| read(name, path, u64::MAX)) {
-            Some(Ok(file)) => captured.files.push(file),
-            Some(Err(error)) if error.source.kind() != std::io::ErrorKind::PermissionDenied => return Err(error),
-            _ if named.contains(path) => captured.left_out.push(path.display().to_string()),
+
+    pub fn add_to(&mut self, draft: &mut Draft<'_>) -> Result<(), FileError> {
+        let dir = self.file.parent().unwrap_or(Path::new("/"));
+        let mode = fs::metadata(&self.file).map_or(DATA_MODE, |file| file.mode() & 0o777);
+        draft.add_small(&format!("{CONFIG}/{CONFIG_FILE}"), mode, self.text.clone().into_bytes());
+        self.named.extend(named_files(dir, &self.text));
+        let mut paths = config_paths(&self.file, &self.text);
+        if let Some(text) = &self.edge_text {
+            draft.add_small(&format!("{CONFIG}/{EDGE_FILE}"), mode, text.clone().into_bytes());
+            self.named.extend(named_files(dir, text));
+            paths.extend(files_in(&dir.join(OFFLINE_DIR)));
+            for name in joined::FILES {
+                add_state_file(draft, CONFIG, dir, name, "membership")?;
+            }
+        }
+        for copy in draft.parent.files_with_prefix(&format!("{CONFIG}/")) {
+            if damage::is_damaged(dir.join(&copy.path[CONFIG.len() + 1..])) {
+                draft.keep_stale(&copy.path);
+            }
+        }
+        for file in paths.union(&self.named) {
+            if Some(file) != self.password_file.as_ref() && !damage::is_damaged(file) {
+                self.add_file(draft, dir, file)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_file(&self, draft: &mut Draft<'_>, dir: &Path, file: &Path) -> Result<(), FileError> {
+        let is_named = self.named.contains(file);
+        let is_unfit = fs::metadata(file).is_ok_and(|found| !found.is_file() || found.len() > CONFIG_BYTES_MAX);
+        let name = file.strip_prefix(dir).ok().and_then(Path::to_str).filter(|name| !is_unfit && !name.contains(".."));
+        let path = format!("{CONFIG}/{}", name.unwrap_or_default());
+        match name.map(|_| read(file)) {
+            Some(Ok((mode, content))) => draft.add_small(&path, mode, content),
+            Some(Err(error)) if files::is_missing(&error) && !is_named => {}
+            Some(Err(error)) if is_lost(&error) => draft.keep_stale(&path),
+            Some(Err(error)) if error.kind() != io::ErrorKind::PermissionDenied => {
+                return Err(FileError::at(file)(error));
+            }
+            _ if is_named => draft.description.left_out.push(file.display().to_string()),
             _ => {}
         }
+        Ok(())
     }
-    Ok(captured)
 }
 
-/// Returns the files in `dir` whose names start with one of `prefixes`.
-pub fn small_files(dir: &Path, prefixes: &[&str]) -> Result<Vec<CapturedFile>, FileError> {
-    let mut names = listing::names(dir)?;
-    names.retain(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)) && !name.ends_with(".new"));
-    names.iter().map(|name| read(name, &dir.join(name), u64::MAX)).collect()
+/// Returns the files that the configuration `text` of `file` names, and the others in their subdirectories. Those are
+/// the keys of the CA, for example.
+pub fn config_paths(file: &Path, text: &str) -> BTreeSet<PathBuf> {
+    let dir = file.parent().unwrap_or(Path::new("/"));
+    let named = named_files(dir, text);
+    let mut paths = BTreeSet::from(UNNAMED_FILES.map(|name| dir.join(name)));
+    let subdirs: BTreeSet<&Path> = named.iter().filter_map(|path| path.parent()).collect();
+    for subdir in subdirs.into_iter().filter(|subdir| *subdir != dir && subdir.starts_with(dir)) {
+        paths.extend(files_in(subdir));
+    }
+    paths.extend(named);
+    paths
 }
 
-/// Returns the files of a lane, or `None` if it has no state yet. They have at least the events that the state counts.
-pub fn lane(dir: &Path) -> Result<Option<Vec<CapturedFile>>, FileError> {
-    let Some(saved) = read_if_exists(state::FILE, dir, u64::MAX)? else { return Ok(None) };
-    let header = state::peek(saved.content.as_deref().unwrap_or_default()).unwrap_or_default();
-    let mut captured = vec![saved];
-    if let Some(log) = &header.log {
-        captured.push(read(&log.name, &dir.join(&log.name), log.length)?);
+/// Adds the state files of `cloud.data_dir`, and those of the directory of history.
+pub fn add_state_files(draft: &mut Draft<'_>, config: &CloudConfig) -> Result<(), FileError> {
+    let data_dir = &config.cloud.data_dir;
+    for kind in KINDS_OF_TENANT {
+        add_state_file(draft, DATA, data_dir, &format!("{kind}-{}", config.pulsar.tenant), kind)?;
     }
-    captured.extend(read_if_exists(state::BASE_FILE, dir, u64::MAX)?);
-    // A log that is closed meanwhile is in one of the two listings, and conversion moves events only to the second.
-    if let Some(log) = listing::open_log(dir, &header) {
-        captured.extend(read_if_exists(&relative_name(&log), dir, log.bytes)?);
+    add_state_file(draft, DATA, data_dir, retention_clock::FILE, retention_clock::FILE)?;
+    if let Some(dir) = config.history_dir() {
+        add_state_file(draft, HISTORY, &dir, "alerts.json", "alerts")?;
+        add_state_file(draft, HISTORY, &dir, retention_clock::FILE, retention_clock::FILE)?;
     }
-    captured.extend(listing::closed_logs(dir)?.iter().map(of_events));
-    captured.extend(listing::all_parquet_files(dir)?.iter().map(of_events));
-    Ok(Some(captured))
+    Ok(())
+}
+
+/// Returns whether a read has failed because the file is missing, or lies on a bad sector.
+pub fn is_lost(error: &io::Error) -> bool {
+    files::is_missing(error) || files::is_bad_sector(error)
+}
+
+fn add_state_file(
+    draft: &mut Draft<'_>,
+    folder: &str,
+    dir: &Path,
+    name: &str,
+    kind: &'static str,
+) -> Result<(), FileError> {
+    let path = format!("{folder}/{name}");
+    let file = dir.join(name);
+    // The checksum is verified before the version, which only the file's owner knows.
+    let is_intact = |content: &[u8]| StateFormat::new(kind, 0, 0).decode(content) != Err(FormatError::Damaged);
+    match read(&file) {
+        Ok((mode, content)) if is_intact(&content) && !damage::is_damaged(&file) => {
+            draft.add_small(&path, mode, content);
+        }
+        Err(error) if files::is_missing(&error) => draft.keep(&path),
+        Err(error) if !is_lost(&error) => return Err(FileError::at(&file)(error)),
+        _ => draft.keep_stale(&path),
+    }
+    Ok(())
+}
+
+fn is_of_standalone(edge_text: &str) -> bool {
+    let keys: toml::Table = edge_text.parse().unwrap_or_default();
+    keys.get("gateway").and_then(|gateway| gateway.get("data_dir")?.as_str()) == Some(CONFIG_DIR)
+}
+
+fn files_in(dir: &Path) -> Vec<PathBuf> {
+    let paths = listing::names(dir).unwrap_or_default().into_iter().map(|name| dir.join(name));
+    paths.filter(|path| !quarantine::is_quarantined(path)).collect()
+}
+
+fn named_files(dir: &Path, text: &str) -> BTreeSet<PathBuf> {
+    let mut named = BTreeSet::new();
+    collect_files(&text.parse::<toml::Table>().unwrap_or_default().into(), dir, &mut named);
+    named
 }
 
 /// Adds the existing files that any string in `value` names by an absolute path.
@@ -108,29 +183,10 @@ fn collect_files(value: &toml::Value, dir: &Path, found: &mut BTreeSet<PathBuf>)
     }
 }
 
-fn relative_name(file: &StoredFile) -> String {
-    let path = file.path();
-    path.strip_prefix(&file.dir).unwrap_or(&path).display().to_string()
-}
-
-fn of_events(file: &StoredFile) -> CapturedFile {
-    let version = FileVersion { bytes: file.bytes, mode: EVENTS_MODE, modified_ms: Some(file.written_ms), hash: None };
-    CapturedFile { name: relative_name(file), path: file.path(), version, content: None }
-}
-
-fn read_if_exists(name: &str, dir: &Path, bytes_max: u64) -> Result<Option<CapturedFile>, FileError> {
-    match read(name, &dir.join(name), bytes_max) {
-        Err(error) if files::is_missing(&error.source) => Ok(None),
-        file => file.map(Some),
-    }
-}
-
-fn read(name: &str, path: &Path, bytes_max: u64) -> Result<CapturedFile, FileError> {
-    let file = File::open(path).map_err(FileError::at(path))?;
-    let mode = file.metadata().map_err(FileError::at(path))?.mode() & 0o777;
+/// Returns the permission bits and the content of a file.
+fn read(path: &Path) -> io::Result<(u32, Vec<u8>)> {
+    let mut file = File::open(path)?;
     let mut content = Vec::new();
-    file.take(bytes_max).read_to_end(&mut content).map_err(FileError::at(path))?;
-    let hash = Some(blake3::hash(&content).to_string());
-    let version = FileVersion { bytes: content.len() as u64, mode, modified_ms: None, hash };
-    Ok(CapturedFile { name: name.to_owned(), path: path.to_owned(), version, content: Some(content) })
+    file.read_to_end(&mut content)?;
+    Ok((file.metadata()?.mode() & 0o777, content))
 }

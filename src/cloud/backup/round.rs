@@ -1,282 +1,211 @@
 //! Brings the backup up to date. Every method blocks.
+//!
+//! Every round looks at the state. Events are read when `backup.interval` has passed, or when the state has changed.
+//! So the alerts of a snapshot are never ahead of its events.
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
 
-use super::capture::{self, CapturedFile};
-use super::keys::PublicKey;
-use super::pieces::PieceWriter;
-use super::snapshot::{self, Content, FileCopy, Files, Snapshot, number_of};
-use super::store::Store;
-use super::{BackupError, topics};
+use super::capture::{self, RunningConfig};
+use super::draft::{Draft, Parent};
+use super::history_copy::{self, HistoryCopier};
+use super::repository::{Repository, RepositoryError};
+use super::snapshot::{self, Description};
+use super::writer::Writer;
+use super::{BackupError, lane_copy, topic_copy};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::state_file::StateFormat;
-use tidegate_common::sys::{random, retention_clock};
-use tidegate_store::stored::{FileError, listing};
+use tidegate_common::sys::duration::signed_millis;
+use tidegate_common::sys::retention_clock;
 
-const STATE_FILE: &str = "backup";
-const STATE_FORMAT: StateFormat = StateFormat::new("backup", 1, 1 << 30);
-pub const SNAPSHOT_FORMAT: StateFormat = StateFormat::new("backup-snapshot", 1, 1 << 30);
+/// Bytes of events, and of history, after which a round takes no more, so that the fleet's changes never wait for long.
+/// It is a multiple of the repository's chunk size.
+pub const ROUND_BYTES: u64 = 32 << 20;
 
-/// Time after which a round copies no further file of events, so that the fleet's changes never wait for long.
-const FILES_TIME_MAX: Duration = Duration::from_secs(20);
+/// Longest pause between two rounds.
+const PAUSE_MAX: Duration = Duration::from_secs(20);
 
-/// Maximum number of objects that one round deletes.
-const DELETIONS_MAX: usize = 200;
+/// An unchanged server writes a small snapshot this often. A reader could otherwise not tell it from a stopped one.
+const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Number of objects for which one round checks that they still exist.
-const CHECKS_MAX: usize = 20;
-
+/// The result of a round. In each case, the backup has the fleet's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Progress {
     Complete,
-    /// Files of events are left for the next round.
+    /// The events are not due yet.
+    StateOnly,
+    /// A lane must recover first, or history must open.
+    Waiting,
+    /// More is left to copy, so the next round starts at once.
     Behind,
-}
-
-/// The server's own record of its backup.
-#[derive(Serialize, Deserialize)]
-pub struct BackupState {
-    place: String,
-    /// The part of the objects' names that tells this server from a restored one.
-    writer: String,
-    snapshot: Snapshot,
-    /// The snapshot before it, which `latest` still names if the round was interrupted.
-    previous: Option<String>,
 }
 
 pub struct Rounds {
     config: CloudConfig,
+    running_config: Option<RunningConfig>,
     clock: Clock,
     runtime: Handle,
-    stopping: CancellationToken,
-    state: Option<BackupState>,
-    /// The last object that was checked, or empty.
-    checked: String,
-}
-
-/// The files of one round.
-struct FileRound<'r, 'w> {
-    before: &'r Content,
-    content: &'r mut Content,
-    writer: &'r mut PieceWriter<'w>,
-    deadline: Instant,
-    stopping: &'r CancellationToken,
-}
-
-impl BackupState {
-    /// Returns the state of a server that continues the backup in `place` after `snapshot`.
-    pub fn new(place: String, snapshot: Snapshot) -> Self {
-        Self { place, writer: random::hex16(), snapshot, previous: None }
-    }
-
-    pub fn save(&self, data_dir: &Path) -> Result<(), FileError> {
-        let path = data_dir.join(STATE_FILE);
-        STATE_FORMAT.write_private(&path, self).map_err(FileError::at(&path))
-    }
+    history: HistoryCopier,
+    writer: Option<Writer>,
+    /// `None` if it must be read again.
+    parent: Option<Parent>,
+    pub other_repositories: Vec<String>,
+    /// When the last round that read the events started. `None` if that round was not complete.
+    complete_at: Option<Instant>,
+    written_at: Option<Instant>,
+    repaired_at: Option<Instant>,
+    /// When the place became full, or last lost a snapshot for that reason.
+    full_at: Option<Instant>,
 }
 
 impl Rounds {
-    pub fn new(config: CloudConfig, clock: Clock, runtime: Handle, stopping: CancellationToken) -> Self {
-        Self { config, clock, runtime, stopping, state: None, checked: String::new() }
+    pub fn new(config: CloudConfig, clock: Clock, runtime: Handle, history: HistoryCopier) -> Self {
+        Self {
+            running_config: RunningConfig::of(&config),
+            config,
+            clock,
+            runtime,
+            history,
+            writer: None,
+            parent: None,
+            other_repositories: Vec::new(),
+            complete_at: None,
+            written_at: None,
+            repaired_at: None,
+            full_at: None,
+        }
     }
 
-    /// Writes nothing if nothing has changed.
+    pub fn pause(&self) -> Duration {
+        self.config.backup.interval.min(PAUSE_MAX)
+    }
+
+    pub fn repository(&self) -> Option<&Repository> {
+        self.writer.as_ref().map(|writer| &writer.repository)
+    }
+
+    /// Makes the next round read the repository and the events again.
+    pub fn invalidate(&mut self) {
+        self.parent = None;
+        self.complete_at = None;
+        self.repaired_at = None;
+    }
+
     pub fn run(&mut self) -> Result<Progress, BackupError> {
-        let store = Store::open(&self.config.backup)?;
-        // After an error, the next round continues from the file.
-        let known = self.state.take();
-        let mut state = known.unwrap_or_else(|| self.load_state(&store));
-        self.take_over(&store, &mut state)?;
-        let at_ms = self.clock.unix_ms();
-        let public_key = self.config.backup.public_key.clone().unwrap_or_default();
-        let key = PublicKey::parse(&public_key)?;
-        let mut writer = PieceWriter::new(&store, key, &state.writer, number_of(&state.snapshot.name));
-        let lost = self.find_lost(&store, &state.snapshot)?;
-        let mut before = Some(state.snapshot.content.clone())
-            .filter(|before| before.public_key == public_key)
-            .unwrap_or(Content { public_key, ..Content::default() });
-        before.forget(&lost);
-        let content = self.copy(&before, &mut writer)?;
-
-        if content != state.snapshot.content || !lost.is_empty() {
-            let next = state.snapshot.successor(writer.next_name(), at_ms, content, &writer.written);
-            // Compressing into memory cannot fail.
-            writer.write(&zstd::bulk::compress(&SNAPSHOT_FORMAT.encode_json(&next), 0).unwrap_or_default())?;
-            state.previous = Some(std::mem::replace(&mut state.snapshot, next).name).filter(|name| !name.is_empty());
-            state.save(&self.config.cloud.data_dir)?;
-            store.set_latest(&state.snapshot.name)?;
-        }
-        delete_garbage(&store, &mut state.snapshot)?;
-        let is_complete = state.snapshot.content.unfinished.is_empty();
-        self.state = Some(state);
-        Ok(if is_complete { Progress::Complete } else { Progress::Behind })
-    }
-
-    /// Checks the next few objects, and returns those that are gone.
-    fn find_lost(&mut self, store: &Store, snapshot: &Snapshot) -> Result<BTreeSet<String>, BackupError> {
-        let names = snapshot.content.objects().chain([&snapshot.name]);
-        let unchecked: BTreeSet<&String> = names.filter(|name| **name > self.checked).collect();
-        let mut lost = BTreeSet::new();
-        for name in unchecked.iter().take(CHECKS_MAX) {
-            if !store.has(name)? {
-                tracing::warn!(object = name.as_str(), "an object of the backup is gone; copying its content again");
-                lost.insert((*name).clone());
-            }
-        }
-        self.checked = unchecked.into_iter().nth(CHECKS_MAX - 1).cloned().unwrap_or_default();
-        Ok(lost)
-    }
-
-    fn state_path(&self) -> PathBuf {
-        self.config.cloud.data_dir.join(STATE_FILE)
-    }
-
-    fn load_state(&self, store: &Store) -> BackupState {
-        let saved: Option<BackupState> = STATE_FORMAT.load(&self.state_path());
-        // The operator may have moved the backup, or named an empty place.
-        let is_moved = |saved: &BackupState| saved.place != store.place && matches!(store.latest(), Ok(None));
-        let saved = saved.filter(|saved| !is_moved(saved));
-        saved.unwrap_or_else(|| BackupState::new(store.place.clone(), Snapshot::default()))
-    }
-
-    /// Fails unless the store has this server's last snapshot.
-    fn take_over(&self, store: &Store, state: &mut BackupState) -> Result<(), BackupError> {
-        let place = store.place.clone();
-        let latest = store.latest()?;
-        if latest.as_deref().unwrap_or_default() == state.snapshot.name {
-            state.place = place;
-            return Ok(());
-        }
-        if latest == state.previous && store.get(&state.snapshot.name)?.is_some() {
-            return store.set_latest(&state.snapshot.name);
-        }
-        Err(match latest {
-            None => BackupError::Emptied { place, state: self.state_path() },
-            Some(_) => BackupError::Foreign { place },
-        })
-    }
-
-    fn copy(&self, before: &Content, writer: &mut PieceWriter<'_>) -> Result<Content, BackupError> {
-        let config = &self.config;
-        let topics = topics::copy_all(&config.pulsar, &self.runtime, &before.topics, writer)?;
-        let last_shard = topics::last_shard(&config.pulsar)?;
-        let mut content = Content { public_key: before.public_key.clone(), topics, last_shard, ..Content::default() };
-        let deadline = Instant::now() + FILES_TIME_MAX;
-        let mut round = FileRound { before, content: &mut content, writer, deadline, stopping: &self.stopping };
-        if let Some(file) = &config.file {
-            let captured = capture::config(file)?;
-            round.content.left_out = captured.left_out;
-            round.copy_section(snapshot::CONFIG, captured.files)?;
-        }
-        let data = capture::small_files(&config.cloud.data_dir, &["erasures-", retention_clock::FILE])?;
-        round.copy_section(snapshot::DATA, data)?;
-        // Alerts remember how far they have read the events, so they must not be newer than those.
-        if let Some(dir) = config.history_dir() {
-            round.copy_section(snapshot::ALERTS, capture::small_files(&dir, &["alerts.json"])?)?;
-        }
-        for sink in &config.sinks {
-            let Some(sink_dir) = sink.dir() else { continue };
-            for dir in listing::lanes(sink_dir)? {
-                let lane = dir.file_name().unwrap_or_default().display();
-                round.copy_lane(&format!("{}{}/{lane}", snapshot::SINKS, sink.name()), &dir)?;
-            }
-        }
-        Ok(content)
-    }
-}
-
-impl FileRound<'_, '_> {
-    /// Starts again whenever compaction has replaced a file. The files that are copied by then count.
-    fn copy_lane(&mut self, section: &str, dir: &Path) -> Result<(), BackupError> {
-        for _ in 0..listing::ATTEMPTS_MAX {
-            let copied = match capture::lane(dir) {
-                Ok(Some(files)) => self.copy_section(section, files),
-                Ok(None) => return Ok(()),
-                Err(error) => Err(error.into()),
-            };
-            if !matches!(&copied, Err(BackupError::File(error)) if error.is_gone() && error.path.starts_with(dir)) {
-                return copied;
-            }
-        }
-        self.postpone(section);
-        Ok(())
-    }
-
-    fn copy_section(&mut self, section: &str, files: Vec<CapturedFile>) -> Result<(), BackupError> {
-        let mut copies = Files::new();
-        for file in files {
-            let copy = match self.known_copy(section, &file) {
-                Some(known) => known.clone(),
-                None if file.content.is_none() && (Instant::now() > self.deadline || self.stopping.is_cancelled()) => {
-                    self.postpone(section);
-                    return Ok(());
-                }
-                None => self.copy_file(section, &file)?,
-            };
-            copies.insert(file.name, copy);
-        }
-        self.content.unfinished.remove(section);
-        self.content.sections.insert(section.to_owned(), copies);
-        Ok(())
-    }
-
-    fn known_copy(&self, section: &str, file: &CapturedFile) -> Option<&FileCopy> {
-        let known = [&self.before.sections, &self.before.unfinished, &self.content.unfinished];
-        let copies = known.into_iter().filter_map(|sections| sections.get(section)?.get(&file.name));
-        copies.into_iter().find(|copy| copy.version == file.version)
-    }
-
-    fn copy_file(&mut self, section: &str, file: &CapturedFile) -> Result<FileCopy, BackupError> {
-        let CapturedFile { name, path, version, content } = file;
-        let pieces = match content {
-            Some(content) => self.writer.write_all(&content[..], version.bytes, path)?,
-            None => self.writer.write_all(File::open(path).map_err(FileError::at(path))?, version.bytes, path)?,
+        let mut writer = match self.writer.take() {
+            Some(writer) => writer,
+            None => Writer::open(&self.config)?,
         };
-        let copy = FileCopy { version: version.clone(), pieces };
-        self.content.unfinished.entry(section.to_owned()).or_default().insert(name.clone(), copy.clone());
-        Ok(copy)
+        let mut result = self.attempt(&mut writer);
+        if let Err(error) = result {
+            result = self.remove_cause(&mut writer, error).and_then(|()| self.attempt(&mut writer));
+        }
+        match &result {
+            Ok(_) => self.full_at = None,
+            Err(BackupError::Repository(error)) if error.is_full() => {
+                result = Err(BackupError::Full { place: self.config.backup.place().unwrap_or_default() });
+            }
+            // The place may be another one when it returns.
+            Err(BackupError::Repository(RepositoryError::Missing { .. } | RepositoryError::Damaged { .. })) => {
+                return result;
+            }
+            Err(_) => {}
+        }
+        self.writer = Some(writer);
+        result
     }
 
-    /// Keeps the section as it was, and what has been copied for its next state.
-    fn postpone(&mut self, section: &str) {
-        if let Some(files) = self.before.sections.get(section) {
-            self.content.sections.insert(section.to_owned(), files.clone());
+    /// Returns `error` unless another attempt is worthwhile.
+    fn remove_cause(&mut self, writer: &mut Writer, error: BackupError) -> Result<(), BackupError> {
+        match error {
+            BackupError::WentBack { what } => {
+                tracing::warn!(what, "the backup is ahead of this server; starting a new repository beside it");
+                writer.start_anew()
+            }
+            BackupError::Repository(error) if error.is_full() => {
+                writer.ensure_own()?;
+                // The operator gets the alert, and some time, before each snapshot goes.
+                if self.full_at.get_or_insert_with(Instant::now).elapsed() >= self.config.backup.interval {
+                    writer.forget_oldest()?;
+                    self.full_at = Some(Instant::now());
+                }
+                Ok(writer.repository.free_space()?)
+            }
+            // The next attempt starts with a repair.
+            BackupError::Repository(RepositoryError::Damaged { .. }) => Ok(()),
+            error => Err(error),
         }
-        let unfinished = self.content.unfinished.entry(section.to_owned()).or_default();
-        for (name, copy) in self.before.unfinished.get(section).into_iter().flatten() {
-            unfinished.entry(name.clone()).or_insert_with(|| copy.clone());
+    }
+
+    fn attempt(&mut self, writer: &mut Writer) -> Result<Progress, BackupError> {
+        let result = self.take_parent(writer).and_then(|parent| self.copy(writer, parent));
+        if result.is_err() {
+            self.history.cancel();
+            self.invalidate();
         }
+        result
+    }
+
+    fn take_parent(&mut self, writer: &mut Writer) -> Result<Parent, BackupError> {
+        writer.repository.ensure_present()?;
+        if self.is_due(self.repaired_at, self.config.backup.interval) {
+            writer.ensure_own()?;
+            writer.repair()?;
+            self.other_repositories = writer.other_repositories()?;
+            self.repaired_at = Some(Instant::now());
+            self.parent = None;
+        }
+        self.parent.take().map_or_else(|| writer.read_parent(), Ok)
+    }
+
+    fn copy(&mut self, writer: &mut Writer, parent: Parent) -> Result<Progress, BackupError> {
+        let started = Instant::now();
+        let interval = self.config.backup.interval;
+        let next_within = interval.max(SIGN_OF_LIFE_INTERVAL);
+        let next_within_ms = signed_millis(next_within);
+        let description = Description { at_ms: self.clock.unix_ms(), next_within_ms, ..Description::default() };
+        let mut draft = Draft::new(&parent, description);
+        // The state files come first, because they refer to the topics and to the events.
+        capture::add_state_files(&mut draft, &self.config)?;
+        topic_copy::add_all(&mut draft, &self.config, &self.runtime, &writer.repository)?;
+        if let Some(running) = &mut self.running_config {
+            running.add_to(&mut draft)?;
+        }
+        let must_write = has_new_state(&draft) || self.is_due(self.written_at, next_within);
+        if !must_write && !self.is_due(self.complete_at, interval) {
+            self.parent = Some(parent);
+            return Ok(Progress::StateOnly);
+        }
+
+        let prepared = self.history.prepare(&mut draft)?;
+        let events = lane_copy::add_all(&mut draft, &self.config)?;
+        let progress = self.history.add(&mut draft, events).max(events).max(prepared);
+        let has_new_gaps = draft.description.stale != parent.description.stale
+            || draft.description.unfinished != parent.description.unfinished;
+        if must_write || has_new_gaps || draft.changes().any(|path| is_of_events(path)) {
+            writer.write(draft)?;
+            self.history.confirm();
+            self.written_at = Some(started);
+        }
+        self.complete_at = (progress == Progress::Complete).then_some(started);
+        Ok(progress)
+    }
+
+    /// Returns whether `interval` would be over by the next round.
+    fn is_due(&self, last: Option<Instant>, interval: Duration) -> bool {
+        last.is_none_or(|last| last.elapsed() + self.pause() >= interval)
     }
 }
 
-/// Deleting an object twice does no harm, so the shorter list is saved only with the next snapshot.
-fn delete_garbage(store: &Store, snapshot: &mut Snapshot) -> Result<(), BackupError> {
-    let mut deletions = 0;
-    for garbage in std::mem::take(&mut snapshot.garbage) {
-        if deletions < DELETIONS_MAX && snapshot.may_delete(&garbage) {
-            store.delete(&garbage.name)?;
-            deletions += 1;
-        } else {
-            snapshot.garbage.push(garbage);
-        }
-    }
-    Ok(())
+/// The time for retention changes all the time, and can wait for the next snapshot.
+fn has_new_state(draft: &Draft<'_>) -> bool {
+    let before = &draft.parent.description;
+    draft.description.topics != before.topics
+        || draft.description.last_shard != before.last_shard
+        || draft.changes().any(|path| !is_of_events(path) && !path.ends_with(retention_clock::FILE))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tidegate_common::formats::{Sample, Unknown};
-
-    #[test]
-    fn state_matches_its_sample() {
-        Sample::named("backup-state.json").check_state_file::<BackupState>(STATE_FORMAT, Unknown::FieldsIgnored);
-    }
+fn is_of_events(path: &str) -> bool {
+    path.starts_with(snapshot::SINKS) || path.starts_with(snapshot::UNFINISHED) || path == history_copy::PATH
 }

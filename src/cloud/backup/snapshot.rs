@@ -57,6 +57,8 @@ pub struct Description {
     pub topics: BTreeMap<String, TopicCopy>,
     /// The last shard of the broker.
     pub last_shard: Shard,
+    /// The number of each lane's next log, by the lane's path.
+    pub next_logs: BTreeMap<String, u64>,
     /// The BLAKE3 hash of each small or growing file, by its path in the snapshot.
     pub checksums: BTreeMap<String, String>,
     /// The paths of the lanes and files of which later rounds must copy more.
@@ -71,6 +73,8 @@ pub struct Description {
 pub struct TopicCopy {
     /// The position and the fingerprint of the last entry.
     pub last: Option<(EntryId, u32)>,
+    /// The hash of that entry's ID and data, which stay the same on another broker.
+    pub last_hash: String,
     pub bytes: u64,
 }
 
@@ -137,4 +141,31 @@ fn folders(config: &CloudConfig) -> Vec<(String, PathBuf)> {
         folders.extend(sink.dir().map(|dir| (format!("{SINKS}/{}", sink.name()), dir.to_owned())));
     }
     folders
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_common::formats::{Sample, Unknown};
+
+    #[test]
+    fn description_and_paths_match_their_samples() {
+        Sample::named("backup-description.json").check_state_file::<Description>(FORMAT, Unknown::FieldsIgnored);
+        let path = piece_path(&topic_path("persistent://t/rollouts/keys"), 300);
+        assert_eq!(path, "topics/t/rollouts/keys.pieces/000000000300");
+        let (whole, offset) = split_piece(&path).unwrap();
+        assert_eq!((topic_of(whole).as_deref(), offset), (Some("persistent://t/rollouts/keys"), 300));
+    }
+
+    #[test]
+    fn path_of_a_snapshot_stays_in_the_servers_directories() {
+        let config = CloudConfig { file: Some("/a/main.toml".into()), ..CloudConfig::default() };
+        for (path, file) in [("config/cloud.toml", "/a/main.toml"), ("config/cloud/ca.key", "/a/cloud/ca.key")] {
+            assert_eq!(local_path(&config, path), Some(file.into()));
+            assert_eq!(path_of(&config, Path::new(file)).as_deref(), Some(path));
+        }
+        for path in ["", "/config/b", "config/../b", "other/b"] {
+            assert_eq!(local_path(&config, path), None, "{path}");
+        }
+    }
 }

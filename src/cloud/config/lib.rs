@@ -34,13 +34,15 @@ use tidegate_config::syntax::document::Document;
 use tidegate_config::syntax::env::Env;
 use tidegate_config::syntax::reader::{ConfigReader, OtherMode};
 use tidegate_config::syntax::table::{Section, changes, variables_of};
-use tidegate_config::{ConfigErrors, Warning, edge};
+use tidegate_config::{ConfigErrors, Secret, Warning, edge};
 
 /// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]
 pub struct CloudConfig {
     /// The file from which it was loaded.
     pub file: Option<PathBuf>,
+    /// The content of that file at the time, for the backup.
+    pub text: Option<Secret>,
     pub cloud: Cloud,
     pub pulsar: Pulsar,
     /// Whether `pulsar.service` was `"embedded"`. The URLs in `pulsar` are then those of `broker.listen`.
@@ -68,6 +70,7 @@ impl Default for CloudConfig {
     fn default() -> Self {
         Self {
             file: None,
+            text: None,
             cloud: Cloud::default(),
             pulsar: Pulsar::default(),
             is_embedded: false,
@@ -92,7 +95,9 @@ impl CloudConfig {
     /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
     pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let (config, warnings) = Self::read(&Document::load(path)?, env)?;
-        Ok((Self { file: path.map(Path::to_owned), ..config }, warnings))
+        // A pipe cannot be read twice.
+        let text = path.filter(|path| path.is_file()).and_then(|path| std::fs::read_to_string(path).ok());
+        Ok((Self { file: path.map(Path::to_owned), text: text.map(Secret::new), ..config }, warnings))
     }
 
     pub fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
@@ -114,6 +119,7 @@ impl CloudConfig {
         }
         Self {
             file: None,
+            text: None,
             cloud: reader.section(),
             pulsar: reader.section(),
             is_embedded: false,

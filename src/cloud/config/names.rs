@@ -10,13 +10,6 @@ pub(crate) const TABLE_NAME: NameRule = NameRule {
     reserved: |name| name.starts_with(|c: char| c.is_ascii_digit()).then_some("starts with a digit"),
 };
 
-pub(crate) const BACKUP_KEY: NameRule = NameRule {
-    max_len: 64,
-    allowed: |c| c.is_ascii_hexdigit(),
-    rule: "64 hexadecimal digits",
-    reserved: |key| (key.len() < 64).then_some("is too short; copy all 64 digits"),
-};
-
 pub(crate) const REGION: NameRule = NameRule {
     max_len: 64,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-',

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::described::{DescribedHistory, TablesOutcome};
 use tidegate_alerts::{Alerts, Conditions};
+use tidegate_backup::history_copy::{HistoryFile, HistorySource};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -103,6 +104,17 @@ impl Monitoring {
 
     pub fn history(&self) -> Option<Arc<History>> {
         self.described.as_ref().map(|described| described.history.clone())
+    }
+
+    /// Returns how the backup gets history's database.
+    pub fn history_source(&self) -> HistorySource {
+        let history = self.history();
+        Box::new(move || match history.as_ref().map(|history| history.frozen_copy()) {
+            None => HistoryFile::Off,
+            Some(Ok(frozen)) => HistoryFile::Frozen { path: frozen.path().to_owned(), guard: Box::new(frozen) },
+            Some(Err(HistoryError::Opening)) => HistoryFile::Opening,
+            Some(Err(_)) => HistoryFile::Unusable,
+        })
     }
 
     /// Runs `query`, which may block.
