@@ -222,7 +222,9 @@ class Release:
             assert pod.read_only_files() == pod.mounted, f"{pod.name} writes outside its volumes"
         backup = self.control.path("/mnt/backup/tidegate")
         run(TIDEGATE, "restore", backup, "--dir", "restored", env={"TIDEGATE_PASSPHRASE": self.passphrase})
-        assert files_of(*glob.glob("restored/cloud/*")) == self.secrets["tidegate-cloud-keys"], "the backup lacks keys"
+        restored = files_of(*glob.glob("restored/cloud/*"))
+        changed = [name for name, content in self.secrets["tidegate-cloud-keys"].items() if restored[name] != content]
+        assert changed == ["backup.password"], f"a restore must change only the backup's password, not {changed}"
         assert files_of("restored/bundle.json") == files_of("server/bundle.json")
 
 

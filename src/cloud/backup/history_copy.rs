@@ -24,7 +24,10 @@ pub type HistorySource = Box<dyn Fn() -> HistoryFile + Send + Sync>;
 
 pub enum HistoryFile {
     /// The file does not change while `guard` lives.
-    Frozen { path: PathBuf, guard: Box<dyn Send> },
+    Frozen {
+        path: PathBuf,
+        guard: Box<dyn Send>,
+    },
     Opening,
     /// History has stopped, or lacks what the last copy has. It reports that by itself.
     Unusable,

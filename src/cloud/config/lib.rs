@@ -33,8 +33,9 @@ use tidegate_config::shared::tls::Tls;
 use tidegate_config::syntax::document::Document;
 use tidegate_config::syntax::env::Env;
 use tidegate_config::syntax::reader::{ConfigReader, OtherMode};
+use tidegate_config::syntax::secret::Secret;
 use tidegate_config::syntax::table::{Section, changes, variables_of};
-use tidegate_config::{ConfigErrors, Secret, Warning, edge};
+use tidegate_config::{ConfigErrors, Warning, edge};
 
 /// The complete configuration of a cloud process (`cloud.toml`).
 #[derive(Clone, Debug)]

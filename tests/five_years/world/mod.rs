@@ -24,7 +24,7 @@ use crate::support::running_time::RunningTime;
 use crate::support::server::Server;
 use crate::support::{binary, web};
 
-/// Longer than by default, because each round costs processor time.
+/// The time that a test skips to get the next backup of the events.
 pub const BACKUP_INTERVAL: Duration = Duration::from_secs(180);
 /// Real time for a start or an answer. Only a hang exceeds it.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -16,7 +16,7 @@ use tidegate_storage::testing::Mount;
 
 impl Site {
     /// Sends the alert `not-storing` to a new receiver, without the usual delay.
-    fn watch_storing(&mut self) -> Receiver {
+    pub(super) fn watch_storing(&mut self) -> Receiver {
         let receiver = Receiver::start();
         self.ok(&format!("alerts receivers set phone --url {} --format text", receiver.url));
         self.ok("alerts set not-storing --for 0s");
@@ -25,9 +25,17 @@ impl Site {
     }
 }
 
-fn objects(backup: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(backup.join("objects")).unwrap().map(|entry| entry.unwrap().path());
-    paths.filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect()
+/// Returns all files below `dir`, with their content.
+pub(super) fn objects(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            found.extend(objects(&path));
+        } else if let Ok(content) = fs::read(&path) {
+            found.insert(path, content);
+        }
+    }
+    found
 }
 
 #[test]
@@ -119,7 +127,7 @@ fn running_server_replaces_the_objects_that_vanish() {
     plant.post(0, 10);
     plant.wait_complete();
     plant.site.wait_backup();
-    for path in objects(&plant.backup()).keys() {
+    for path in objects(&plant.backup()).keys().filter(|path| path.iter().any(|part| part == "data")) {
         // The server may just have deleted it.
         let _ = fs::remove_file(path);
     }

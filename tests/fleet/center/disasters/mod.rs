@@ -5,6 +5,7 @@ mod campaign;
 mod regions;
 mod restores;
 mod rollouts;
+mod rounds;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -40,7 +40,8 @@ impl Regions {
         let elsewhere = tempfile::tempdir().unwrap();
         let backup = elsewhere.path().join("backup");
         fs::create_dir(&backup).unwrap();
-        let server = Server::on_clusters(&clusters, TENANT, &[("backup.dir", &format!("{backup:?}"))]);
+        let keys = [("backup.dir", &*format!("{backup:?}")), ("backup.interval", "'20s'")];
+        let server = Server::on_clusters(&clusters, TENANT, &keys);
         let mut site = Site { gateways: Vec::new(), server };
         for index in 0..gateways {
             site.add(Gateway::builder().hardware(&format!("board-{index}")), "--group plant", QUICK_FAILOVER);

@@ -33,7 +33,7 @@ fn restarted_gateway_sends_the_events_that_an_old_backup_lacks() {
     plant.wait_complete();
     plant.site.ok("audit");
 
-    // The restored server continues the backup.
+    // The restored server makes a backup of its own.
     plant.site.wait_backup();
     plant.site.gateways[0].stop();
     plant.restore();
