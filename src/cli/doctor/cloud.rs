@@ -86,6 +86,9 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     if let Some(dir) = config.history_dir().filter(|dir| !is_in_sink(dir)) {
         checks.push(Check::blocking("disk", move || disk::quarantined(&dir)));
     }
+    if config.backup.place().is_none() && !config.cloud.is_worker() {
+        checks.push(Check::blocking("backup", || vec![no_backup()]));
+    }
     checks.push(file_permissions(&config));
     checks.push(pulsar(&config, &clock));
     if !config.is_embedded {
@@ -123,6 +126,12 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     }
     findings.extend(limits::check(status.map(|status| status.refused), dir));
     findings
+}
+
+fn no_backup() -> Finding {
+    let why = "a lost or damaged disk costs the fleet's keys, rules, events and history";
+    let remedy = "set dir or bucket in [backup] of cloud.toml; see docs/how-to/disasters.md";
+    Finding::warning("backup", "this server makes no backup", why, remedy)
 }
 
 /// Warns that the status of a running process cannot be read. `page` is its response, if it gave one.

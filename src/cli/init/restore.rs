@@ -5,46 +5,53 @@
 
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
+use tokio::runtime::Runtime;
 
 use super::staging::Place;
 use super::{SERVICE, cloud_toml, control_service, start_service};
-use crate::backup::{ReadProgress, SourceArgs, describe_left_out, describe_time};
-use crate::broker::provision::{self, ProvisionArgs};
+use crate::backup::report::{ReadProgress, describe_faults, describe_source, describe_time};
+use crate::backup::{SourceArgs, fleet};
 use crate::shared::error::CliError;
 use crate::shared::files::{read, replace};
 use crate::shared::server_files::{ADMIN_TOKEN, OFFLINE_DIR};
 use crate::shared::service::{act_as_service, service_env};
 use crate::shared::terminal::print;
-use crate::shared::{bundle, clusters, embedded, operators};
+use crate::shared::text::pluralize;
+use crate::shared::{bundle, clusters, embedded, operators, original_server};
 use tidegate_backup::BackupError;
-use tidegate_backup::restore::{CONFIG_FILE, OpenBackup, dir_in_use};
+use tidegate_backup::repository::Password;
+use tidegate_backup::restore::{ClaimedPaths, OpenBackup};
+use tidegate_backup::snapshot::CONFIG_FILE;
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_clusters::Sites;
-use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
-use tidegate_control::joining::restores::record_restore;
+use tidegate_config::CONFIG_DIR;
 use tidegate_fleet::join::SharedSecret;
-use tidegate_pulsar::shard::GATEWAYS_PLANNED;
 
 pub const AFTER: &str = "\
 Run it on a new machine that has the lost server's name or address, instead of \"tidegate init\". It asks for the
 passphrase, or takes it from TIDEGATE_PASSPHRASE. Gateways then return by themselves, and send again what the backup
-lacks. If the command is interrupted, run it again. See docs/how-to/disasters.md.
+lacks. If the command is interrupted, run it again. To try a backup, use \"tidegate backup rehearse\". See
+docs/how-to/disasters.md.
 
   sudo tidegate restore /mnt/backup/tidegate            the installed service, which it starts
   tidegate restore /mnt/backup/tidegate --dir server    any directory, for any user
   sudo -E tidegate restore https://s3.eu-central-1.amazonaws.com/plant-backup --region eu-central-1
 
-Exit codes: 0 success; 1 the backup is damaged; 64 wrong place, passphrase or directory; 75 temporary failure.";
+Exit codes: 0 success; 1 damage has cost files, which are listed; 64 wrong place, passphrase or directory;
+75 temporary failure.";
 
 /// The operator whose token the commands on a restored server use, if the backup lacks that of the first.
 const ADMINISTRATOR: &str = "restored-admin";
-/// The name of `cloud.toml` during a restore starts with this, and ends with the snapshot's name.
-const PENDING_PREFIX: &str = "cloud.toml.restoring-";
+/// The name of `cloud.toml` during a restore.
+const PENDING_FILE: &str = "cloud.toml.restoring";
+/// The file beside it with the [`ClaimedPaths`].
+const CLAIMS_FILE: &str = "restoring.paths";
+/// The password's file, if `backup.password_file` names none below the configuration's directory.
+const PASSWORD_FILE: &str = "backup.password";
 const OPERATORS_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Args, Clone, Debug)]
@@ -65,72 +72,131 @@ pub fn run(args: &RestoreArgs) -> Result<(), CliError> {
     if fs::read_to_string(&main).is_ok_and(|text| !cloud_toml::is_example(&text)) {
         return Err(in_use(&main));
     }
-    let backup = args.source.open(&args.source.settings(&args.place))?;
+    let unlocked = args.source.unlock(&args.source.settings(&args.place))?;
+    let backup = unlocked.open()?;
     let _lock = files::create_data_dir(&place.dir).and_then(|()| files::lock_dir(&place.dir)).map_err(failed)?;
     let has_service = place.has_running_systemd();
     if has_service {
         control_service("stop")?;
     }
 
-    let pending_name = format!("{PENDING_PREFIX}{}", backup.snapshot.name);
-    let pending = place.dir.join(&pending_name);
+    let pending = place.dir.join(PENDING_FILE);
     let is_resumed = pending.exists();
-    let mut names = fs::read_dir(&place.dir).map_err(failed)?.flatten().map(|entry| entry.file_name());
-    let is_of_other = |name: &str| name.starts_with(PENDING_PREFIX) && !name.starts_with(&pending_name);
-    if names.any(|name| is_of_other(&name.to_string_lossy())) {
-        return Err(CliError::usage(format!(
-            "{} has an unfinished restore of another snapshot; empty it and the server's data directories first",
-            place.dir.display()
-        )));
-    }
-    let written = backup.restore_config(&place.dir, &pending_name, is_resumed)?;
-    written.iter().try_for_each(|file| place.give_to_service(file)).map_err(failed)?;
-    let config = load(&pending, &main, &backup, &written, is_resumed).inspect_err(|_| {
+    let config = restore_config(&backup, &unlocked.next_password()?, &place, is_resumed).inspect_err(|_| {
         if !is_resumed {
             let _ = fs::remove_file(&pending);
+            let _ = fs::remove_file(place.dir.join(CLAIMS_FILE));
         }
     })?;
-    restore_data(&backup, &config, &place)?;
+    let original = original_server::find(&config);
+    let progress = ReadProgress::of(&backup);
+    let service = act_as_service(&config.cloud.data_dir)?;
+    // A living server's Pulsar has the fleet, and must not learn of a copy.
+    if config.is_embedded || original.is_none() {
+        embedded::with_private_broker(&config, |config, runtime| restore_fleet(&backup, config, runtime, &progress))?;
+    }
+    backup.restore_data(&config, &|bytes| progress.add(bytes))?;
+    original_server::mark_as_restored(&config)?;
+    drop(service);
     add_administrator(&config)?;
     fs::rename(&pending, &main).and_then(|()| files::sync_dir(&place.dir)).map_err(failed)?;
+    files::remove_if_exists(&place.dir.join(CLAIMS_FILE)).map_err(failed)?;
 
-    print(&summary(&backup, &config, &place, has_service));
-    if has_service {
+    print(&format!("Restored the server as it was at {}.\n", describe_time(backup.snapshot().snapshot.at_ms)));
+    print(&describe_source(&backup));
+    print(&describe_start(&backup, &place, original.as_deref()));
+    print(&describe_limits(&backup, &config));
+    print(&describe_faults(&backup));
+    if has_service && original.is_none() {
         start_service()?;
     }
-    Ok(())
+    match backup.report().lost.len() {
+        0 => Ok(()),
+        lost => Err(CliError::failed(format!(
+            "the server is restored without {}, because the backup is damaged; once it runs, \"tidegate doctor\" and \
+             \"tidegate audit\" say what is missing",
+            pluralize(lost, "file")
+        ))),
+    }
 }
 
 fn in_use(path: &Path) -> CliError {
     BackupError::InUse { path: path.to_owned() }.into()
 }
 
-/// Loads the restored configuration, and fails if its directories have the data or the token of another server.
-/// `written` are the files that came from the backup.
-fn load(
-    pending: &Path,
-    main: &Path,
+/// Writes and loads the configuration. Fails if its directories have the data or the token of another server.
+fn restore_config(
     backup: &OpenBackup,
-    written: &[PathBuf],
+    password: &Password,
+    place: &Place,
     is_resumed: bool,
 ) -> Result<CloudConfig, CliError> {
-    let (mut config, _warnings) = CloudConfig::load(Some(pending), &service_env(Some(main))).map_err(|error| {
-        let left_out = describe_left_out(backup);
-        let heading = if left_out.is_empty() { "" } else { "Put these back, and run this command again:\n" };
-        CliError::usage(format!("{error}\n{heading}{left_out}"))
-    })?;
-    if let Some(dir) = dir_in_use(&config).filter(|_| !is_resumed) {
-        return Err(in_use(dir));
+    let failed = |error: io::Error| CliError::cannot_write(&place.dir, &error);
+    let pending = place.dir.join(PENDING_FILE);
+    // Only this command may write that list, and not the backup.
+    let earlier = if is_resumed { ClaimedPaths::load(&place.dir.join(CLAIMS_FILE)) } else { ClaimedPaths::default() };
+    let written = backup.restore_config(&place.dir, PENDING_FILE, is_resumed);
+    earlier.save(&place.dir.join(CLAIMS_FILE))?;
+    let mut written = written?;
+    if !pending.exists() {
+        return Err(CliError::failed(format!(
+            "the backup has no readable {CONFIG_FILE}; put your own copy at {}, and run this command again",
+            pending.display()
+        )));
     }
-    let token_file = main.with_file_name(ADMIN_TOKEN);
+    let token_file = place.dir.join(ADMIN_TOKEN);
     if token_file.exists() && !written.contains(&token_file) && !is_resumed {
         return Err(in_use(&token_file));
     }
+    written.push(save_password(password, &pending)?);
+    written.iter().try_for_each(|file| place.give_to_service(file)).map_err(failed)?;
+
+    let mut env = service_env(Some(&place.dir.join(CONFIG_FILE)));
+    if backup.snapshot().is_of_standalone() {
+        env = env.for_standalone_cloud();
+    }
+    let (mut config, _warnings) = CloudConfig::load(Some(&pending), &env).map_err(|error| {
+        CliError::usage(format!(
+            "{error}\n{}Put back what is missing, and run this command again.",
+            describe_faults(backup)
+        ))
+    })?;
     embedded::authorize(&mut config)?;
+    claim_dirs(backup, &config, place, &earlier)?;
     Ok(config)
 }
 
-fn restore_data(backup: &OpenBackup, config: &CloudConfig, place: &Place) -> Result<(), CliError> {
+/// Gives the server a repository of its own, and returns the password's file.
+///
+/// That file is always below the configuration's directory. Another path may be the original's, or a thief's choice.
+fn save_password(password: &Password, config_file: &Path) -> Result<PathBuf, CliError> {
+    let text = fs::read_to_string(config_file).map_err(|error| CliError::cannot_read(config_file, &error))?;
+    let invalid = |error: toml_edit::TomlError| CliError::usage(format!("{}: {error}", config_file.display()));
+    let mut keys: toml_edit::DocumentMut = text.parse().map_err(invalid)?;
+    let named = keys.get("backup").and_then(|backup| backup.get("password_file")?.as_str());
+    let is_plain = |name: &&Path| name.components().all(|part| matches!(part, Component::Normal(_)));
+    let name = named.and_then(|named| Path::new(named).strip_prefix(CONFIG_DIR).ok()).filter(is_plain);
+    let file = config_file.with_file_name(name.unwrap_or(Path::new(PASSWORD_FILE)));
+    if name.is_none()
+        && let Some(section) = keys.get_mut("backup").and_then(toml_edit::Item::as_table_like_mut)
+    {
+        section.insert("password_file", toml_edit::value(format!("{CONFIG_DIR}/{PASSWORD_FILE}")));
+        replace(config_file, keys.to_string().as_bytes(), 0o640)?;
+    }
+    let dir = file.parent().unwrap_or(&file);
+    files::create_data_dir(dir).map_err(|error| CliError::cannot_write(dir, &error))?;
+    password.save(&file).map_err(BackupError::from)?;
+    Ok(file)
+}
+
+/// Creates the directories for data, and deletes what an `earlier` attempt has left there in vain.
+fn claim_dirs(
+    backup: &OpenBackup,
+    config: &CloudConfig,
+    place: &Place,
+    earlier: &ClaimedPaths,
+) -> Result<(), CliError> {
+    earlier.ensure_no_others(config)?;
     let sink_dirs = config.sinks.iter().filter_map(Sink::dir).map(ToOwned::to_owned);
     let broker_dir = config.is_embedded.then(|| config.broker.dir.clone());
     for dir in
@@ -138,22 +204,20 @@ fn restore_data(backup: &OpenBackup, config: &CloudConfig, place: &Place) -> Res
     {
         place.create_service_dir(&dir).map_err(|error| CliError::cannot_write(&dir, &error))?;
     }
-    let _service = act_as_service(&config.cloud.data_dir)?;
-    let progress = ReadProgress::of(backup);
-    backup.restore_data(config, &|bytes| progress.add(bytes))?;
+    let claims = backup.claims(config);
+    let service = act_as_service(&config.cloud.data_dir)?;
+    earlier.make_way_for(&claims, config)?;
+    drop(service);
+    Ok(claims.save(&place.dir.join(CLAIMS_FILE))?)
+}
 
-    // The embedded broker runs on a port that no gateway knows.
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(CliError::temporary)?;
-    let mut config = config.clone();
-    let mut broker = None;
-    if config.is_embedded {
-        let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        config.broker = tidegate_cloud_config::Broker { listen, tls_listen: None, advertise: None, ..config.broker };
-        let address = broker.insert(runtime.block_on(tidegate_broker::start(&config, &Clock::system()))?).address;
-        config.pulsar.service = format!("pulsar://{address}");
-        config.pulsar.admin = format!("http://{address}");
-    }
-    if let Some(sites) = Sites::of(&config).map_err(CliError::usage)? {
+fn restore_fleet(
+    backup: &OpenBackup,
+    config: &CloudConfig,
+    runtime: &Runtime,
+    progress: &ReadProgress,
+) -> Result<(), CliError> {
+    if let Some(sites) = Sites::of(config).map_err(CliError::usage)? {
         let survey = runtime.block_on(Box::pin(sites.survey()));
         // A cluster that has survived has a newer state than the backup, and may be the only one that answers.
         if survey.has_fleet() {
@@ -163,24 +227,9 @@ fn restore_data(backup: &OpenBackup, config: &CloudConfig, place: &Place) -> Res
             return Ok(());
         }
     }
-    let restore_topics = || {
-        let planned = u32::from(backup.snapshot.content.last_shard.0) * GATEWAYS_PLANNED as u32;
-        let args = ProvisionArgs { gateways: (planned > 0).then_some(planned), ..ProvisionArgs::default() };
-        // The first term says that the fleet's topics are complete, so `prepare_failover` comes last.
-        let provisioned = provision::apply(&args, &config, &mut io::sink());
-        let provisioned =
-            provisioned.map_err(|error| CliError { code: error.exit_code(), message: error.to_string() })?;
-        backup.restore_topics(&config.pulsar, runtime.handle(), &|bytes| progress.add(bytes))?;
-        let backup_ms = u64::try_from(backup.snapshot.at_ms).unwrap_or(0);
-        let recorded = record_restore(&config.pulsar, backup_ms, Clock::system().unix_ms_or_zero());
-        runtime.block_on(Box::pin(recorded)).map_err(CliError::temporary)?;
-        clusters::prepare_failover(&config, &provisioned, &mut io::sink())
-    };
-    let restored = restore_topics();
-    if let Some(broker) = broker {
-        runtime.block_on(broker.stop());
-    }
-    restored
+    let provisioned = fleet::restore_topics(backup, config, runtime, progress)?;
+    // The first term says that the fleet's topics are complete, so this comes last.
+    clusters::prepare_failover(config, &provisioned, &mut io::sink())
 }
 
 /// Creates the token for commands on the server. Only root could read the old one, so the backup may lack it.
@@ -197,35 +246,55 @@ fn add_administrator(config: &CloudConfig) -> Result<(), CliError> {
     replace(&token_file, format!("{login}\n").as_bytes(), 0o600)
 }
 
-fn summary(backup: &OpenBackup, config: &CloudConfig, place: &Place, has_service: bool) -> String {
-    let mut out = format!("Restored the server as it was at {}.\n", describe_time(backup.snapshot.at_ms));
-    if backup.snapshot.name != backup.latest.name {
-        let latest = describe_time(backup.latest.at_ms);
-        out += &format!("The backup keeps the newer state from {latest} as a daily snapshot, for a week.\n");
-    }
-    if has_service {
-        out += &format!("The service {SERVICE} starts now.\n");
+/// `original` is the address at which the server of the backup still answers.
+fn describe_start(backup: &OpenBackup, place: &Place, original: Option<&str>) -> String {
+    let file = place.dir.join(CONFIG_FILE);
+    let command = if backup.snapshot().is_of_standalone() {
+        format!("tidegate standalone --cloud-config {}", file.display())
+    } else if place.has_running_systemd() {
+        format!("sudo systemctl start {SERVICE}")
     } else {
-        out += &format!("Start it with:\n  tidegate cloud --config {}\n", place.dir.join(CONFIG_FILE).display());
+        format!("tidegate cloud --config {}", file.display())
+    };
+    match original {
+        Some(address) => format!(
+            "Its original still answers at {address}, so this copy does not start, and lacks all later changes.\n\
+             Once the original is gone, start it with:\n  {command}\n"
+        ),
+        None if place.has_running_systemd() => format!("The service {SERVICE} starts now.\n"),
+        None => format!("Start it with:\n  {command}\n"),
     }
-    out += "Gateways return by themselves, and send the events since then. \"tidegate audit\" shows how far they are.\n\n\
-            The backup cannot know:\n  \
+}
+
+fn describe_limits(backup: &OpenBackup, config: &CloudConfig) -> String {
+    let mut out =
+        "Gateways return by themselves, and send the events since then. \"tidegate audit\" shows how far they \
+                   are.\n"
+            .to_owned();
+    if config.history.enabled {
+        out += &match backup.snapshot().description.history_ms {
+            Some(at_ms) => {
+                format!("History was copied at {}, and catches up from the stored events.\n", describe_time(at_ms))
+            }
+            None => "The backup has no history yet, so charts go back only as far as the stored events.\n".to_owned(),
+        };
+    }
+    out += "\nThe backup cannot know:\n  \
             - changes that it had not copied yet. Revoke gateways and erase data again; documents, rules and devices \
             that a gateway still has show in \"tidegate gateways list\"\n  \
             - later events of other producers, and of machines that never return. The audit names those machines\n  \
             - commands that waited for offline gateways, and the last state of those gateways\n\
-            It does not have:\n  \
-            - history, which is now made again from the stored events\n";
-    out += &format!("  - {OFFLINE_DIR}; sign with your own copy\n");
-    for section in backup.snapshot.content.unfinished.keys() {
-        out += &format!("  - the newer events of {section}, which were not all copied yet\n");
+            It does not have:\n";
+    if backup.snapshot().is_of_standalone() {
+        out +=
+            "  - the outbox of this standalone's gateway. Its later events are gone, and the audit cannot count them\n";
+    } else {
+        out += &format!("  - {OFFLINE_DIR}; sign with your own copy\n");
     }
-    if config
-        .sinks
-        .iter()
-        .any(|sink| sink.dir().is_none() || matches!(sink, Sink::Files(files) if files.bucket.is_some()))
-    {
+    let is_elsewhere =
+        |sink: &Sink| sink.dir().is_none() || matches!(sink, Sink::Files(files) if files.bucket.is_some());
+    if config.sinks.iter().any(is_elsewhere) {
         out += "  - databases and buckets; the server continues from what they have\n";
     }
-    out + &describe_left_out(backup)
+    out
 }

@@ -45,6 +45,30 @@ pub fn authorize(config: &mut CloudConfig) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Runs `work` while the embedded broker, if `config` has one, listens on a port that no gateway knows. `work` gets the
+/// configuration with that port.
+#[cfg(feature = "cloud")]
+pub fn with_private_broker<T>(
+    config: &CloudConfig,
+    work: impl FnOnce(&CloudConfig, &tokio::runtime::Runtime) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(CliError::temporary)?;
+    if !config.is_embedded {
+        return work(config, &runtime);
+    }
+    let mut config = config.clone();
+    config.broker.listen = (std::net::Ipv4Addr::LOCALHOST, 0).into();
+    config.broker.tls_listen = None;
+    config.broker.advertise = None;
+    let clock = tidegate_common::sys::clock::Clock::system();
+    let broker = runtime.block_on(Box::pin(tidegate_broker::start(&config, &clock)))?;
+    config.pulsar.service = format!("pulsar://{}", broker.address);
+    config.pulsar.admin = format!("http://{}", broker.address);
+    let result = work(&config, &runtime);
+    runtime.block_on(broker.stop());
+    result
+}
+
 /// Creates a token for `role`. Without a `lifetime`, it never expires.
 #[cfg(feature = "cloud")]
 pub fn token(config: &CloudConfig, role: &str, lifetime: Option<Duration>) -> Result<String, CliError> {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 #[cfg(feature = "cloud")]
-use tidegate_backup::BackupError;
+use tidegate_backup::{BackupError, repository::RepositoryError};
 use tidegate_common::sys::run::AppError;
 use tidegate_config::ConfigErrors;
 #[cfg(feature = "cloud")]
@@ -77,12 +77,17 @@ impl CliError {
 impl From<BackupError> for CliError {
     fn from(error: BackupError) -> Self {
         match error {
-            BackupError::Missing { .. } | BackupError::Damaged { .. } | BackupError::UnsafeName { .. } => {
-                Self::failed(error)
-            }
-            BackupError::File(_) | BackupError::Bucket(_) | BackupError::Topic(_) | BackupError::Admin(_) => {
-                Self::temporary(error)
-            }
+            BackupError::Repository(
+                RepositoryError::Damaged { .. } | RepositoryError::UnsafeName { .. } | RepositoryError::Library { .. },
+            )
+            | BackupError::UnsafeName { .. } => Self::failed(error),
+            BackupError::Repository(
+                RepositoryError::File(_) | RepositoryError::Bucket(_) | RepositoryError::Output(_),
+            )
+            | BackupError::File(_)
+            | BackupError::Topic(_)
+            | BackupError::Admin(_)
+            | BackupError::Overtaken => Self::temporary(error),
             _ => Self::usage(error),
         }
     }

@@ -30,6 +30,8 @@ pub mod new_key;
 #[cfg(feature = "cloud")]
 pub mod operators;
 #[cfg(feature = "cloud")]
+pub mod original_server;
+#[cfg(feature = "cloud")]
 pub mod passphrase;
 #[cfg(feature = "cloud")]
 pub mod pulsar_args;

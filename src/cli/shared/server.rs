@@ -30,6 +30,7 @@ const LOCK_FILE: &str = "control.lock";
 /// Runs `tidegate cloud` until shutdown is requested. It restarts itself to change to another cluster.
 pub fn run(config: &CloudConfig) -> Result<(), CliError> {
     lock_data_dir(config);
+    super::original_server::ensure_gone(config)?;
     let listener = api::bind(&config.http).map_err(unavailable)?;
     Ok(run::run(async {
         let mut stop = StopSignals::listen()?;

@@ -16,7 +16,7 @@ use crate::shared::config_file::process_env;
 use crate::shared::error::{CliError, config_error};
 use crate::shared::server::{Server, lock_data_dir};
 use crate::shared::terminal::{print, print_warnings};
-use crate::shared::{embedded, endpoint, standalone_files};
+use crate::shared::{embedded, endpoint, original_server, standalone_files};
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::files::{self, LockHolder};
@@ -68,6 +68,7 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
     let log = if edge.log == Log::default() { &cloud.log } else { &edge.log };
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
     lock_data_dir(&cloud);
+    original_server::ensure_gone(&cloud)?;
     let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
     let mut gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
     Ok(run::run(async {

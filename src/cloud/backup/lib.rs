@@ -64,6 +64,13 @@ pub enum BackupError {
     #[error("the backup has no snapshot from before that time; \"tidegate backup verify\" lists them")]
     NoSnapshot,
     #[error(
+        "two servers have written to this backup: {earlier}, and {later}, which was set up later; name the right one \
+         with --repository. After a theft that is the later one, and after a trial of a restore the earlier one"
+    )]
+    TwoServers { earlier: String, later: String },
+    #[error("the server has replaced parts of its backup meanwhile; run this command again")]
+    Overtaken,
+    #[error(
         "{} belongs to another server, and nothing is overwritten; restore on a new machine or to an empty directory. \
          To undo a \"tidegate init\" that you ran by mistake, see docs/how-to/disasters.md",
         path.display()

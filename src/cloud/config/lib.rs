@@ -53,6 +53,8 @@ pub struct CloudConfig {
     pub clusters: Vec<Cluster>,
     /// No key sets this.
     pub control_plane: ControlPlane,
+    /// Whether this is the copy of `tidegate backup rehearse`, which notifies nobody. No key sets this.
+    pub is_rehearsal: bool,
     pub http: Http,
     /// TLS settings of the operator API. If a certificate is set, the API serves only HTTPS.
     pub tls: Tls,
@@ -78,6 +80,7 @@ impl Default for CloudConfig {
             broker: Broker::default(),
             clusters: Vec::new(),
             control_plane: ControlPlane::default(),
+            is_rehearsal: false,
             http: Http::default(),
             tls: Tls::default(),
             lanes: vec![Lane::default()],
@@ -127,6 +130,7 @@ impl CloudConfig {
             broker: reader.section(),
             clusters: reader.tables(),
             control_plane: ControlPlane::default(),
+            is_rehearsal: false,
             http: reader.section(),
             tls: reader.section(),
             lanes: or_default(reader.tables(), default.lanes),

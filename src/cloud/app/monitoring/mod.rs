@@ -96,7 +96,9 @@ impl Monitoring {
         });
         let monitoring = Self { alerts: Some(alerts), described, topic, query_permits, coverage_turn: Arc::default() };
         if let Some(lane) = monitors.iter().find(|monitor| monitor.sink() == sink.name) {
-            let work = monitoring.clone().run(lane.clone(), conditions, tasks.stopping().clone());
+            // The API of a rehearsal shows the rules and receivers, but nothing checks or sends.
+            let alerts = monitoring.alerts.clone().filter(|_| !config.is_rehearsal);
+            let work = Self { alerts, ..monitoring.clone() }.run(lane.clone(), conditions, tasks.stopping().clone());
             tasks.spawn_contained("history and alerts", work);
         }
         monitoring
