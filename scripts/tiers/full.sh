@@ -15,7 +15,7 @@ install_peers() {
   need_postgres
   has pgbouncer || need_server pgbouncer
   is_installed libmodbus-dev || need_package libmodbus-dev
-  need jq=jq tinyproxy=tinyproxy-bin faketime=faketime
+  need jq=jq tinyproxy=tinyproxy-bin faketime=faketime restic=restic
   has prometheus-alertmanager || need_server prometheus-alertmanager
   is_installed squid-openssl || need_server squid-openssl squid
   . scripts/lib/python.sh

@@ -5,6 +5,7 @@
 //! the spare root key, which is only printed.
 
 mod cloud_toml;
+mod later_orders;
 mod pulsar;
 pub mod restore;
 mod staging;

@@ -10,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use clap::Args;
 use tokio::runtime::Runtime;
 
+use super::later_orders::{FleetOutcome, LaterOrders, OrderArgs};
 use super::staging::Place;
 use super::{SERVICE, cloud_toml, control_service, start_service};
 use crate::backup::report::{ReadProgress, describe_faults, describe_source, describe_time};
@@ -41,8 +42,8 @@ docs/how-to/disasters.md.
   tidegate restore /mnt/backup/tidegate --dir server    any directory, for any user
   sudo -E tidegate restore https://s3.eu-central-1.amazonaws.com/plant-backup --region eu-central-1
 
-Exit codes: 0 success; 1 damage has cost files, which are listed; 64 wrong place, passphrase or directory;
-75 temporary failure.";
+Exit codes: 0 success; 1 damage has cost files, which are listed; 64 wrong place, passphrase or directory, or later
+orders that were not confirmed; 75 temporary failure.";
 
 /// The operator whose token the commands on a restored server use, if the backup lacks that of the first.
 const ADMINISTRATOR: &str = "restored-admin";
@@ -63,6 +64,8 @@ pub struct RestoreArgs {
     dir: Option<PathBuf>,
     #[command(flatten)]
     source: SourceArgs,
+    #[command(flatten)]
+    orders: OrderArgs,
 }
 
 pub fn run(args: &RestoreArgs) -> Result<(), CliError> {
@@ -74,6 +77,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), CliError> {
     }
     let unlocked = args.source.unlock(&args.source.settings(&args.place))?;
     let backup = unlocked.open()?;
+    let orders = LaterOrders::choose(&backup, &args.orders)?;
     let _lock = files::create_data_dir(&place.dir).and_then(|()| files::lock_dir(&place.dir)).map_err(failed)?;
     let has_service = place.has_running_systemd();
     if has_service {
@@ -92,9 +96,13 @@ pub fn run(args: &RestoreArgs) -> Result<(), CliError> {
     let progress = ReadProgress::of(&backup);
     let service = act_as_service(&config.cloud.data_dir)?;
     // A living server's Pulsar has the fleet, and must not learn of a copy.
-    if config.is_embedded || original.is_none() {
-        embedded::with_private_broker(&config, |config, runtime| restore_fleet(&backup, config, runtime, &progress))?;
-    }
+    let outcome = if config.is_embedded || original.is_none() {
+        embedded::with_private_broker(&config, |config, runtime| {
+            restore_fleet(&backup, &orders, config, runtime, &progress)
+        })?
+    } else {
+        orders.apply_to_survivor(&config)?
+    };
     backup.restore_data(&config, &|bytes| progress.add(bytes))?;
     original_server::mark_as_restored(&config)?;
     drop(service);
@@ -102,7 +110,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), CliError> {
     fs::rename(&pending, &main).and_then(|()| files::sync_dir(&place.dir)).map_err(failed)?;
     files::remove_if_exists(&place.dir.join(CLAIMS_FILE)).map_err(failed)?;
 
-    print(&format!("Restored the server as it was at {}.\n", describe_time(backup.snapshot().snapshot.at_ms)));
+    print(&orders.summary(outcome, &describe_time(backup.snapshot().snapshot.at_ms)));
     print(&describe_source(&backup));
     print(&describe_start(&backup, &place, original.as_deref()));
     print(&describe_limits(&backup, &config));
@@ -213,10 +221,11 @@ fn claim_dirs(
 
 fn restore_fleet(
     backup: &OpenBackup,
+    orders: &LaterOrders,
     config: &CloudConfig,
     runtime: &Runtime,
     progress: &ReadProgress,
-) -> Result<(), CliError> {
+) -> Result<FleetOutcome, CliError> {
     if let Some(sites) = Sites::of(config).map_err(CliError::usage)? {
         let survey = runtime.block_on(Box::pin(sites.survey()));
         // A cluster that has survived has a newer state than the backup, and may be the only one that answers.
@@ -224,12 +233,14 @@ fn restore_fleet(
             if let Some(refusal) = survey.refusal() {
                 print(&format!("warning: {refusal}\n"));
             }
-            return Ok(());
+            return orders.apply_to_survivor(config);
         }
     }
     let provisioned = fleet::restore_topics(backup, config, runtime, progress)?;
+    let outcome = orders.apply(backup, config)?;
     // The first term says that the fleet's topics are complete, so this comes last.
-    clusters::prepare_failover(config, &provisioned, &mut io::sink())
+    clusters::prepare_failover(config, &provisioned, &mut io::sink())?;
+    Ok(outcome)
 }
 
 /// Creates the token for commands on the server. Only root could read the old one, so the backup may lack it.

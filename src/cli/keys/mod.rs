@@ -8,6 +8,8 @@ mod list;
 #[cfg(feature = "cloud")]
 mod recover;
 #[cfg(feature = "cloud")]
+mod review;
+#[cfg(feature = "cloud")]
 mod rotate;
 #[cfg(feature = "cloud")]
 mod signed_items;

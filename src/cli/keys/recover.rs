@@ -5,6 +5,7 @@
 use std::fs;
 use std::path::Path;
 
+use super::review;
 use super::signer::{Signer, SignerArgs, describe};
 use crate::shared::bundle::{self, Changes};
 use crate::shared::error::CliError;
@@ -12,24 +13,28 @@ use crate::shared::files::replace;
 use crate::shared::local_process::is_cloud_running;
 use crate::shared::new_key::NewKey;
 use crate::shared::operators;
+use crate::shared::passphrase::Passphrase;
 use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::ADMIN_TOKEN;
 use crate::shared::service::act_as_service;
+use tidegate_backup::repository::Password;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::local_token;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
+use tidegate_config::PASSPHRASE_VARIABLE;
 use tidegate_control::saved_operator_names;
 use tidegate_fleet::join::SharedSecret;
 
 pub(super) const AFTER: &str = "\
-Install a new machine under the old address, and restore /etc/tidegate and the data from before the break-in. Run this
-command there while the cloud is stopped. Never bring a root key to the old machine.
+Install a new machine under the old address, and run \"tidegate restore\". Then run this command there while the cloud
+is stopped. Never bring a root key to the old machine.
 
   sudo tidegate keys recover --key root-1.key
 
-It replaces the CA, the server's key, the controller key, the join secret and the broker's secret, and ends all
-operators' tokens and join tokens. It shows the new trust bundle before it signs, and then prints what is left to do.
+It replaces the CA, the server's key, the controller key, the join secret, the broker's secret and the backup's
+password, and ends all operators' tokens and join tokens. It shows the new trust bundle before it signs. Then it prints
+the rules, receivers, operators and sinks for review, and what is left to do.
 Gateways return within a day of their running time.
 
 Use the spare root key if you have rotated a key since the backup.";
@@ -50,6 +55,7 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     let plan = format!("This replaces the server's secrets, and signs this trust bundle{ca}:\n{}", describe(&new));
     signer.confirm(&plan, &["controller keys", "revoked keys"], &new)?;
 
+    let review = review::describe(&config);
     let mut former_operators = end_operator_tokens(&config)?;
     former_operators.extend(added_operators(&config)?);
     let broker_secret = config.broker.secret_file.as_ref().filter(|_| config.is_embedded);
@@ -63,10 +69,39 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
         add_admin(&config, file)?;
         text += &format!("The new token of admin is in {}.\n", file.with_file_name(ADMIN_TOKEN).display());
     }
-    text += "\nThe rest is up to you:";
+    text += &replace_backup_password(&config, clock)?;
+    text += &format!("\n{review}\nThe rest is up to you:");
     for step in remaining_steps(&config, has_own_ca, &former_operators) {
         text += &format!("\n  - {step}");
     }
+    Ok(text)
+}
+
+/// Makes the server start a new repository. Returns the text to print.
+///
+/// A restore has done that too, but the server may have run with a thief's configuration since.
+fn replace_backup_password(config: &CloudConfig, clock: &Clock) -> Result<String, CliError> {
+    let Some(file) = &config.backup.password_file else { return Ok(String::new()) };
+    let old = Password::read(file).ok();
+    let mut text = "The backup starts a new repository, with a new password.\n".to_owned();
+    let mut number = clock.unix_ms_or_zero() / 1000;
+    let passphrase = match (Passphrase::in_use(), old) {
+        // Only the passphrase vouches for the old number.
+        (Some(passphrase), Some(old)) if old.is_from(passphrase.reveal()) => {
+            number = number.max(old.number().saturating_add(1));
+            passphrase
+        }
+        _ => {
+            let new = Passphrase::generate();
+            text += &format!(
+                "Save its passphrase now, and not on the server. The earlier one opens only the old repositories:\n  \
+                 {PASSPHRASE_VARIABLE}={}\n",
+                new.reveal()
+            );
+            new
+        }
+    };
+    Password::generate(passphrase.reveal(), number).save(file).map_err(CliError::usage)?;
     Ok(text)
 }
 
@@ -111,8 +146,13 @@ fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[S
     } else {
         steps.push("Replace Pulsar's token key, its copy on this server, and the cloud's token.".to_owned());
     }
-    steps.push("Change the passwords and tokens of sinks and alert receivers.".to_owned());
+    steps.push("Read all of cloud.toml and cloud.env, and take out what is not yours.".to_owned());
+    steps.push("Change the passwords and tokens of the sinks, and the access to the backup's place.".to_owned());
     steps.push("Start the cloud. Repeat each \"tidegate gateways revoke\" and \"remove\" since the backup.".to_owned());
+    steps.push(
+        "Set each receiver again, with a new URL or token. The hidden part of a URL may be a thief's.".to_owned(),
+    );
+    steps.push("Check the silences in \"tidegate alerts\", and \"tidegate devices erase --list\".".to_owned());
     steps.push(
         "Repeat each push and device change since the backup. Gateways go back to the backup's documents at once, and \
          to its devices, also blocked ones, with the next device change or artifact key."
@@ -123,7 +163,9 @@ fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[S
         steps.push("Check \"tidegate operators list\" for operators who need a new token.".to_owned());
     } else {
         let names = former_operators.join(", ");
-        steps.push(format!("Give these operators new tokens with \"tidegate operators add\": {names}."));
+        steps.push(format!(
+            "Give those of these operators that are yours new tokens with \"tidegate operators add\": {names}."
+        ));
     }
     steps.push(
         "Check \"tidegate gateways list\". Approve the keys of your later gateways, and remove strangers.".to_owned(),

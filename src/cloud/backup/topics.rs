@@ -60,7 +60,7 @@ pub fn put_entry(entry: &Payload, piece: &mut Vec<u8>) {
     }
 }
 
-fn take_entry(piece: &mut Bytes) -> Option<Payload> {
+pub fn take_entry(piece: &mut Bytes) -> Option<Payload> {
     let mut take = || {
         let length = usize::try_from(decode_varint(piece).ok()?).ok()?;
         (length <= piece.len()).then(|| piece.split_to(length))

@@ -33,7 +33,7 @@ impl OpenBackup {
     /// Opens the newest readable snapshot that fits `choice`. The report names whatever was passed over.
     pub fn open(place: &Place, passphrase: &str, choice: &Choice) -> Result<Self, BackupError> {
         let names = place.repositories()?;
-        let candidates: Vec<_> = names.iter().map(|name| Candidate::open(place, passphrase, name)).collect();
+        let mut candidates: Vec<_> = names.iter().map(|name| Candidate::open(place, passphrase, name)).collect();
         if choice.repository.is_none() && choice.before_ms.is_none() {
             ensure_unambiguous(&candidates)?;
         }
@@ -41,7 +41,7 @@ impl OpenBackup {
         let mut report = Report::default();
         let mut repositories = Vec::new();
         let mut first_error = None;
-        for Candidate { name, listed } in candidates.into_iter().rev() {
+        while let Some(Candidate { name, listed }) = candidates.pop() {
             if choice.repository.as_ref().is_some_and(|wanted| *wanted != name) {
                 repositories.extend(listed.ok());
                 continue;
@@ -53,6 +53,14 @@ impl OpenBackup {
             });
             match found {
                 Ok(Some(view)) => {
+                    // A thief chooses the order of the repositories with one password, so each may have later orders.
+                    let password = Password::derive(passphrase, &name);
+                    for sibling in candidates.into_iter().filter(|other| other.name.starts_with(password.repository()))
+                    {
+                        if let Ok(listed) = sibling.listed {
+                            repositories.insert(0, listed);
+                        }
+                    }
                     let other_repositories = names.into_iter().filter(|other| *other != name).collect();
                     return Ok(Self { view, repositories, other_repositories, report: report.into() });
                 }
@@ -130,6 +138,6 @@ fn newest_readable(
 }
 
 /// Returns whether another attempt may succeed. Nothing counts as damaged then.
-pub(super) fn may_pass(error: &BackupError) -> bool {
+pub fn may_pass(error: &BackupError) -> bool {
     matches!(error, BackupError::Repository(RepositoryError::File(_) | RepositoryError::Bucket(_)))
 }

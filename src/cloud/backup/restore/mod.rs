@@ -18,8 +18,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::runtime::Handle;
 
-pub use self::choice::Choice;
-use self::choice::{ListedRepository, may_pass};
+use self::choice::ListedRepository;
+pub use self::choice::{Choice, may_pass};
 pub use self::claims::ClaimedPaths;
 pub use self::view::{SnapshotView, short_id};
 use self::view::{name_in, whole_path};
@@ -42,7 +42,7 @@ const RESTORED_HISTORY: &str = "history.db.restored";
 /// The snapshot that was chosen.
 pub struct OpenBackup {
     view: SnapshotView,
-    /// The later repositories, and last that of the snapshot.
+    /// The repositories with the same or a later number, and last that of the snapshot.
     repositories: Vec<ListedRepository>,
     /// The names of all repositories in the place, except that of the snapshot.
     pub other_repositories: Vec<String>,
@@ -76,7 +76,7 @@ impl OpenBackup {
         self.repositories.last().map(|listed| listed.snapshots.intact.as_slice()).unwrap_or_default()
     }
 
-    /// Opens each other snapshot of the chosen repository, and of the later ones.
+    /// Opens each other snapshot of the chosen repository, and of those with the same or a later number.
     pub fn others(&self) -> impl Iterator<Item = Result<SnapshotView, BackupError>> {
         self.repositories.iter().rev().flat_map(move |listed| {
             let others = listed.snapshots.intact.iter().filter(move |other| other.id != self.view.snapshot.id);

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::BackupError;
-use crate::repository::{FileCopy, Repository, Snapshot};
+use bytes::Bytes;
+
+use crate::repository::{FileCopy, Repository, RepositoryError, Snapshot};
 use crate::snapshot::{self, Description};
+use crate::{BackupError, topics};
+use tidegate_topics::{Entry, UNNAMED};
 
 pub struct SnapshotView {
     pub snapshot: Snapshot,
@@ -54,9 +57,21 @@ impl SnapshotView {
         self.files.keys().filter_map(|path| snapshot::topic_of(path)).collect()
     }
 
-    pub fn topic_pieces(&self, topic: &str) -> impl Iterator<Item = Result<Vec<u8>, BackupError>> {
-        let pieces = self.files.get(&snapshot::topic_path(topic)).into_iter().flatten();
-        pieces.map(|piece| self.repository.read_to_vec(piece).map_err(BackupError::from))
+    /// Passes each readable entry of `topic` to `take`, without a position. Returns `false` if some are damaged.
+    pub fn for_each_entry(&self, topic: &str, mut take: impl FnMut(&Entry)) -> Result<bool, BackupError> {
+        let mut is_whole = true;
+        for piece in self.files.get(&snapshot::topic_path(topic)).into_iter().flatten() {
+            match self.repository.read_to_vec(piece).map(Bytes::from) {
+                Ok(mut entries) => {
+                    while !entries.is_empty() {
+                        take(&Entry::new(UNNAMED, topics::take_entry(&mut entries).ok_or(BackupError::Version)?));
+                    }
+                }
+                Err(RepositoryError::Damaged { .. }) => is_whole = false,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(is_whole)
     }
 }
 

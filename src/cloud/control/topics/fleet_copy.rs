@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::descriptions::{BY, MessageKind};
 use crate::state::descriptions::{ChangeOrigin, Descriptions};
 use crate::state::membership::Members;
-use crate::state::membership::record::{Change, Exclusion, ExclusionKind, Record, token_id};
+use crate::state::membership::record::{Change, Exclusion, ExclusionKind, Record, Revocation, token_id};
 use crate::state::operators::{OperatorRecord, Roster};
 use crate::state::rollout::GatewayName;
 use tidegate_api::erasures::Erasure;
@@ -176,8 +176,23 @@ impl FleetCopy {
                 format!("revoke the join token {} and its gateways", token_id(token)),
                 Change::GatewaysRevoked { token: *token, cut: Cut::default() },
             )),
+            Change::RevokedAgain(revocation) => Some((
+                format!("revoke {}", self.subjects_of(revocation).join(", ")),
+                Change::RevokedAgain(Box::new(Revocation { cut: Cut::default(), ..(**revocation).clone() })),
+            )),
             _ => None,
         }
+    }
+
+    fn subjects_of(&self, Revocation { keys, gateway, tokens, leaked_token, .. }: &Revocation) -> Vec<String> {
+        let mut subjects: Vec<String> = gateway.iter().map(|gateway| format!("the gateway {gateway}")).collect();
+        for key in keys {
+            let owner = self.members.of_key(key).map(|(gateway, ..)| format!(" of {gateway}"));
+            subjects.push(format!("the key {}{}", key.id(), owner.unwrap_or_default()));
+        }
+        subjects.extend(tokens.iter().map(|token| format!("the join token {}", token_id(token))));
+        subjects.extend(leaked_token.iter().map(|token| format!("the gateways of the join token {}", token_id(token))));
+        subjects
     }
 
     fn apply_description(&mut self, entry: &Entry, payload: &[u8]) -> Option<Order> {

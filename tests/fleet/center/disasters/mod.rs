@@ -3,9 +3,11 @@
 mod backups;
 mod campaign;
 mod regions;
+mod restic;
 mod restores;
 mod rollouts;
 mod rounds;
+mod theft;
 
 use std::collections::BTreeSet;
 use std::fs;
