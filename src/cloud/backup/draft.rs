@@ -82,15 +82,15 @@ impl<'p> Draft<'p> {
 
     /// Takes over the parent's copy of `path`, if it has one, and the draft has no newer one.
     pub fn keep(&mut self, path: &str) {
-        let Some(file) = self.parent.intact_file(path).filter(|_| !self.entries.contains_key(path)) else { return };
+        if self.parent.intact_file(path).is_none() || self.entries.contains_key(path) {
+            return;
+        }
         let whole = snapshot::split_piece(path).map_or(path, |(whole, _)| whole);
-        let checksum = self.parent.description.checksums.get(whole);
-        if let Some(checksum) = checksum {
+        if let Some(checksum) = self.parent.description.checksums.get(whole) {
             self.description.checksums.insert(whole.to_owned(), checksum.clone());
         }
-        let is_vital = path.starts_with(snapshot::TOPICS) || (checksum.is_some() && whole == path);
-        let FileCopy { mode, modified_ms, .. } = *file;
-        self.add(Entry { path: path.to_owned(), mode, modified_ms, is_vital, source: Source::Parent });
+        // The repository takes the other fields from the parent too.
+        self.add(Entry { path: path.to_owned(), mode: 0, modified_ms: None, is_vital: false, source: Source::Parent });
     }
 
     pub fn keep_all(&mut self, prefix: &str) {
