@@ -18,5 +18,6 @@ mod pooler;
 mod readings_view;
 mod restore;
 mod roles;
+mod single_faults;
 mod traces;
 mod workers;

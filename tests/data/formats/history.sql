@@ -1,4 +1,4 @@
-pragma user_version = 6;
+pragma user_version = 7;
 CREATE TABLE gateways (
   name text primary key,
   entries integer not null,
@@ -71,13 +71,18 @@ CREATE TABLE bookmarks (
   lane text primary key,
   json text not null
 ) without rowid;
-insert into gateways values ('press-7', 2, 0, NULL, 1797994800000, 42, 28, 52);
+CREATE TABLE checksum (
+  version integer not null,
+  sum integer not null
+);
+insert into gateways values ('press-7', 2, 0, NULL, 1797994800000, 50, 32, 56);
 insert into devices values (1, 'pump-3', 'press-7', 1798002000000, NULL, NULL, 1798002000000);
 insert into series values (1, 1, 'bar', 'bar', 1797994800000, 1797998400000, '1', 1.0, 1797998400000, 0, '[{"unit":"bar","first_ms":1797994800000,"last_ms":1797998400000}]');
-insert into blocks values (1, 0, 936455, X'14050301000020');
-insert into blocks values (1, 0, 936457, X'10050301000010');
-insert into blocks values (1, 1, 83240, X'0C05030100002010050301000010');
-insert into blocks values (1, 2, 20810, X'0305030100002004050301000010');
+insert into blocks values (1, 0, 936455, X'140503010000205174A90F');
+insert into blocks values (1, 0, 936457, X'100503010000109B784C30');
+insert into blocks values (1, 1, 83240, X'0C05030100002010050301000010CD5904F9');
+insert into blocks values (1, 2, 20810, X'0305030100002004050301000010EFEDA36B');
 insert into activity values (1, 1797994800000, 1797998400000);
 insert into tables values (1, '[{"gateway":"*","device":"*","series":"*","no_value":[-999.0]}]');
 insert into bookmarks values ('telemetry', '{"finished":[[0,1]],"unfinished":[],"catch_up":null}');
+insert into checksum values (7, 1805447313);
