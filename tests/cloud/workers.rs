@@ -167,7 +167,9 @@ impl Installation {
         match fault {
             Fault::KillControl => {
                 self.control.kill9();
-                let (_, out, err) = self.control.cli(&["backup", "verify"]);
+                let backup = self.dir.path().join("backup");
+                let env = [("TIDEGATE_PASSPHRASE", self.control.passphrase())];
+                let (_, out, err) = run_with_env(binary(), &env, &["backup", "verify", backup.to_str().unwrap()]);
                 assert!(out.contains("The backup is intact"), "{out}{err}");
                 self.control.restart();
             }

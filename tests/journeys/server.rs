@@ -68,6 +68,32 @@ fn erased_device_leaves_the_files_and_the_console() {
 }
 
 #[test]
+fn restore_is_rehearsed_beside_the_running_server() {
+    let backup = tempfile::tempdir().unwrap();
+    let server = Server::init_with(&[("backup.dir", &format!("{:?}", backup.path())), ("backup.interval", "'1s'")]);
+    let mut plant = Plant::on(server, "");
+    let _phone = plant.receiver("phone", "text");
+    plant.ok("alerts set too-warm --series temperature --above 30");
+    plant.post_numbers(0..5);
+    plant.assert_stored(0..5);
+    wait_backup(&mut plant);
+
+    let (code, said) = plant.run("backup rehearse");
+    let content = ["gateways: 1\n", "too-warm", "receivers: 1 (phone)", "events: 5 ", "history: 1 device"];
+    for text in ["Starting the copy …", "The rehearsal has succeeded"].into_iter().chain(content) {
+        assert!(code == 0 && said.contains(text), "{text}: exit code {code}\n{said}");
+    }
+    plant.post_numbers(5..10);
+    plant.assert_stored(0..10);
+    wait_backup(&mut plant);
+}
+
+fn wait_backup(plant: &mut Plant) {
+    let now_ms = Clock::system().unix_ms();
+    plant.server.wait_until("/v1/status", |status| status["backup"]["complete_ms"].as_i64() > Some(now_ms));
+}
+
+#[test]
 fn lost_server_is_restored_and_gateways_send_what_the_backup_lacks() {
     let backup = tempfile::tempdir().unwrap();
     let dir = backup.path().to_str().unwrap();
@@ -76,8 +102,7 @@ fn lost_server_is_restored_and_gateways_send_what_the_backup_lacks() {
     plant.ok("alerts set too-warm --series temperature --above 30");
     plant.post_numbers(0..5);
     plant.assert_stored(0..5);
-    let now_ms = Clock::system().unix_ms();
-    plant.server.wait_until("/v1/status", |status| status["backup"]["complete_ms"].as_i64() > Some(now_ms));
+    wait_backup(&mut plant);
     plant.ok("backup verify");
 
     // The next events do not reach this backup.

@@ -113,6 +113,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
         findings.extend(sink_problems(status));
         findings.extend(fleet_problems(status));
         findings.extend(status.backup.as_ref().map(backup));
+        findings.extend(status.backup.as_ref().and_then(other_repositories));
         if has_standby && status.clusters.is_none() {
             let what = "the running cloud does not know the second cluster";
             let why = "it copies no change there, and cannot fail over";
@@ -143,7 +144,7 @@ fn unchecked(page: Option<&str>) -> Finding {
     Finding::warning("process", what, "their faults are not shown here", remedy)
 }
 
-fn backup(BackupStatus { place, complete_ms, problem }: &BackupStatus) -> Finding {
+fn backup(BackupStatus { place, complete_ms, problem, .. }: &BackupStatus) -> Finding {
     let age_s = complete_ms.map(|at_ms| Clock::system().unix_ms().saturating_sub(at_ms).max(0).unsigned_abs() / 1000);
     let why = "a restore would lose all changes since the last backup";
     match (problem, age_s) {
@@ -151,6 +152,17 @@ fn backup(BackupStatus { place, complete_ms, problem }: &BackupStatus) -> Findin
         (None, None) => Finding::warning("backup", format!("{place} is not complete yet"), why, "let the server run"),
         (None, Some(age_s)) => Finding::ok("backup", format!("{place} was complete {} ago", rough_duration(age_s))),
     }
+}
+
+/// Names the repositories that this server does not write, such as the one from which it was restored.
+fn other_repositories(backup: &BackupStatus) -> Option<Finding> {
+    if backup.other_repositories.is_empty() {
+        return None;
+    }
+    let what = format!("{} also has the repositories {}", backup.place, backup.other_repositories.join(", "));
+    let why = "they take space, and keep data that is erased here";
+    let remedy = "delete these folders once \"tidegate backup rehearse\" succeeds, unless another server writes them";
+    Some(Finding::warning("backup", what, why, remedy))
 }
 
 /// Returns the reason in `page`, if it is a response with the status 503.

@@ -1,4 +1,4 @@
-//! Restores the directory of `tidegate standalone` while its sinks are elsewhere.
+//! Restores `tidegate standalone` from its backup, or from a copy of its directory while its sinks are elsewhere.
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 
 use super::site::{copy_over, lines, payload, replace, signal};
 use super::{binary, require, wait_until};
+use crate::cloud::history::now_ms;
 use crate::support::cloud::files_in;
 use crate::support::ports::free_ports;
 use crate::support::postgres::Postgres;
-use crate::support::process::program;
+use crate::support::process::{program, run, run_with_env};
 use crate::support::web;
 
 struct Standalone {
@@ -91,6 +92,46 @@ fn restore_with(sink: &str, stored: impl Fn() -> Result<Vec<usize>, String>) {
     deliver(15..25);
     replace(&backup, &data);
     deliver(25..30);
+}
+
+#[test]
+fn standalone_from_its_backup_accepts_its_own_gateway() {
+    let dir = tempfile::tempdir_in(crate::support::scratch_dir()).unwrap();
+    let ports = free_ports();
+    let [data, backup, password] = ["tidegate-data", "backup", "password"].map(|name| dir.path().join(name));
+    Standalone::start(dir.path(), ports).stop();
+    fs::create_dir(&backup).unwrap();
+    let (_, said, _) = run(binary(), &["backup", "key", password.to_str().unwrap()]);
+    let passphrase = said.split_once("TIDEGATE_PASSPHRASE=").unwrap().1.trim();
+    let key_line = said.lines().find(|line| line.contains(" = ")).unwrap();
+    let keys = fs::read_to_string(data.join("cloud.toml")).unwrap();
+    fs::write(data.join("cloud.toml"), format!("{keys}\n[backup]\ndir = {backup:?}\ninterval = '1s'\n{key_line}\n"))
+        .unwrap();
+    let deliver = |events: Range<usize>| {
+        let standalone = Standalone::start(dir.path(), ports);
+        standalone.post(events.clone());
+        wait_until(|| {
+            let audit = standalone.get("/v1/audit")?;
+            require(audit["totals"]["delivered"] == events.end, || audit.to_string())?;
+            let gateways = standalone.get("/v1/gateways")?;
+            let gateway = &gateways["items"][0];
+            require(gateway["present"] == true && gateway["duplicate_identity"] == false, || gateways.to_string())
+        });
+        let delivered_ms = now_ms();
+        wait_until(|| {
+            let status = standalone.get("/v1/status")?;
+            require(status["backup"]["complete_ms"].as_i64() > Some(delivered_ms), || status.to_string())
+        });
+        standalone.stop();
+    };
+    deliver(0..5);
+
+    fs::remove_dir_all(&data).unwrap();
+    let line = ["restore", backup.to_str().unwrap(), "--dir", data.to_str().unwrap()];
+    let (code, out, err) = run_with_env(binary(), &[("TIDEGATE_PASSPHRASE", passphrase)], &line);
+    assert_eq!(code, 0, "{out}{err}");
+    deliver(5..10);
+    assert!(out.contains("tidegate standalone"), "{out}");
 }
 
 #[test]

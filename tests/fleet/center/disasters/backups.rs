@@ -65,7 +65,7 @@ fn backup_of_an_unchanged_server_writes_nothing_and_shows_no_secret() {
 }
 
 #[test]
-fn verify_and_restore_refuse_a_wrong_passphrase_a_damaged_object_and_a_used_directory() {
+fn verify_and_restore_refuse_a_wrong_passphrase_a_ruined_backup_and_a_used_directory() {
     let mut plant = BackedUpSite::start(0);
     plant.site.wait_backup();
     assert!(plant.site.ok("backup verify").contains("The backup is intact"));
@@ -83,13 +83,17 @@ fn verify_and_restore_refuse_a_wrong_passphrase_a_damaged_object_and_a_used_dire
     run("wrong", &restore, 64, "the passphrase does not open");
     run(passphrase, &format!("restore --dir {}", plant.site.server.dir().display()), 64, "nothing is overwritten");
 
-    // The first object is part of every snapshot: the trust bundle's topic, or a file of the configuration.
-    let (path, object) = objects(&backup).pop_first().unwrap();
-    fs::write(&path, &object[1..]).unwrap();
+    let mut packs = objects(&backup);
+    packs.retain(|path, _| path.strip_prefix(&backup).unwrap().iter().any(|part| part == "data"));
+    for (path, pack) in &packs {
+        fs::write(path, &pack[1..]).unwrap();
+    }
     run(passphrase, "backup verify", 1, "is damaged");
     run(passphrase, &restore, 1, "is damaged");
     assert!(!new.join("cloud.toml").exists(), "a server could start on half of its data");
-    fs::write(&path, object).unwrap();
+    for (path, pack) in packs {
+        fs::write(path, pack).unwrap();
+    }
     run(passphrase, &restore, 0, "The backup cannot know");
 }
 

@@ -2,6 +2,8 @@
 
 mod backups;
 mod campaign;
+mod copies;
+mod damaged_backups;
 mod regions;
 mod restic;
 mod restores;
@@ -77,6 +79,16 @@ impl BackedUpSite {
     fn restore(&mut self) -> String {
         let backup = self.backup();
         self.site.restore_from(&[backup.to_str().unwrap()], &[])
+    }
+
+    /// Runs a command line on a machine that has only the backup and the passphrase, and returns all that it printed.
+    #[track_caller]
+    fn run_on_backup(&self, line: &str, code: i32) -> String {
+        let line = format!("{line} {}", self.backup().display());
+        let env = [("TIDEGATE_PASSPHRASE", self.site.server.passphrase())];
+        let (found, out, err) = run_with_env(binary(), &env, &Vec::from_iter(line.split(' ')));
+        assert_eq!(found, code, "tidegate {line}\n{out}{err}");
+        out + &err
     }
 
     /// Waits until the audit passes with every acknowledged event, and checks that each is stored once.

@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::backups::objects;
 use super::{BackedUpSite, QUICK_RETURN};
-use crate::cloud::history::now_ms;
+use crate::cloud::history::{eventually, now_ms};
 use crate::fleet::center::device_configs::fetch;
+use crate::support::files::event_files;
 use crate::support::gateway::Gateway;
 use crate::support::mosquitto::Mosquitto;
 use crate::support::running_time::RunningTime;
+use tidegate_common::event::Timestamp;
 
 const NEW_EPOCH: &str = "tidegate keys rotate controller";
 const OF_FLEET: &str = "[http]\nmax_batch = 7\n";
@@ -163,14 +166,47 @@ fn rollout_finishes_after_a_restore_from_its_middle() {
 fn restore_of_an_earlier_snapshot_can_be_undone() {
     let mut plant = BackedUpSite::start(0);
     plant.site.wait_backup();
+    let before = Timestamp::from_unix_ms(now_ms()).to_string();
+    // A round that has begun before that time may still copy a later change.
+    plant.site.wait_backup();
     plant.site.ok("gateways token create --group later");
     plant.site.wait_backup();
     let backup = plant.backup().display().to_string();
-    for has_token in [false, true] {
-        assert!(plant.site.restore_from(&[&backup, "--before", "0s"], &[]).contains("keeps the newer state"));
+    let status = plant.site.server.wait_until("/v1/status", |status| status["backup"]["repository"].is_string());
+    let first = status["backup"]["repository"].as_str().unwrap();
+    for (option, value, has_token) in [("--before", before.as_str(), false), ("--repository", first, true)] {
+        assert!(plant.site.restore_from(&[&backup, option, value], &[]).contains(first));
         plant.site.wait_backup();
         assert_eq!(plant.site.ok("gateways token list").contains("later"), has_token);
     }
+}
+
+#[test]
+fn restored_server_has_the_charts_of_expired_events() {
+    let mut plant = BackedUpSite::start(1);
+    let site = &mut plant.site;
+    let chart = "/v1/series?device=meter&name=level";
+    let has_value = |chart: &serde_json::Value| chart["series"][0]["text"] == "42";
+    site.gateways[0].post_readings([("meter", now_ms(), json!({ "level": 42 }).to_string())]);
+    site.server.wait_until(chart, has_value);
+    site.gateways[0].stop();
+    site.server.stop();
+    // A busy machine may end the process before history has committed.
+    let has_device = |file: &Vec<u8>| file.windows(5).any(|part| part == b"meter");
+    while !objects(&site.server.path("data/history")).values().any(has_device) {
+        site.server.restart();
+        site.server.wait_until(chart, has_value);
+        site.server.stop();
+    }
+    site.server.set("sink", "[{ kind = 'files', rotate_after = '1s', keep_for = '1s' }]");
+    site.server.restart();
+    let lane = site.server.events("telemetry");
+    eventually("the end of the stored events", || event_files(&lane).is_ok_and(|files| files.is_empty()));
+    site.wait_backup();
+
+    let said = plant.restore();
+    assert!(said.contains("History was copied") && !said.contains("made again"), "{said}");
+    plant.site.server.wait_until(chart, has_value);
 }
 
 #[test]

@@ -58,7 +58,7 @@ impl BackedUpSite {
     }
 }
 
-fn flip_a_bit(file: &Path) {
+pub(super) fn flip_a_bit(file: &Path) {
     let mut content = fs::read(file).unwrap();
     let middle = content.len() / 2;
     content[middle] ^= 1;
