@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,9 @@ const FILES_MAX: usize = 1000;
 const TEXT_BYTES_MAX: usize = 1000;
 
 static LIST: Mutex<DamageList> = Mutex::new(DamageList(BTreeMap::new()));
+/// The losses that an operator has accepted, newest first. Their finders report them again at each start.
+static ACCEPTED: Mutex<Vec<Damage>> = Mutex::new(Vec::new());
+static IS_COMPLETE: AtomicBool = AtomicBool::new(false);
 
 /// A file that is or was damaged or missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,21 +39,51 @@ pub struct Damage {
     pub is_healed: bool,
 }
 
+/// The scrubber's section of `/v1/status`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct ScrubStatus {
+    /// When a pass has last read all files and the backup, in Unix milliseconds.
+    pub complete_ms: Option<i64>,
+    /// Why the last pass could not read everything.
+    pub problem: Option<String>,
+    /// How much the current or last pass has read.
+    pub read_bytes: u64,
+    /// Number of repairs that this process was asked for.
+    pub repairs_requested: u64,
+    /// Number of those that have ended.
+    pub repairs_done: u64,
+}
+
+/// Request body of `POST /v1/repair`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RepairRequest {
+    /// Whether to give up what cannot be healed.
+    #[serde(default)]
+    pub accept_loss: bool,
+}
+
 struct DamageList(BTreeMap<String, Damage>);
 
 /// Lists `file` as damaged, until [`healed`] or [`clear`] is called for it.
 pub fn report(file: impl AsRef<Path>, text: impl AsRef<str>, remedy: impl AsRef<str>) {
-    add(Damage::new(file.as_ref(), text.as_ref(), remedy.as_ref(), false));
+    add(Damage::new(file.as_ref(), text.as_ref(), remedy.as_ref()));
 }
 
 /// Lists `file` as healed. `text` says what was wrong, and where the good copy came from.
 pub fn healed(file: impl AsRef<Path>, text: impl AsRef<str>) {
-    add(Damage::new(file.as_ref(), text.as_ref(), "check the disk, which may be failing", true));
+    add(Damage {
+        is_healed: true,
+        ..Damage::new(file.as_ref(), text.as_ref(), "check the disk, which may be failing")
+    });
 }
 
 /// Replaces the entry of the same file, and logs it if it is new.
 pub fn add(damage: Damage) {
-    if LIST.lock().insert(damage.clone()) {
+    let is_accepted = ACCEPTED.lock().contains(&damage);
+    if !is_accepted && LIST.lock().insert(damage.clone()) {
         let Damage { file, text, remedy, is_healed } = damage;
         tracing::warn!(file, text, remedy, is_healed, "found damage");
     }
@@ -81,10 +115,42 @@ pub fn list() -> Vec<Damage> {
     all
 }
 
+/// Removes the entry, and ignores it from now on.
+pub fn accept(damage: &Damage) {
+    let mut accepted = ACCEPTED.lock();
+    accepted.insert(0, damage.clone());
+    accepted.truncate(FILES_MAX);
+    forget(damage);
+}
+
+pub fn accepted() -> Vec<Damage> {
+    ACCEPTED.lock().clone()
+}
+
+/// Takes over from the previous process. The entries of this one take precedence.
+pub fn resume(listed: &[Damage], accepted: &[Damage]) {
+    accepted.iter().rev().for_each(accept);
+    let mut list = LIST.lock();
+    for damage in listed {
+        if !list.0.contains_key(&damage.file) {
+            list.insert(damage.clone());
+        }
+    }
+}
+
+/// Notes that this process has looked for damage everywhere. Until then, an empty list proves nothing.
+pub fn mark_complete() {
+    IS_COMPLETE.store(true, Ordering::SeqCst);
+}
+
+pub fn is_complete() -> bool {
+    IS_COMPLETE.load(Ordering::SeqCst)
+}
+
 impl Damage {
-    fn new(file: &Path, text: &str, remedy: &str, is_healed: bool) -> Self {
+    pub fn new(file: &Path, text: &str, remedy: &str) -> Self {
         let text = shorten(text, TEXT_BYTES_MAX).into_owned();
-        Self { file: file.display().to_string(), text, remedy: remedy.to_owned(), is_healed }
+        Self { file: file.display().to_string(), text, remedy: remedy.to_owned(), is_healed: false }
     }
 }
 
@@ -103,7 +169,7 @@ impl DamageList {
                 self.0.remove(&healed.file);
             } else {
                 let text = format!("more than {FILES_MAX} files are damaged or missing");
-                damage = Damage::new(Path::new(FURTHER_FILES), &text, REPAIR, false);
+                damage = Damage::new(Path::new(FURTHER_FILES), &text, REPAIR);
             }
         }
         let is_healed = damage.is_healed;
@@ -118,7 +184,8 @@ mod tests {
     #[test]
     fn full_list_drops_healed_files_first_and_then_says_so() {
         let mut list = DamageList(BTreeMap::new());
-        let entry = |number: usize| Damage::new(Path::new(&number.to_string()), "", "", number == 0);
+        let entry =
+            |number: usize| Damage { is_healed: number == 0, ..Damage::new(Path::new(&number.to_string()), "", "") };
         for number in 0..=FILES_MAX {
             assert!(list.insert(entry(number)));
         }

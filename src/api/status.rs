@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::damage::{Damage, ScrubStatus};
 use tidegate_common::observe::refusals::RefusalSummary;
 
 /// Response body of `/v1/status`.
@@ -22,6 +23,10 @@ pub struct Status {
     pub refused: Vec<RefusalSummary>,
     /// Null unless this process makes a backup.
     pub backup: Option<BackupStatus>,
+    /// The files that are damaged or missing, and then those that were healed within the last day.
+    pub damage: Vec<Damage>,
+    /// Null in a worker.
+    pub scrub: Option<ScrubStatus>,
     /// Null unless there are several Pulsar clusters.
     pub clusters: Option<ClustersStatus>,
 }

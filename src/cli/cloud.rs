@@ -19,6 +19,9 @@ Every key of a [section] can also be set as an environment variable, such as TID
 Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
 
 pub fn run(args: &ConfigArgs) -> Result<(), CliError> {
+    if let Some(file) = &args.config {
+        server::heal_config(file)?;
+    }
     let mut config = load_and_start_logs(args)?;
     embedded::authorize(&mut config)?;
     server::run(&config)

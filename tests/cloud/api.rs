@@ -150,6 +150,7 @@ async fn cloud_api_rejects_requests_from_users_with_insufficient_permissions() {
         ("POST", "/v1/rollouts", vec![401, 403]),
         ("POST", "/v1/audit/accept", vec![401, 403, 403]),
         ("POST", "/v1/audit/close", vec![401, 403, 403]),
+        ("POST", "/v1/repair", vec![401, 403, 403]),
         ("POST", "/v1/erasures", vec![401, 403, 403]),
         ("DELETE", "/v1/gateways/press-7", vec![401, 403, 403]),
         ("POST", "/v1/gateways/press-7/approve", vec![401, 403, 403]),

@@ -20,6 +20,7 @@ mod delivery;
 mod devices;
 mod first_event;
 mod fleet_state;
+mod healing;
 mod imports;
 mod lapses;
 mod late_readings;

@@ -5,6 +5,7 @@
 pub mod fleet;
 mod key;
 mod rehearse;
+mod repair;
 pub mod report;
 mod sandbox;
 mod verify;
@@ -32,6 +33,9 @@ pub enum BackupCommand {
     /// Try a restore in a temporary directory, also beside the running server
     #[command(after_long_help = rehearse::AFTER)]
     Rehearse(rehearse::RehearseArgs),
+    /// Check all files of the server and its backup now, and heal them
+    #[command(after_long_help = repair::AFTER)]
+    Repair(repair::RepairArgs),
     /// Create the password for [backup], and its passphrase; "tidegate init" makes the first
     Key(key::KeyArgs),
 }
@@ -64,6 +68,7 @@ pub fn run(command: &BackupCommand) -> Result<(), CliError> {
     match command {
         BackupCommand::Verify(args) => verify::run(args),
         BackupCommand::Rehearse(args) => rehearse::run(args),
+        BackupCommand::Repair(args) => repair::run(args),
         BackupCommand::Key(args) => key::run(args),
     }
 }

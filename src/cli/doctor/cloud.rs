@@ -10,7 +10,7 @@ use super::disk::{self, DiskTarget};
 use super::finding::Finding;
 use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
-use super::{certificates, clock, clusters, gateway, limits, server_keys};
+use super::{certificates, clock, clusters, damage, gateway, limits, server_keys};
 use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
@@ -90,6 +90,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         checks.push(Check::blocking("backup", || vec![no_backup()]));
     }
     checks.push(file_permissions(&config));
+    checks.extend(config.file.clone().map(|file| Check::blocking("damage", move || damage::config_files(&file))));
     checks.push(pulsar(&config, &clock));
     if !config.is_embedded {
         let config = config.clone();
@@ -112,6 +113,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     if let Some(status) = &status {
         findings.extend(sink_problems(status));
         findings.extend(fleet_problems(status));
+        findings.extend(damage::findings(status));
         findings.extend(status.backup.as_ref().map(backup));
         findings.extend(status.backup.as_ref().and_then(other_repositories));
         if has_standby && status.clusters.is_none() {

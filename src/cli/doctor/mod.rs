@@ -13,6 +13,8 @@ mod cloud;
 #[cfg(feature = "cloud")]
 mod clusters;
 mod config;
+#[cfg(feature = "cloud")]
+mod damage;
 mod disk;
 mod edge;
 mod finding;

@@ -10,9 +10,11 @@ use super::config_file::process_env;
 use super::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
 use super::server_certificate::Renewal;
 use super::terminal::print_warnings;
+use tidegate_api::damage::REPAIR;
 use tidegate_broker::{RunningBroker, SharedPort};
 use tidegate_cloud::api;
 use tidegate_cloud::run::RunningCloud;
+use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::clock::Clock;
@@ -50,6 +52,23 @@ pub fn run(config: &CloudConfig) -> Result<(), CliError> {
     })?)
 }
 
+/// Heals `config_file` and the files beside it, before anything reads them. Fails if one stays damaged.
+pub fn heal_config(config_file: &Path) -> Result<(), CliError> {
+    let Some(files) = ConfigFiles::load(config_file) else { return Ok(()) };
+    for file in files.names().iter().filter_map(|name| files.fault_of(name)) {
+        let what = format!("{}: {}", file.path.display(), file.fault);
+        if matches!(file.fault, Fault::Missing | Fault::Invalid) {
+            eprintln!("tidegate: warning: {what}; to get its last good version back, {REPAIR}");
+        } else {
+            let failed =
+                |error| CliError::usage(format!("{what}, and it cannot be replaced: {error}; {REPAIR}, as root"));
+            file.put_back().map_err(failed)?;
+            eprintln!("tidegate: warning: {what}; it is back from its second copy");
+        }
+    }
+    Ok(())
+}
+
 /// Blocks while another control process has the data directory, and then keeps it until this process ends.
 ///
 /// Call it before binding a port, because the other control process may still listen on that port.
@@ -66,10 +85,15 @@ pub fn lock_data_dir(config: &CloudConfig) {
     }
 }
 
+/// Opens the file that the control process with the data directory `dir` locks.
+pub fn open_lock_file(dir: &Path) -> io::Result<File> {
+    files::create_data_dir(dir)?;
+    File::options().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))
+}
+
 fn wait_for_lock(dir: &Path) -> io::Result<File> {
     const WAITING: &str = "another control process has locked cloud.data_dir; waiting until it ends";
-    files::create_data_dir(dir)?;
-    let file = File::options().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))?;
+    let file = open_lock_file(dir)?;
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -101,6 +125,10 @@ impl Server {
         if let Some(broker) = &broker {
             broker.register_metrics(&cloud.metrics);
             cloud.watch_broker(broker.refusal());
+            if let Some(scrubber) = &cloud.scrubber {
+                let files = broker.files();
+                scrubber.watch_broker(Box::new(move |pace| files.check(pace)));
+            }
             broker.observe_gateways(Box::new(cloud.control.connection_observer()));
         }
         renewal.watch(&cloud.tasks).map_err(unavailable)?;

@@ -14,7 +14,7 @@ use clap::Args;
 use crate::diagnostics;
 use crate::shared::config_file::process_env;
 use crate::shared::error::{CliError, config_error};
-use crate::shared::server::{Server, lock_data_dir};
+use crate::shared::server::{Server, heal_config, lock_data_dir};
 use crate::shared::terminal::{print, print_warnings};
 use crate::shared::{embedded, endpoint, original_server, standalone_files};
 use tidegate_cloud_config::{CloudConfig, Sink};
@@ -122,6 +122,7 @@ impl Setup {
         let dir = &edge.gateway.data_dir;
         check_not_running(dir)?;
         let cloud_file = given_or_created(args.cloud_config.as_deref(), dir, Mode::Cloud, || first_cloud_toml(&edge))?;
+        heal_config(&cloud_file)?;
         let env = process_env().for_standalone_cloud();
         let load_cloud = || CloudConfig::load(Some(&cloud_file), &env).map_err(config_error);
         let (mut cloud, mut warnings) = load_cloud()?;

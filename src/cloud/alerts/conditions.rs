@@ -12,6 +12,7 @@ use super::destination::Outcome;
 use super::engine::{Findings, Gateways};
 use super::message::to_whole_second;
 use tidegate_api::alerts::Key;
+use tidegate_api::damage::{self, Damage};
 use tidegate_api::status::Prediction;
 use tidegate_backup::BackupMonitor;
 use tidegate_cloud_config::{CloudConfig, Sink};
@@ -36,6 +37,9 @@ const HISTORY_AS_SINK: &str = "_history";
 const EPISODES_AS_SINK: &str = "_episodes";
 /// Does the same in the alert about a jump of the clock, which holds back the deletion in all sinks.
 const CLOCK_AS_SINK: &str = "_clock";
+/// Do the same in the alerts about damage. They are two, so that a healed file does not hide a later loss.
+const DAMAGE_AS_SINK: &str = "_damage";
+const HEALED_AS_SINK: &str = "_healed";
 
 #[derive(Clone)]
 pub struct Conditions {
@@ -150,7 +154,7 @@ impl Conditions {
     }
 
     fn stopped_storage(&self, rule: &Rule, situation: &Situation<'_>) -> Findings {
-        let mut findings = Findings::default();
+        let mut findings = damaged_files(rule);
         for status in self.monitors.iter().rev().map(LaneMonitor::status) {
             if !status.ready {
                 let reason = blocking_problem(&status).map_or("it is connecting", |problem| &problem.text);
@@ -216,6 +220,24 @@ pub(super) fn unhealthy_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
             findings.unknown.insert(id.clone());
         }
     }
+    findings
+}
+
+fn damaged_files(rule: &Rule) -> Findings {
+    let mut findings = Findings::default();
+    if !damage::is_complete() {
+        findings.unknown.insert(DAMAGE_AS_SINK.to_owned());
+    }
+    let (healed, damaged): (Vec<_>, Vec<_>) = damage::list().into_iter().partition(|damage| damage.is_healed);
+    for (sink, subject, files) in [(DAMAGE_AS_SINK, "damage", damaged), (HEALED_AS_SINK, "healed damage", healed)] {
+        let Some(Damage { file, text, remedy, .. }) = files.first() else { continue };
+        let others = match files.len() - 1 {
+            0 => String::new(),
+            count => format!(" and {count} more, which \"tidegate doctor\" lists"),
+        };
+        add_for_sink(&mut findings, rule, sink, &format!("{subject} in {file}{others}: {text}; {remedy}"));
+    }
+    findings.immediate = findings.active.keys().cloned().collect();
     findings
 }
 

@@ -4,7 +4,7 @@
 //! run                                  starts and stops the process
 //! api                                  all HTTP handlers
 //! stream  export  replay  migrate      live events, exports, replays, the move to another cluster
-//! monitoring                           runs history and alerts
+//! monitoring  scrub                    runs history and alerts, finds and heals damage
 //! ```
 //! A module imports only modules in the rows below it, or to its left. `tests/architecture.rs` checks
 //! this.
@@ -15,4 +15,5 @@ pub mod migrate;
 mod monitoring;
 mod replay;
 pub mod run;
+pub mod scrub;
 mod stream;

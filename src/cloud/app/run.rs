@@ -12,6 +12,7 @@ use crate::api;
 use crate::export::Exports;
 use crate::monitoring::Monitoring;
 use crate::replay::Replays;
+use crate::scrub::{RunningParts, Scrubber};
 use crate::stream::LiveStream;
 use tidegate_alerts::Conditions;
 use tidegate_backup::BackupMonitor;
@@ -76,6 +77,8 @@ pub struct RunningCloud {
     pub tasks: Tasks,
     pub metrics: Metrics,
     pub control: Control,
+    /// `None` in a worker.
+    pub scrubber: Option<Arc<Scrubber>>,
     clusters: ClusterMonitor,
     fence: Fence,
     monitors: Arc<[LaneMonitor]>,
@@ -90,11 +93,11 @@ impl RunningCloud {
         fence.wait_for_turn().await.map_err(setup)?;
         let http = listener.local_addr();
         let metrics = Metrics::of_process(&clock);
-        let CloudParts { monitors, control, clusters } =
+        let CloudParts { monitors, control, scrubber, clusters } =
             start(&tasks, config, listener, fence.clone(), clock, &metrics)?;
         refusals::start(&tasks, Side::Cloud, &config.cloud.data_dir, &metrics);
         tracing::info!(pulsar = config.pulsar.service, %http, version = env!("CARGO_PKG_VERSION"), "cloud started");
-        Ok(Self { http, tasks, metrics, control, clusters, fence, monitors })
+        Ok(Self { http, tasks, metrics, control, scrubber, clusters, fence, monitors })
     }
 
     /// Waits until the process has to restart, to change to another cluster or to wait at the fence.
@@ -139,6 +142,7 @@ impl RunningCloud {
 pub struct CloudParts {
     monitors: Arc<[LaneMonitor]>,
     control: Control,
+    scrubber: Option<Arc<Scrubber>>,
     clusters: ClusterMonitor,
 }
 
@@ -158,6 +162,7 @@ pub fn start(
     let monitors = new_monitors(config, &clock);
     // The parts that cannot do without this directory report the error.
     let _ = files::create_data_dir(&config.cloud.data_dir);
+    let scrubber = (!config.cloud.is_worker()).then(|| Scrubber::open(config, &clock));
     let retention_clock = Arc::new(RetentionClock::open(&config.cloud.data_dir, clock.clone()));
     retention::watch_clock(tasks, retention_clock.clone(), monitors.first().cloned());
     let control = Control::start(tasks, config, fence, monitors.clone(), &clock, metrics)?;
@@ -167,17 +172,15 @@ pub fn start(
     let tls = load_tls(tasks, config, &clock, metrics)?;
     metrics.register(|r| r.register_collector(Box::new(StoringCollector(monitors.clone()))));
     let cloud_metrics = CloudMetrics::new(metrics);
-    let live = LiveStream::new(config.http.max_listeners, metrics);
-    tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
-    tasks.spawn_contained(
-        "live stream erasures",
-        live.clone().follow_erasures(erasures.clone(), tasks.stopping().clone()),
-    );
+    let live = start_live_stream(tasks, config, erasures, metrics);
     let backup = BackupMonitor::start(tasks, config, &clock);
     let clusters = ClusterMonitor::start(tasks, config, &control, &monitors, &clock)?;
     let conditions = Conditions::new(config, control.clone(), monitors.clone(), backup.clone(), clusters.clone());
     let monitoring = Monitoring::start(tasks, config, &control, &monitors, conditions, &clock);
     backup.set_history(monitoring.history_source());
+    if let Some(scrubber) = &scrubber {
+        scrubber.start(tasks, RunningParts { history: monitoring.history(), backup: backup.clone() });
+    }
     let sinks = SinkStarter {
         tasks,
         config,
@@ -208,6 +211,7 @@ pub fn start(
             clock: clock.clone(),
             monitoring,
             backup,
+            scrubber: scrubber.clone(),
             clusters: clusters.clone(),
             metrics: metrics.clone(),
             tasks: tasks.clone(),
@@ -220,7 +224,17 @@ pub fn start(
             problems: lock_watch::start(tasks, config, clock, metrics),
         },
     );
-    Ok(CloudParts { monitors, control, clusters })
+    Ok(CloudParts { monitors, control, scrubber, clusters })
+}
+
+fn start_live_stream(tasks: &Tasks, config: &CloudConfig, erasures: &Erasures, metrics: &Metrics) -> LiveStream {
+    let live = LiveStream::new(config.http.max_listeners, metrics);
+    tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
+    tasks.spawn_contained(
+        "live stream erasures",
+        live.clone().follow_erasures(erasures.clone(), tasks.stopping().clone()),
+    );
+    live
 }
 
 /// Returns a monitor for each lane in each sink, ordered by sink.

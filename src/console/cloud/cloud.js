@@ -77,6 +77,12 @@ function troubles(status, error) {
     const where = `${[...new Set(all.map((problem) => problem.where))].join(", ")}${parts && ` (${parts})`}`;
     return h("li", {}, state("bad", `Problem with ${where}`), `: ${localTimes(text)} – since `, moment(since));
   });
+  for (const all of groups(status.damage, (damage) => String(damage.is_healed)).values()) {
+    const [{ file, text, remedy, is_healed }] = all;
+    const others = all.length > 1 ? ` and ${all.length - 1} more, which “tidegate doctor” lists` : "";
+    const word = is_healed ? state("warn", "Healed damage") : state("bad", "Damage");
+    found.push(h("li", is_healed ? { class: "warn" } : {}, word, ` in ${file}${others}: ${text}; ${remedy}`));
+  }
   const connecting = status.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
   /** @type {(word: string, text: string) => number} */
   const busy = (word, text) => found.push(h("li", { class: "warn" }, state("busy", word), `: ${text}`));

@@ -114,8 +114,11 @@ pub const ROWS: [(&str, &[Probe]); 26] = [
         ],
     ),
     (
-        "Erase stored data, which needs the role `admin`",
-        &[Http(Cloud, "POST /v1/erasures", r#"{"device":"unused","reason":"probe"}"#)],
+        "Erase or repair stored data, which needs the role `admin`",
+        &[
+            Http(Cloud, "POST /v1/erasures", r#"{"device":"unused","reason":"probe"}"#),
+            Http(Cloud, "POST /v1/repair", "{}"),
+        ],
     ),
     ("Upload a document without the artifact key", &[StoreDocument { is_signed: false }]),
     ("Read all events", &[Consume("telemetry/telemetry-partition-0")]),

@@ -29,6 +29,8 @@ pub struct Findings {
     pub active: BTreeMap<Key, String>,
     /// The gateways and sinks whose condition cannot be known now. Their firing alerts stay as they are.
     pub unknown: BTreeSet<String>,
+    /// The active alerts that do not wait for the rule's `for`, because their cause does not pass.
+    pub immediate: BTreeSet<Key>,
 }
 
 /// A condition that has not lasted for its rule's `for` yet.
@@ -83,7 +85,8 @@ impl<'c> Check<'c> {
         }
         self.engine.pending.retain(|key, _| key.rule != rule.name || findings.active.contains_key(key));
         for (key, summary) in findings.active {
-            self.raise(rule, key, summary);
+            let wait_ms = if findings.immediate.contains(&key) { 0 } else { rule.duration_ms() };
+            self.raise(rule, key, summary, wait_ms);
         }
     }
 
@@ -120,15 +123,15 @@ impl<'c> Check<'c> {
         });
     }
 
-    /// Notes that the condition of `key` holds. The alert fires once it has been pending for long enough.
-    fn raise(&mut self, rule: &Rule, key: Key, summary: String) {
+    /// Notes that the condition of `key` holds. The alert fires once it has been pending for `wait_ms`.
+    fn raise(&mut self, rule: &Rule, key: Key, summary: String, wait_ms: i64) {
         let Self { gateways, now, .. } = *self;
         let since_ms = self.engine.pending.remove(&key).map_or(now.elapsed_ms, |pending| pending.since_ms);
         let pending_ms = now.elapsed_ms - since_ms;
         let alert =
             self.engine.new_alert(key.clone(), rule.severity, gateways.get(&key.gateway), now.unix_ms - pending_ms);
         let alert = Alert { summary, ..alert };
-        if pending_ms >= rule.duration_ms() {
+        if pending_ms >= wait_ms {
             self.engine.fire(alert, Cause::Condition(rule.when), 0, now);
         } else {
             self.engine.pending.insert(key, PendingAlert { alert: Alert { state: State::Pending, ..alert }, since_ms });

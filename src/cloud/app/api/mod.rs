@@ -38,6 +38,7 @@ use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::export::Exports;
 use crate::monitoring::Monitoring;
 use crate::replay::Replays;
+use crate::scrub::Scrubber;
 use crate::stream::LiveStream;
 use tidegate_api::status::{Health, HealthStatus, Status};
 use tidegate_audit::AuditAction;
@@ -111,6 +112,8 @@ pub(super) struct ApiContext {
     pub clock: Clock,
     pub monitoring: Monitoring,
     pub backup: BackupMonitor,
+    /// `None` in a worker.
+    pub scrubber: Option<Arc<Scrubber>>,
     pub clusters: ClusterMonitor,
     pub exports: Exports,
     pub metrics: Metrics,
@@ -377,7 +380,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[String], query: &Query) {
         ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
             shared.control.replica.is_starting()
         }
-        ["device-configs" | "operators" | "names", ..] => shared.control.replica.is_starting(),
+        ["device-configs" | "operators" | "names" | "repair", ..] => shared.control.replica.is_starting(),
         ["descriptions" | "erasures" | "export"] | ["alerts", _] => shared.control.replica.is_starting(),
         _ => query.get("gateway").is_some() && shared.control.replica.is_starting(),
     };
@@ -425,6 +428,7 @@ async fn dispatch<B: Buf>(
         ["devices" | "series" | "comparison" | "events" | "export" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, bytes)).await
         }
+        ["repair"] => request_repair(shared, bytes),
         ["forecast"] => Box::pin(forecast::handle(shared)).await,
         ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, bytes)).await,
         ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, bytes)).await,
@@ -470,7 +474,15 @@ fn is_unprovisioned(lane: &tidegate_api::status::LaneStatus) -> bool {
     lane.lane == EPISODES_LANE && lane.problems.contains_key(TOPIC_PART)
 }
 
+fn request_repair(shared: &ApiContext, bytes: &[u8]) -> Result<warp::reply::Response, Problem> {
+    let scrubber = shared.scrubber.as_ref().ok_or_else(|| Problem::not_found("only the control process repairs"))?;
+    scrubber.request_repair(body::parse_json(bytes)?);
+    Ok(json(StatusCode::ACCEPTED, &scrubber.status()))
+}
+
 fn status(shared: &ApiContext) -> Status {
+    // This comes first, so that the damage is no older than the end of a repair.
+    let scrub = shared.scrubber.as_ref().map(|scrubber| scrubber.status());
     let lanes: Vec<_> = shared.monitors.iter().map(LaneMonitor::status).collect();
     let ready = lanes.iter().all(|lane| lane.ready || is_unprovisioned(lane));
     Status {
@@ -482,6 +494,8 @@ fn status(shared: &ApiContext) -> Status {
         problems: [shared.problems.borrow().clone(), shared.clusters.problems()].concat(),
         refused: refusals::summaries(),
         backup: shared.backup.status(),
+        damage: tidegate_api::damage::list(),
+        scrub,
         clusters: shared.clusters.status(),
     }
 }

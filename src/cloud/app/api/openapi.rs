@@ -13,8 +13,8 @@ use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use tidegate_api::operators::Role;
 use tidegate_api::{
-    List, Page, ProblemDocument, alerts, audit, descriptions, device_configs, documents, erasures, exports, gateways,
-    history, in_use, members, models, operators, replays, requests, rollouts, rules, status,
+    List, Page, ProblemDocument, alerts, audit, damage, descriptions, device_configs, documents, erasures, exports,
+    gateways, history, in_use, members, models, operators, replays, requests, rollouts, rules, status,
 };
 use tidegate_common::openapi::{self, AddSchema, reference};
 use tidegate_fleet::artifact::envelope::WireEnvelope;
@@ -100,9 +100,15 @@ fn event_operations() -> Vec<Operation> {
     ]
 }
 
-/// Alerts, operators and their logs.
+/// Repairs, alerts, operators and their logs.
 fn operator_operations() -> Vec<Operation> {
     vec![
+        Operation::new(
+            "POST /v1/repair",
+            "Begins to read and heal all files and the backup; /v1/status has the result",
+        )
+        .takes::<damage::RepairRequest>()
+        .returns::<damage::ScrubStatus>(202),
         Operation::new("GET /v1/alerts", "Lists the alerts, the silences, and how each receiver is doing")
             .returns::<alerts::AlertsView>(200)
             .fails(404),

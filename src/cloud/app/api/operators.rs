@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use subtle::ConstantTimeEq as _;
 
+use crate::scrub::config_files;
 use tidegate_api::operators::is_name;
 pub use tidegate_api::operators::{Operator, Role};
 use tidegate_cloud_config::CloudConfig;
@@ -185,7 +186,10 @@ struct KnownOperator {
 }
 
 fn read(path: &Path) -> Result<Vec<KnownOperator>, FileError> {
-    let text = files::read_text_prefix(path, FILE_BYTES_MAX + 1)?;
+    let text = match config_files::content_if_damaged(path) {
+        Some(good) => String::from_utf8_lossy(&good).into_owned(),
+        None => files::read_text_prefix(path, FILE_BYTES_MAX + 1)?,
+    };
     if text.len() as u64 > FILE_BYTES_MAX {
         return Err(FileError::TooLarge);
     }

@@ -88,6 +88,7 @@ pub static ROUTES: &[Route] = &[
     view(METRICS, &[]),
     view("/v1/status", &[]),
     view("/v1/forecast", &[]),
+    change(Admin, "POST", "/v1/repair", BodyKind::Json(ACTION_BYTES_MAX)),
     view("/v1/audit", &["gateway", "lane", "sink", "limit"]),
     change(Admin, "POST", "/v1/audit/accept", BodyKind::Json(ACTION_BYTES_MAX)),
     change(Admin, "POST", "/v1/audit/close", BodyKind::Json(ACTION_BYTES_MAX)),
