@@ -20,6 +20,8 @@ pub struct AuditResponse {
     pub problems: Vec<String>,
     /// The gateways that have not reported since the server was restored. The counters lack their later events.
     pub unheard: Vec<UnheardGateway>,
+    /// The files of the sink that are damaged or missing. The counters still have their events as delivered.
+    pub damaged: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

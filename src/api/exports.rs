@@ -18,6 +18,8 @@ pub struct Progress {
     pub error: Option<String>,
     /// Says why older events are not included.
     pub note: Option<String>,
+    /// The stored events that are damaged or missing, and may belong in the export.
+    pub missing: Vec<String>,
 }
 
 /// Puts an apostrophe before a text that a spreadsheet would run as a formula.

@@ -231,7 +231,7 @@ pub struct EventPage {
     pub items: Vec<Box<RawValue>>,
     /// The events among them that alone exceed that size. An export has them.
     pub too_large: Vec<LargeEvent>,
-    /// Whether the search has reached its limit, so that events may be missing.
+    /// Whether the search has reached its limit or met damage, so that events may be missing.
     pub is_cut_short: bool,
 }
 
@@ -258,6 +258,8 @@ pub struct Progress {
     pub clock_jump: Option<String>,
     /// The files of history and alerts that could not be read. History has started without them.
     pub quarantined: Vec<String>,
+    /// The stored events that history lacks until their files are healed.
+    pub missing: Vec<String>,
     /// Says what the size limit has cut from the history of the gateways that were asked for, with the remedy.
     pub cuts: Vec<String>,
 }

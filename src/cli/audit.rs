@@ -12,6 +12,7 @@ use crate::shared::text::{json_line, pluralize};
 use tidegate_api::audit::{
     ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, RunSummary, StreamView, UnheardGateway,
 };
+use tidegate_api::damage::REPAIR;
 
 pub const AFTER: &str = "\
   tidegate audit
@@ -34,8 +35,8 @@ Every start of a gateway begins a run. After a crash, or the restore of a copy o
 before is unknown: it may have had more events. --json lists those runs. The audit cannot know of events whose every
 copy and report was overwritten. After a restore of the server, it fails until each gateway has reported or is accepted.
 
-Exit codes: 0 complete; 1 events are missing, unknown or not checked; 2 events still wait on gateways; 64 unknown
-gateway, lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
+Exit codes: 0 complete; 1 events are missing, damaged, unknown or not checked; 2 events still wait on gateways; 64
+unknown gateway, lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
 
 const EXIT_WAITING: u8 = 2;
 
@@ -104,6 +105,10 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     if !audit.problems.is_empty() {
         let problems = audit.problems.join("\n  ");
         return Err(CliError::temporary(format!("the audit is not current, and may lack events:\n  {problems}")));
+    }
+    if !audit.damaged.is_empty() {
+        let files = audit.damaged.join("\n  ");
+        return Err(CliError::failed(format!("delivered events are damaged or missing; {REPAIR}\n  {files}")));
     }
     if !audit.unheard.is_empty() {
         return Err(CliError::failed(describe_unheard(&audit.unheard)));

@@ -17,6 +17,7 @@ use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::terminal::{data_output, print_error};
 use crate::shared::text::pluralize;
+use tidegate_api::damage::REPAIR;
 use tidegate_api::exports::Progress;
 use tidegate_api::history::StepLength;
 use tidegate_common::event::Timestamp;
@@ -41,7 +42,8 @@ summary_s, which marks the mean of a summary with the length of its window. NDJS
 Dates and times without a zone are in that of --time-zone, and --to DATE includes that day. The console's page Devices
 has the names of the series.
 
-Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable, or the export broke off.";
+Exit codes: 0 success; 1 the file is written, but lacks damaged events; 64 rejected; 75 the cloud is unreachable,
+or the export broke off.";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct ExportArgs {
@@ -129,19 +131,28 @@ impl ExportArgs {
 
 fn copy_to_output(args: &ExportArgs, format: &str, range: TimeRange) -> Result<(), CliError> {
     let copy = |bytes: &mut dyn Read| save(args.out.as_deref(), |out| io::copy(bytes, out).map(drop));
-    if let Some(rows) = download(args, format, range, copy)? {
-        print_rows(args, rows);
+    let Some(end) = download(args, format, range, copy)? else { return Ok(()) };
+    if end.rows > 0 || end.missing.is_empty() {
+        print_rows(args, end.rows);
     }
-    Ok(())
+    ensure_complete(&end.missing)
 }
 
-/// Passes the cloud's export to `store`, and prints its progress. Returns the number of rows, if the cloud tells it.
+fn ensure_complete(missing: &[String]) -> Result<(), CliError> {
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let missing = missing.join("\n  ");
+    Err(CliError::failed(format!("the export lacks whatever it selects of these events; {REPAIR}\n  {missing}")))
+}
+
+/// Passes the cloud's export to `store`, and prints its progress. Returns its end, unless the reader has left.
 fn download(
     args: &ExportArgs,
     format: &str,
     range: TimeRange,
     store: impl FnOnce(&mut dyn Read) -> io::Result<()> + Send,
-) -> Result<Option<u64>, CliError> {
+) -> Result<Option<Progress>, CliError> {
     let from = range.from.map(|time| time.to_string());
     let to = range.to.map(|time| time.to_string());
     let named = [
@@ -181,11 +192,11 @@ fn download(
         }
         Ok(()) => {}
     }
-    let Some(end) = end else { return Ok(None) };
+    let end = end.ok_or_else(|| CliError::temporary("the cloud has not confirmed that the export is complete"))?;
     if let Some(note) = &end.note {
         print_error(&format!("tidegate: warning: {note}\n"));
     }
-    Ok(Some(end.rows))
+    Ok(Some(end))
 }
 
 fn print_rows(args: &ExportArgs, rows: u64) {

@@ -10,7 +10,7 @@ use rusqlite::types::Value;
 
 use super::spreadsheet::{Cell, Column, Sheet, Spreadsheet, SpreadsheetError};
 use super::zone::Zone;
-use super::{ExportArgs, TimeRange, download, print_rows};
+use super::{ExportArgs, TimeRange, download, ensure_complete, print_rows};
 use crate::shared::error::CliError;
 use tidegate_config::units::format_duration;
 use tidegate_readings::series::TimeQuality;
@@ -31,7 +31,7 @@ const SUMMARY_S: usize = 8;
 
 pub fn run(args: &ExportArgs, range: TimeRange, zone: &Zone) -> Result<(), CliError> {
     let mut file = tempfile::tempfile().map_err(SpreadsheetError::from).map_err(CliError::usage)?;
-    download(args, "parquet", range, |bytes| {
+    let end = download(args, "parquet", range, |bytes| {
         if io::copy(&mut bytes.take(DOWNLOAD_BYTES_MAX), &mut file)? == DOWNLOAD_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, SpreadsheetError::TooManyValues.to_string()));
         }
@@ -54,7 +54,7 @@ pub fn run(args: &ExportArgs, range: TimeRange, zone: &Zone) -> Result<(), CliEr
         spreadsheet.add(Sheet::Readings, &column, &cell).map_err(CliError::usage)?;
     }
     print_rows(args, spreadsheet.save(args.out.as_deref()).map_err(CliError::usage)?.into());
-    Ok(())
+    ensure_complete(&end.unwrap_or_default().missing)
 }
 
 /// Returns an empty text for null.

@@ -8,7 +8,7 @@ use rusqlite::types::Value;
 
 use super::spreadsheet::{Cell, Column, Sheet, Spreadsheet};
 use super::zone::Zone;
-use super::{ExportArgs, TimeRange, save};
+use super::{ExportArgs, TimeRange, ensure_complete, save};
 use crate::shared::cloud_client::{CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::terminal::print_error;
@@ -81,6 +81,7 @@ pub fn run(args: &ExportArgs, format: &str, step: StepLength, range: TimeRange, 
         return Err(CliError::usage(format!("--step cannot write {format}; use xlsx or csv")));
     }
     let export = StepExport::new(args, step, zone)?;
+    let missing = export.cloud.get::<DevicePage>("/v1/devices")?.progress.missing;
     let range_ms = export.choose_range(range)?;
     let mut totals = Totals::default();
     if format == "xlsx" {
@@ -107,7 +108,7 @@ pub fn run(args: &ExportArgs, format: &str, step: StepLength, range: TimeRange, 
     } else if let Some(out) = &args.out {
         print_error(&format!("wrote {} to {}\n", pluralize(totals.rows, "row"), out.display()));
     }
-    Ok(())
+    ensure_complete(&missing)
 }
 
 impl<'a> StepExport<'a> {

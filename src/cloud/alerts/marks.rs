@@ -42,7 +42,7 @@ pub fn mark_episodes(stored: &StoredEvents, devices: &mut [DeviceView], range_ms
     is_complete
 }
 
-/// Fills `found` with the last word on each episode, for each device and by ID. Returns whether all had room.
+/// Fills `found` with the last word on each episode, for each device and by ID. Returns whether that is all.
 fn read_episodes(
     stored: &StoredEvents,
     devices: &[DeviceView],
@@ -58,7 +58,8 @@ fn read_episodes(
         ranges_ms: Some(std::slice::from_ref(&searched_ms)),
     };
     let mut has_room = true;
-    stored.scan_lane(EPISODES_LANE, Scan { bytes_max: READ_BYTES_MAX, ..Scan::new(selection) }, |stored| {
+    let scan = Scan { bytes_max: READ_BYTES_MAX, ..Scan::new(selection) };
+    let losses = stored.scan_lane(EPISODES_LANE, scan, |stored| {
         let gateway = stored.event.gateway();
         let device = stored.event.device();
         let is_sender = |view: &DeviceView| view.device == device && view.gateway == gateway;
@@ -79,7 +80,7 @@ fn read_episodes(
         }
         Ok(())
     })?;
-    Ok(has_room)
+    Ok(has_room && losses.is_empty())
 }
 
 /// Returns the marks of one series, oldest first. Only an alert that fires lets an episode reach to the present.

@@ -194,6 +194,17 @@ impl LaneAudit {
         verdict
     }
 
+    /// Returns whether the event is known to have arrived.
+    pub fn has_delivered(&self, gateway: &str, run: &str, lane: &str, seq: u64) -> bool {
+        let Some(index) = self.names.get(&*format!("{gateway}.{lane}")) else { return false };
+        let stream = &self.streams[*index];
+        let key = RunKey::of(run);
+        match stream.position(key) {
+            Some(at) => stream.runs[at].seen.iter().any(|(first, last)| (first..=last).contains(&seq)),
+            None => stream.retired.has_delivered(key, seq),
+        }
+    }
+
     /// Records an event whose run cannot be tracked. `index` is its stream, if that is tracked.
     fn observe_unchecked(&mut self, index: Option<usize>, run: &str, seq: u64, arrival: EventArrival) -> Verdict {
         if run.len() <= STREAM_BYTES_MAX && self.dedup_cache.observe(run, seq) {

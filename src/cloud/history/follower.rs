@@ -19,7 +19,7 @@ use tidegate_common::sys::random;
 use tidegate_readings::series::SeriesTables;
 use tidegate_store::erasure::ErasureSet;
 use tidegate_store::stored::follow::{Bookmark, Consumer, LaneFollower};
-use tidegate_store::stored::{self, StoredEvent, StoredFile, listing};
+use tidegate_store::stored::{self, StoredEvent, StoredFile, listing, loss};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two searches for the oldest stored file, and for quarantined files.
@@ -227,6 +227,8 @@ impl<'f> Follower<'f> {
         for dir in listing::lanes(self.history.stored.dir())? {
             is_complete &= !self.stop.is_set() && self.poll_lane(dir)?.is_continue();
         }
+        let missing = self.lanes.values().flat_map(|lane| lane.follower.missing(&lane.bookmark));
+        self.history.lock_progress().missing = loss::summarize(missing);
         if !is_complete {
             return Ok(ControlFlow::Break(()));
         }

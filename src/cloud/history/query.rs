@@ -11,6 +11,7 @@ use super::listing::{self, DeviceQuery};
 use super::{History, HistoryError};
 use tidegate_api::history::{DevicePage, EventPage, StepLength};
 use tidegate_readings::series::{SeriesTable, SeriesTables};
+use tidegate_store::stored::loss::Loss;
 use tidegate_store::stored::scan::{self, Scan};
 
 /// The search for a device's last events looks this far back from its last value, and then this many times as far.
@@ -63,6 +64,7 @@ impl History {
         let to_ms = selection.to_ms.unwrap_or(i64::MAX);
 
         let mut found = NewestEvents::default();
+        let mut has_losses = false;
         let mut end_ms = to_ms;
         let mut window_ms = FIRST_WINDOW_MS;
         let mut start_ms = last_ms.min(to_ms);
@@ -72,12 +74,12 @@ impl History {
                 Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
                     return Ok(EventPage { is_cut_short: true, ..found.into_page() });
                 }
-                result => result?,
+                losses => has_losses |= !losses?.is_empty(),
             }
             end_ms = start_ms;
             window_ms = window_ms.saturating_mul(WINDOW_GROWTH);
         }
-        Ok(found.into_page())
+        Ok(EventPage { is_cut_short: has_losses, ..found.into_page() })
     }
 
     /// Adds the selected device's events in `range_ms` to `found`. History knows of none after `latest_ms`, so
@@ -88,7 +90,7 @@ impl History {
         selection: &Selection,
         range_ms: Range<i64>,
         latest_ms: i64,
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<Loss>> {
         let gateway = selection.gateway.as_deref();
         let known_ms = range_ms.start..range_ms.end.min(latest_ms);
         let scanned = scan::Selection {

@@ -52,7 +52,7 @@ impl Request<'_> {
 }
 
 /// Returns the readings for each request, from the events that `counts` accepts. Returns `None` beyond
-/// [`SAMPLES_MAX`], or if that means reading more than `bytes_max` compressed bytes.
+/// [`SAMPLES_MAX`], or if that means reading more than `bytes_max` compressed bytes. Fails if damage may hide some.
 pub fn read_samples(
     stored: &StoredEvents,
     requests: &[Request<'_>],
@@ -102,9 +102,12 @@ pub fn read_samples(
         });
         if count > SAMPLES_MAX { Err(io::ErrorKind::QuotaExceeded.into()) } else { Ok(()) }
     });
-    match scanned {
+    let losses = match scanned {
         Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => return Ok(None),
         scanned => scanned?,
+    };
+    if let Some(loss) = losses.first() {
+        return Err(io::Error::other(format!("cannot read {loss}")));
     }
     for (Found { samples, summaries }, windows) in found.iter_mut().zip(windows) {
         *summaries = windows.choose(unsummarized, samples);

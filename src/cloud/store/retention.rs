@@ -12,9 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::lane_monitor::LaneMonitor;
 use super::sinks::postgres::{self, ExpiryError};
-use super::stored::{self, StoredFile};
+use super::stored::{self, StoredFile, inventory, listing};
 use tidegate_cloud_config::{FilesSink, Sink};
-use tidegate_common::sys::files;
 use tidegate_common::sys::retention_clock::{DataAges, RetentionClock};
 use tidegate_common::sys::tasks::Tasks;
 
@@ -132,6 +131,11 @@ fn delete_files(config: &FilesSink, clock: &RetentionClock) -> io::Result<()> {
     // This comes after the listing, so that no new file lies in its future.
     let ages = clock.ages();
     restamp_future_files(&mut all, &ages);
+    // A missing file is no longer missed once it would have been deleted.
+    for dir in listing::lanes(&config.dir)? {
+        let missing = inventory::damaged(&dir)?.into_iter().filter(|file| file.is_missing);
+        all.extend(missing.map(|missing| StoredFile { bytes: 0, ..missing.file }));
+    }
     let all = stored::sort_by_time(all, |file| ages.written_ms(file.written_ms));
     let mut bytes: u64 = all.iter().map(|file| file.bytes).sum();
     for file in all.iter().filter(|file| !file.is_open()) {
@@ -139,7 +143,7 @@ fn delete_files(config: &FilesSink, clock: &RetentionClock) -> io::Result<()> {
         if !is_old && config.max_bytes.is_none_or(|max| bytes <= max) {
             continue;
         }
-        files::remove_if_exists(&file.path())?;
+        inventory::remove(file)?;
         bytes -= file.bytes;
         tracing::debug!(sink = config.name, file = %file.path().display(), "deleted a file beyond the sink's limits");
     }
@@ -176,9 +180,14 @@ mod tests {
         }
         let listed = || Vec::from_iter(stored::all_files(dir.path()).unwrap().into_iter().map(|file| file.name));
         assert_eq!(listed(), names);
+        for file in &stored::all_files(dir.path()).unwrap()[..2] {
+            stored::manifest::mark(file, "a test").unwrap();
+        }
+        std::fs::remove_file(lane.join(&names[0])).unwrap();
 
         let config = FilesSink { dir: dir.path().to_owned(), max_bytes: Some(200), ..FilesSink::default() };
         delete_files(&config, &RetentionClock::open(dir.path(), clock)).unwrap();
         assert_eq!(listed(), names[2..]);
+        assert_eq!(inventory::damaged(&lane).unwrap(), [], "nobody misses a file beyond the limit");
     }
 }

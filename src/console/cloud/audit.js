@@ -34,6 +34,7 @@ export function audit(view) {
       sink,
       totals,
       streams,
+      damaged,
       streams_left_out: more,
     } = await ask(`/v1/audit?limit=200${name && `&gateway=${encodeURIComponent(name)}`}`);
     const hasRaw = totals.kept > 0 || totals.expired > 0;
@@ -45,6 +46,7 @@ export function audit(view) {
         totals.missing ? state("bad", number(totals.missing)) : totals.streams ? state("ok", "none") : "–",
         totals.missing ? "sequence numbers not received" : totals.streams ? "no gaps" : "no events yet",
       ),
+      damaged.length > 0 && figure("Stored files", state("bad", "damaged"), "tidegate doctor lists them"),
       figure("Waiting", number(totals.waiting), "still on gateways"),
       hasRaw && figure("Kept", number(totals.kept), "raw events on gateways"),
       hasRaw && figure("Expired", number(totals.expired), "raw events, never fetched"),

@@ -58,10 +58,11 @@ export const params = (values) =>
  * Returns the notes about history as a whole.
  * @param {DevicePage | Chart | Api["Comparison"]} answer
  */
-export const historyNotes = ({ problem, clock_jump: jump, behind_bytes: behind, quarantined: files, cuts }) => [
+export const historyNotes = ({ problem, clock_jump, behind_bytes: behind, quarantined: files, cuts, missing }) => [
   problem,
-  jump,
+  clock_jump,
   ...cuts,
+  ...missing.map((events) => `History lacks ${events}.`),
   behind > 1e6 && `History is catching up, with ${bytes(behind)} of stored events to go.`,
   files.length > 0 &&
     `Old values or silences may be missing, because ${files.join(", ")} could not be read. ` +
@@ -441,7 +442,8 @@ function download(chart, filter) {
     h("a", { href, download: `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}` }).click();
     setTimeout(() => URL.revokeObjectURL(href), 60e3);
     const path = /** @type {`/v1/exports/${string}`} */ (answer.headers.get("location"));
-    return (await ask(path).catch(() => /** @type {Partial<Api["Export"]>} */ ({}))).note;
+    const { note, missing } = await ask(path).catch(() => /** @type {Partial<Api["Export"]>} */ ({}));
+    return missing?.length ? `The file may lack ${missing.join("; ")}` : note;
   };
   const [from, to] = [chart.from_ms, chart.to_ms].map((ms) => local(ms).replace("T", " "));
   const text = `Every reading from ${from} to ${to}, your time. The file has its times in UTC.`;

@@ -3,6 +3,7 @@
 mod awkward_events;
 mod compaction;
 mod crashes;
+mod damage;
 mod questions;
 mod readers;
 

@@ -14,7 +14,7 @@ use self::arrivals::{Arrivals, DeviceKey, InputEvent};
 use self::labels::Labels;
 use self::table::Table;
 use super::zone::Zone;
-use super::{BUFFER_BYTES, ExportArgs, download, print_rows, save};
+use super::{BUFFER_BYTES, ExportArgs, download, ensure_complete, print_rows, save};
 use crate::shared::error::CliError;
 use crate::shared::files::model_inputs;
 use crate::shared::terminal::print_error;
@@ -60,7 +60,7 @@ pub fn run(args: &ExportArgs, inputs_path: &Path, labels_path: Option<&Path>) ->
 
     let inputs = Inputs::new(&declared.columns);
     let mut arrivals = Arrivals::default();
-    download(args, "ndjson", args.range(|bound| zone.resolve(bound))?, |bytes| read(bytes, &inputs, &mut arrivals))?;
+    let end = download(args, "ndjson", args.range(|bound| zone.resolve(bound))?, |bytes| read(bytes, &inputs, &mut arrivals))?;
 
     let mut tally = Tally { has_value: vec![false; declared.columns.len()], ..Tally::default() };
     tally.no_rows.extend((arrivals.without_input > 0).then_some((NoRow::NoInput, arrivals.without_input)));
@@ -86,7 +86,7 @@ pub fn run(args: &ExportArgs, inputs_path: &Path, labels_path: Option<&Path>) ->
     if labels.is_some() {
         print_error(&format!("{} with the label 1\n", pluralize(tally.labeled_rows as usize, "row")));
     }
-    Ok(())
+    ensure_complete(&end.unwrap_or_default().missing)
 }
 
 fn temporary_file_error(error: io::Error) -> CliError {

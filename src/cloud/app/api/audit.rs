@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::path::Path;
 use std::time::Duration;
 
 use warp::http::StatusCode;
@@ -11,6 +12,9 @@ use warp::reply::Response;
 use super::response::{Problem, Query, json_with_summary};
 use super::{ApiContext, is_unprovisioned, lane_exists};
 use tidegate_api::audit::{ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, StreamView, Totals};
+use tidegate_api::damage;
+use tidegate_cloud_config::Sink;
+use tidegate_store::stored::loss;
 use tidegate_audit::{AuditAction, OTHERS, Summary, gateway_of};
 use tidegate_common::event::Timestamp;
 use tidegate_config::RAW_LANE;
@@ -34,6 +38,7 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let mut forged = Vec::new();
     let mut closed_gateways = HashSet::new();
     let problems = problems(shared, &monitors);
+    let damaged = damaged_files(shared, sink, query.get("lane"));
     for monitor in monitors {
         for ((gateway, reason), events) in whole_lane(shared, monitor).forged() {
             if gateways.as_ref().is_none_or(|gateways| gateways.matches(&gateway)) {
@@ -77,7 +82,18 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     let streams = views.chain(raw).take(limit.unwrap_or(STREAMS_MAX)).collect();
     let unheard = shared.control.unheard.list(|name| gateways.as_ref().is_none_or(|pattern| pattern.matches(name)));
     let sink = sink.to_owned();
-    Ok(AuditResponse { sink, totals, streams, streams_left_out: left_out, forged, problems, unheard })
+    Ok(AuditResponse { sink, totals, streams, streams_left_out: left_out, forged, problems, unheard, damaged })
+}
+
+/// Describes the damaged and missing files of `sink`, or of one of its lanes.
+fn damaged_files(shared: &ApiContext, sink: &str, lane: Option<&str>) -> Vec<String> {
+    let Some(Sink::Files(files)) = shared.config.sinks.iter().find(|known| known.name() == sink) else {
+        return Vec::new();
+    };
+    let dir = files.dir.join(lane.unwrap_or_default());
+    let mut listed = damage::list();
+    listed.retain(|damage| !damage.is_healed && Path::new(&damage.file).starts_with(&dir));
+    loss::summarize(listed.iter().map(|damage| format!("{}: {}", damage.file, damage.text)))
 }
 
 /// Returns `monitor`. If workers share its lane, prefers a sink in which this process reads all of that lane.

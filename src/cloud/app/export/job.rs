@@ -27,7 +27,7 @@ use tidegate_readings::summaries::{DeviceSummary, Window, windows_of};
 use tidegate_store::erasure::Erasures;
 use tidegate_store::sinks::postgres::{self, RowSelection};
 use tidegate_store::stored::scan::{Prefilter, Scan, Selection, StoredEvents};
-use tidegate_store::stored::{StoredEvent, StoredFile};
+use tidegate_store::stored::{StoredEvent, StoredFile, loss};
 
 /// The export fails if the client reads nothing for this long.
 const STALL_MAX: Duration = Duration::from_secs(300);
@@ -299,7 +299,14 @@ impl Job {
         };
         let wants = |_: &StoredFile| !self.body.is_interrupted();
         let scan = Scan { on_file: &on_file, wants: &wants, ..Scan::new(selection) };
-        stored.scan(scan, |found| visit(found.event, found.time))?;
+        let losses = stored.scan(scan, |found| visit(found.event, found.time))?;
+        // An export with summaries reads the files three times.
+        for text in loss::summarize(losses) {
+            let missing = &mut lock(&self.progress).missing;
+            if !missing.contains(&text) {
+                missing.push(text);
+            }
+        }
         lock(&self.progress).read_bytes = total_bytes;
         self.body.ensure_not_interrupted()
     }

@@ -3,7 +3,6 @@
 //! Rows are sorted in memory. A log that does not fit gives several files per day, which are merged afterward.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use tokio_util::sync::CancellationToken;
 
@@ -11,6 +10,7 @@ use super::CompactionError;
 use super::staging::{Output, Replacement, StagedFile};
 use crate::stored::day::{Day, EventTimes};
 use crate::stored::log::{LogPosition, LogReader};
+use crate::stored::loss::{Loss, Losses};
 use crate::stored::row::{self, Column, Line, Rows};
 use crate::stored::{FileError, FrameId, StoredEvent, StoredFile};
 use tidegate_readings::steps::TimeSpan;
@@ -49,6 +49,7 @@ pub(super) fn convert(
         outputs: Vec::new(),
         scratch: Vec::new(),
     };
+    let losses = Losses::default();
     let mut count = 0;
     for log in logs {
         // Files are deleted by age, so old logs do not share one with new logs.
@@ -57,24 +58,25 @@ pub(super) fn convert(
         }
         count += 1;
         conversion.stored = log.stored_during();
-        let mut reader = LogReader::open(log, LogPosition::default())?;
-        let mut add_line = |line: &[u8], stored_in| {
+        LogReader::open(log, LogPosition::default(), &losses)?.read_all(|line, stored_in| {
             if stopping.is_cancelled() {
                 return Err(CompactionError::Interrupted);
             }
-            conversion.add(line, log, stored_in)?;
+            match std::str::from_utf8(line) {
+                Ok(line) => conversion.add(line, stored_in),
+                Err(error) => losses.add(Loss::within(log, error.to_string())),
+            }
             if conversion.rows.bytes() >= MEMORY_BYTES_MAX {
                 conversion.write(&logs[..count])?;
             }
             Ok(())
-        };
-        while reader.read_frame(&mut add_line)? {}
+        })?;
         if conversion.rows.bytes() >= ENOUGH_BYTES || !conversion.outputs.is_empty() {
             break;
         }
     }
     conversion.write(&logs[..count])?;
-    Ok(Replacement { outputs: conversion.outputs, inputs: logs[..count].to_vec() })
+    Ok(Replacement { outputs: conversion.outputs, inputs: logs[..count].to_vec(), losses: losses.take() })
 }
 
 /// Converts `log`, and replaces it at once. The caller must be recovering the lane.
@@ -83,8 +85,7 @@ pub fn convert_now(log: StoredFile) -> Result<(), CompactionError> {
 }
 
 impl Conversion {
-    fn add(&mut self, line: &[u8], log: &StoredFile, stored_in: FrameId) -> Result<(), FileError> {
-        let line = std::str::from_utf8(line).map_err(|error| FileError::at(&log.path())(io::Error::other(error)))?;
+    fn add(&mut self, line: &str, stored_in: FrameId) {
         let fields = Line::parse(line);
         let mut row = fields.to_row(line, stored_in, &mut self.scratch);
         let times = StoredEvent::from_row(&row).map(|(event, time)| EventTimes {
@@ -97,7 +98,6 @@ impl Conversion {
         }
         self.order.push((times.map_or(Day::Unknown, |times| Day::of(times, self.stored)), self.rows.len()));
         self.rows.push(&row);
-        Ok(())
     }
 
     /// Writes the rows so far, which are from `logs`.

@@ -2,32 +2,40 @@
 //!
 //! This runs beside the compaction's thread. Both put a new file in place only under the lane's lock, and only if its
 //! inputs still exist. So one of two steps on the same file is discarded, and repeated.
+//!
+//! A damaged or missing file holds an erasure up, because its copy in the backup has the events too. If it is not healed
+//! in time, its unreadable events are given up.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::slice;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{CompactionError, merge};
+use super::{CompactionError, merge, salvage};
 use crate::erasure::ErasureSet;
 use crate::erasure::set::{covers, range_ms};
 use crate::sinks::LaneLock;
 use crate::stored::log::{LogPosition, LogReader};
+use crate::stored::loss::{Loss, Losses};
 use crate::stored::parquet_reader::ParquetFile;
 use crate::stored::row::Row;
 use crate::stored::scan::Selection;
-use crate::stored::{FileError, FileKind, StoredEvent, StoredFile, listing};
+use crate::stored::{FileError, FileKind, StoredEvent, StoredFile, inventory, listing};
 use tidegate_api::erasures::Erasure;
 use tidegate_common::sys::state_file::StateFormat;
+use tidegate_readings::steps::TimeSpan;
 
 const CLEAN_FORMAT: StateFormat = StateFormat::new("erased-files", 1, 256 << 20);
 /// The list of clean files is saved once this many have been read. After a restart, the others are read again.
 const UNSAVED_FILES_MAX: usize = 100;
 /// Number of passes in a row, while each finds a file replaced that it has listed.
 const PASSES_MAX: usize = 10;
+/// Running time for which an erasure waits for a file to be healed.
+const HEALING_TIME: Duration = Duration::from_secs(86_400);
 
 #[derive(Debug, thiserror::Error)]
 pub enum FileEraseError {
@@ -40,8 +48,10 @@ pub enum FileEraseError {
         .0.display()
     )]
     NotLocked(PathBuf),
-    #[error("cannot erase from {0}; check the disk, and replace or delete the file if it is damaged")]
+    #[error("cannot erase from {0}; check the disk")]
     File(#[from] FileError),
+    #[error("cannot read {0}; run \"tidegate backup repair\", or else the erasure gives up these events after a day")]
+    Damaged(Box<Loss>),
     #[error("the files are being merged")]
     Changed,
 }
@@ -57,6 +67,9 @@ pub struct FileEraser {
     /// makes this wrong, because a name stands for its content. `None` until it is loaded.
     clean: Option<BTreeMap<PathBuf, usize>>,
     unsaved_files: usize,
+    /// Since when each damaged or missing file has held up an erasure.
+    damaged_since: BTreeMap<PathBuf, Instant>,
+    pub(super) healing_time: Duration,
 }
 
 /// The files that have no events of any of these erasures. It only saves work, and may be deleted.
@@ -81,7 +94,7 @@ impl FileEraser {
     /// `dir` is the sink's directory, and `clean_path` the file for the list of clean files.
     pub fn new(dir: &Path, lanes: Vec<(&str, LaneLock)>, clean_path: PathBuf, stopping: CancellationToken) -> Self {
         let locks = lanes.into_iter().map(|(lane, lock)| (dir.join(lane), lock)).collect();
-        Self { dir: dir.to_owned(), locks, stopping, clean_path, clean: None, unsaved_files: 0 }
+        Self { dir: dir.to_owned(), locks, stopping, clean_path, clean: None, unsaved_files: 0, damaged_since: BTreeMap::new(), healing_time: HEALING_TIME }
     }
 
     /// Erases what it can. `count` gets the number of events of an erasure that have left a file.
@@ -105,7 +118,12 @@ impl FileEraser {
 
     fn run_pass(&mut self, set: &ErasureSet, count: &dyn Fn(&Erasure, u64)) -> Result<Pass, FileError> {
         let mut files = Vec::new();
+        let mut missing = BTreeMap::new();
         for dir in listing::lanes(&self.dir)? {
+            for expected in inventory::damaged(&dir)?.into_iter().filter(|file| file.is_missing && !file.is_given_up) {
+                missing.insert(expected.file.path(), expected.to_loss());
+                files.push(expected.file);
+            }
             // The logs are listed first, so that a conversion moves no event to where the listing has already been.
             files.append(&mut listing::logs(&dir)?);
             files.append(&mut listing::all_parquet_files(&dir)?);
@@ -120,7 +138,14 @@ impl FileEraser {
             if let FileKind::Parquet(day) = file.kind {
                 suspects.retain(|erasure| day.reaches(&range_ms(erasure)));
             }
-            let result = self.erase_file(&file, &mut suspects, set, count);
+            let result = match missing.remove(&path) {
+                Some(loss) => {
+                    suspects.retain(|erasure| may_cover(erasure, loss.times));
+                    ensure_no_loss(suspects.first().map(|_| loss))
+                }
+                None => self.erase_file(&file, &mut suspects, set, count),
+            };
+            let result = self.give_up_if_due(&file, result);
             let ids = suspects.iter().map(|erasure| erasure.id.clone());
             match result {
                 Ok(()) => checked = set.all().len(),
@@ -138,6 +163,20 @@ impl FileEraser {
         }
         self.clean = Some(clean);
         Ok(pass)
+    }
+
+    /// Passes `result` on, unless the file has been damaged for too long. The next pass then reads what is left of it.
+    fn give_up_if_due(&mut self, file: &StoredFile, result: Result<(), FileEraseError>) -> Result<(), FileEraseError> {
+        if file.is_open() || !matches!(result, Err(FileEraseError::Damaged(_))) {
+            self.damaged_since.remove(&file.path());
+            return result;
+        }
+        if self.damaged_since.entry(file.path()).or_insert_with(Instant::now).elapsed() < self.healing_time {
+            return result;
+        }
+        salvage::give_up(file)?;
+        self.damaged_since.remove(&file.path());
+        Err(FileEraseError::Changed)
     }
 
     /// Narrows `suspects` to the erasures whose events the file has, and then removes those.
@@ -186,6 +225,7 @@ impl FileEraser {
             false
         };
         let replacement = merge::merge(slice::from_ref(file), &keeps, &self.stopping)?;
+        ensure_no_loss(replacement.losses.clone())?;
         lock.while_recovered(|| replacement.install()).ok_or(FileEraseError::Changed)??;
         for (erasure, events) in erasures.iter().zip(removed.into_inner()) {
             count(erasure, events);
@@ -221,36 +261,45 @@ impl From<CompactionError> for FileEraseError {
     }
 }
 
+fn ensure_no_loss(losses: impl IntoIterator<Item = Loss>) -> Result<(), FileEraseError> {
+    losses.into_iter().next().map_or(Ok(()), |loss| Err(FileEraseError::Damaged(loss.into())))
+}
+
+fn may_cover(erasure: &Erasure, times: TimeSpan) -> bool {
+    let range_ms = range_ms(erasure);
+    times.overlaps(range_ms.start, range_ms.end)
+}
+
 /// Returns the IDs of the erasures that cover an event of the log.
-fn erasures_in_log(log: &StoredFile, set: &ErasureSet) -> Result<BTreeSet<String>, FileError> {
+fn erasures_in_log(log: &StoredFile, set: &ErasureSet) -> Result<BTreeSet<String>, FileEraseError> {
     let mut found = BTreeSet::new();
-    let mut visit_line = |line: &[u8], _| {
+    let visit_line = |line: &[u8], _| {
         if let Some((event, time)) = StoredEvent::parse(line) {
             let named = set.of_device(event.gateway(), event.device());
             found.extend(named.filter(|erasure| covers(erasure, &event, time)).map(|erasure| erasure.id.clone()));
         }
         Ok::<(), FileError>(())
     };
-    let mut reader = LogReader::open(log, LogPosition::default())?;
-    while reader.read_frame(&mut visit_line)? {}
+    let losses = Losses::default();
+    LogReader::open(log, LogPosition::default(), &losses)?.read_all(visit_line)?;
+    ensure_no_loss(losses.take())?;
     Ok(found)
 }
 
 /// Like [`erasures_in_log`]. It reads only the rows that the statistics and the names leave.
-fn erasures_in_parquet(file: &StoredFile, erasures: &[&Erasure]) -> Result<BTreeSet<String>, FileError> {
-    let times = ParquetFile::open(file)?.reading_times();
+fn erasures_in_parquet(file: &StoredFile, erasures: &[&Erasure]) -> Result<BTreeSet<String>, FileEraseError> {
+    let losses = Losses::default();
+    let times = ParquetFile::open_or_skip(file, &losses)?.map_or(TimeSpan::EMPTY, |file| file.reading_times());
     let mut found = BTreeSet::new();
-    for erasure in erasures {
+    for erasure in erasures.iter().filter(|erasure| may_cover(erasure, times)) {
         let range_ms = range_ms(erasure);
-        if !times.overlaps(range_ms.start, range_ms.end) {
-            continue;
-        }
         let [gateway, device] = [&erasure.gateway, &erasure.device].map(Option::as_deref);
-        let mut rows = ParquetFile::open(file)?.select(Selection {
+        let selection = Selection {
             gateways: gateway.as_ref().map(slice::from_ref),
             devices: device.as_ref().map(slice::from_ref),
             ranges_ms: Some(slice::from_ref(&range_ms)),
-        })?;
+        };
+        let mut rows = ParquetFile::open(file)?.select(selection, &losses);
         while rows.advance()? {
             let row = rows.row();
             if StoredEvent::from_row(&row).is_some_and(|(event, time)| covers(erasure, &event, time)) {
@@ -259,6 +308,8 @@ fn erasures_in_parquet(file: &StoredFile, erasures: &[&Erasure]) -> Result<BTree
             }
         }
     }
+    let is_suspect = |loss: &Loss| erasures.iter().any(|erasure| may_cover(erasure, loss.times));
+    ensure_no_loss(losses.take().into_iter().filter(is_suspect))?;
     Ok(found)
 }
 

@@ -4,6 +4,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::CompactionError;
 use super::staging::{Output, Replacement};
+use crate::stored::loss::Losses;
 use crate::stored::merge::MergedRows;
 use crate::stored::parquet_reader::ParquetFile;
 use crate::stored::row::Row;
@@ -22,19 +23,22 @@ pub fn merge(
     stopping: &CancellationToken,
 ) -> Result<Replacement, CompactionError> {
     let Some(StoredFile { dir, kind: FileKind::Parquet(day), .. }) = inputs.first() else {
-        return Ok(Replacement { outputs: Vec::new(), inputs: Vec::new() });
+        return Ok(Replacement::default());
     };
     let mut cursors = Vec::new();
     let mut memory_bytes = 0;
-    for input in inputs {
-        let file = ParquetFile::open(input)?;
+    let mut count = inputs.len();
+    let losses = Losses::default();
+    for (index, input) in inputs.iter().enumerate() {
+        let Some(file) = ParquetFile::open_or_skip(input, &losses)? else { continue };
         memory_bytes += file.group_bytes_max();
-        if memory_bytes > MEMORY_BYTES_MAX && cursors.len() >= 2 {
+        if memory_bytes > MEMORY_BYTES_MAX && index >= 2 {
+            count = index;
             break;
         }
-        cursors.push(file.select(Selection::default())?);
+        cursors.push(file.select(Selection::default(), &losses));
     }
-    let inputs = &inputs[..cursors.len()];
+    let inputs = &inputs[..count];
     let mut rows = MergedRows::new(cursors);
     let mut output = Output::create(dir, LEVEL)?;
     while let Some(row) = rows.next()? {
@@ -45,5 +49,5 @@ pub fn merge(
             output.push(&row)?;
         }
     }
-    Ok(Replacement { outputs: Vec::from_iter(output.finish(*day, inputs)?), inputs: inputs.to_vec() })
+    Ok(Replacement { outputs: Vec::from_iter(output.finish(*day, inputs)?), inputs: inputs.to_vec(), losses: losses.take() })
 }

@@ -1,13 +1,12 @@
 //! Converts the closed logs of a files sink to Parquet, merges small files, and hands finished ones to the upload.
 //!
-//! One thread per sink does one step at a time, and keeps no state on disk. A step writes its files under temporary
-//! names, syncs and renames them, and only then deletes its inputs. If it is cut off in between, events are in two
+//! One thread per sink does one step at a time, and keeps only the manifest. A step writes its files under temporary
+//! names, syncs, renames and lists them, and only then deletes its inputs. If it is cut off, events are in two
 //! files. Readers drop such duplicates (see [`super::stored`]), and a later merge removes them.
 //!
-//! A damaged file is left as it is, and is reported until somebody replaces or removes it.
+//! A damaged file is left as it is, until it is healed or given up (`salvage`).
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,8 @@ use super::lane_monitor::LaneMonitor;
 use super::retention;
 use super::sinks::LaneLock;
 use super::stored::day::Day;
-use super::stored::{FileError, StoredFile, listing};
+use super::stored::manifest::{self, ManifestGuard};
+use super::stored::{FileError, FileKind, StoredFile, inventory, listing};
 use tidegate_cloud_config::FilesSink;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
@@ -32,7 +32,8 @@ pub mod convert;
 pub mod erase;
 mod merge;
 mod plan;
-mod staging;
+pub(crate) mod salvage;
+pub(crate) mod staging;
 #[cfg(test)]
 mod tests;
 
@@ -66,8 +67,8 @@ pub struct Compaction {
     /// Since when closed logs have been waiting.
     waiting_since: Option<Instant>,
     swept_at: Option<Instant>,
-    /// Each damaged file, and its error.
-    damaged: Vec<(StoredFile, String)>,
+    /// The files that the manifest lacks, as after a crash, or because somebody has put them there.
+    unlisted: Vec<StoredFile>,
 }
 
 #[derive(Clone, Copy)]
@@ -105,7 +106,7 @@ fn run(mut lanes: Vec<(Compaction, LaneMonitor)>, runtime: &Handle, stopping: &C
             let problem = match compaction.step_without_panic() {
                 Ok(is_busy) => {
                     has_worked |= is_busy;
-                    compaction.damage()
+                    None
                 }
                 Err(CompactionError::Interrupted) => continue,
                 Err(error) => {
@@ -138,7 +139,7 @@ impl Compaction {
             pending: BTreeMap::new(),
             waiting_since: None,
             swept_at: None,
-            damaged: Vec::new(),
+            unlisted: Vec::new(),
         }
     }
 
@@ -155,16 +156,14 @@ impl Compaction {
         if self.lock.while_recovered(|| ()).is_none() {
             // Another process may do anything meanwhile.
             self.swept_at = None;
-            self.damaged.clear();
             return Ok(false);
         }
         if self.swept_at.is_none_or(|at| now.duration_since(at) >= SWEEP_INTERVAL) {
             self.sweep(now)?;
         }
-        self.damaged
-            .retain(|(file, _)| StoredFile::find(&file.dir, file.name.clone(), file.kind).as_ref() == Some(file));
         let mut logs = listing::closed_logs(&self.dir)?;
-        logs.retain(|log| !self.is_damaged(log));
+        let listed = manifest::read_part(&self.dir, &manifest::part_name(FileKind::ClosedLog))?;
+        logs.retain(|log| !listed.is_marked(log));
         if logs.is_empty() {
             self.waiting_since = None;
         } else if now.duration_since(*self.waiting_since.get_or_insert(now)) >= POLL_INTERVAL {
@@ -173,10 +172,16 @@ impl Compaction {
         }
         let due =
             self.pending.iter().filter(|(_, folder)| folder.due_at <= now).min_by_key(|(_, folder)| folder.due_at);
-        let Some((&day, &folder)) = due else { return Ok(false) };
+        let Some((&day, &folder)) = due else { return self.adopt_next() };
         // After an error, the other folders come first.
         self.pending.insert(day, PendingFolder { due_at: now, ..folder });
         self.compact_folder(day, folder, logs.first(), now)?;
+        Ok(true)
+    }
+
+    fn adopt_next(&mut self) -> Result<bool, CompactionError> {
+        let Some(file) = self.unlisted.pop() else { return Ok(false) };
+        inventory::verify_file(&file, &mut |_| Ok(()))?;
         Ok(true)
     }
 
@@ -185,14 +190,16 @@ impl Compaction {
         self.lock.while_recovered(|| staging::remove_leftovers(&self.dir)).ok_or(CompactionError::Interrupted)??;
         let limits = self.merge_limits();
         for day in listing::days(&self.dir)? {
-            // This removes only an empty folder.
-            let _ = fs::remove_dir(self.dir.join(day.folder()));
             let files = listing::parquet_files(&self.dir, day)?;
             let has_uploads = self.config.bucket.is_some() && !files.is_empty();
             if has_uploads || plan::next_merge(&files, limits, Activity::Quiet).is_some() {
                 self.pending.entry(day).or_insert(PendingFolder { changed_at: now, due_at: now });
             }
         }
+        let expected = inventory::list(&self.dir)?.files.into_iter();
+        let unlisted = expected.filter(|file| file.crc.is_none() && file.damage.is_none());
+        self.unlisted = unlisted.map(|unlisted| unlisted.file).filter(|file| file.day().is_some()).collect();
+        ManifestGuard::lock(&self.dir)?.heal()?;
         self.swept_at = Some(now);
         Ok(())
     }
@@ -220,7 +227,8 @@ impl Compaction {
         let quiet_at = folder.changed_at + QUIET_AFTER;
         let activity = if now >= quiet_at || is_upload_due { Activity::Quiet } else { Activity::Busy };
         let limits = self.merge_limits();
-        let mut intact_runs = files.split(|file| self.is_damaged(file));
+        let listed = manifest::read_part(&self.dir, &manifest::part_name(FileKind::Parquet(day)))?;
+        let mut intact_runs = files.split(|file| listed.is_marked(file));
         if let Some(inputs) = intact_runs.find_map(|run| plan::next_merge(run, limits, activity)) {
             let merged = merge::merge(inputs, &|_| true, &self.stopping);
             return self.install(merged, inputs).map(drop);
@@ -230,7 +238,7 @@ impl Compaction {
             // A conversion that was cut off is repeated, and its duplicates must be merged first.
             let is_settled = |file: &StoredFile| next_log.is_none_or(|log| file.last_log() < log.first_log());
             let is_due = |file: &StoredFile| is_upload_due || file.bytes > self.config.rotate_bytes / 2;
-            for file in files.iter().filter(|file| is_settled(file) && is_due(file)) {
+            for file in files.iter().filter(|file| is_settled(file) && is_due(file) && !listed.is_marked(file)) {
                 self.lock.while_recovered(|| staging::mark_ready(file)).ok_or(CompactionError::Interrupted)??;
             }
             if !files.is_empty() {
@@ -262,37 +270,17 @@ impl Compaction {
         self.config.bucket.is_some() && Duration::from_millis(age_ms) >= self.config.rotate_after
     }
 
-    /// Puts the files that a step has made from `inputs` in place, and returns their folders. If one of `inputs` has
-    /// turned out to be damaged, remembers that instead.
+    /// Puts the files that a step has made from `inputs` in place, and returns their folders.
     fn install(
-        &mut self,
+        &self,
         outcome: Result<Replacement, CompactionError>,
         inputs: &[StoredFile],
     ) -> Result<Vec<Day>, CompactionError> {
-        let error = match outcome {
-            Ok(files) => return self.lock.while_recovered(|| files.install()).ok_or(CompactionError::Interrupted)?,
-            Err(CompactionError::File(error)) => error,
-            Err(error) => return Err(error),
-        };
-        match inputs.iter().find(|input| input.path() == error.path) {
-            Some(_) if error.is_gone() => Err(CompactionError::Interrupted),
-            Some(input) if error.is_damage() => {
-                self.damaged.push((input.clone(), error.to_string()));
-                Ok(Vec::new())
-            }
-            _ => Err(error.into()),
+        let is_input = |error: &FileError| inputs.iter().any(|input| input.path() == error.path);
+        match outcome {
+            Ok(files) => self.lock.while_recovered(|| files.install()).ok_or(CompactionError::Interrupted)?,
+            Err(CompactionError::File(error)) if error.is_gone() && is_input(&error) => Err(CompactionError::Interrupted),
+            Err(error) => Err(error),
         }
-    }
-
-    fn is_damaged(&self, file: &StoredFile) -> bool {
-        self.damaged.iter().any(|(damaged, _)| damaged == file)
-    }
-
-    fn damage(&self) -> Option<String> {
-        let (_, error) = self.damaged.first()?;
-        Some(format!(
-            "{} stored file(s) are damaged, such as {error}; replace each from a backup, or move it out of the directory",
-            self.damaged.len()
-        ))
     }
 }

@@ -101,7 +101,7 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 /// Returns the committed bytes of a log, or `None` if they are missing or damaged.
 pub fn read(dir: &Path, extent: &LogExtent) -> io::Result<Option<Vec<u8>>> {
     let bytes = match files::read_prefix(&dir.join(&extent.name), extent.length) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(e) if e.kind() == io::ErrorKind::NotFound || files::is_bad_sector(&e) => return Ok(None),
         bytes => bytes?,
     };
     Ok((bytes.len() as u64 == extent.length && crc32fast::hash(&bytes) == extent.crc).then_some(bytes))

@@ -4,8 +4,8 @@
 //! interruption, a file is uploaded again with the same name and content. Object names include part of the content hash.
 //! This keeps a restored directory, which has the same file numbers, from overwriting objects.
 
-use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,8 @@ use super::s3::S3Client;
 use crate::lane_monitor::LaneMonitor;
 use crate::metrics::LaneMetrics;
 use crate::stored::listing::{self, PARQUET, READY};
-use crate::stored::{FileKind, StoredFile};
+use crate::stored::inventory::{self, Verdict};
+use crate::stored::{FileError, FileKind, StoredFile, manifest};
 use tidegate_cloud_config::FilesSink;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::backoff::Backoff;
@@ -117,11 +118,11 @@ impl Uploader {
                 break;
             }
             let path = file.path();
-            let (hash, bytes) = digest(&path).map_err(io("read", &path))?;
+            let Some(hash) = digest(&file).map_err(|error| io("read", &error.path)(error.source))? else { continue };
             let body = || File::open(&path).map_err(io("open", &path));
             let name = file.name.strip_suffix(READY).unwrap_or(&file.name);
-            client.put(&object_key(lane, &day.folder(), name, &hash), &hash, bytes, body)?;
-            fs::remove_file(&path).map_err(io("remove", &path))?;
+            client.put(&object_key(lane, &day.folder(), name, &hash), &hash, file.bytes, body)?;
+            inventory::remove(&file).map_err(|error| io("remove", &path)(error.into()))?;
             metrics.uploaded.inc();
         }
         Ok(())
@@ -134,21 +135,17 @@ fn object_key(lane: &str, folder: &str, name: &str, hash: &[u8]) -> String {
     format!("{lane}/{folder}/{stem}-{}{PARQUET}", to_hex(&hash[..6]))
 }
 
-/// Returns the SHA-256 hash of a file and its length in bytes.
-fn digest(path: &Path) -> io::Result<(Vec<u8>, u64)> {
-    let mut file = File::open(path)?;
-    let mut hash = Context::new(&SHA256);
-    let mut buffer = vec![0; 64 << 10];
-    let mut bytes = 0;
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok((hash.finish().as_ref().to_vec(), bytes)),
-            n => {
-                hash.update(&buffer[..n]);
-                bytes += n as u64;
-            }
-        }
+/// Returns the SHA-256 hash of a file, unless it is damaged. It then waits until it is healed or given up.
+fn digest(file: &StoredFile) -> Result<Option<Vec<u8>>, FileError> {
+    if manifest::entry(file)?.is_some_and(|entry| entry.damage.is_some()) {
+        return Ok(None);
     }
+    let mut hash = Context::new(&SHA256);
+    let verdict = inventory::verify_file(file, &mut |bytes| {
+        hash.update(bytes);
+        Ok(())
+    })?;
+    Ok((verdict == Verdict::Intact).then(|| hash.finish().as_ref().to_vec()))
 }
 
 fn io<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Error) -> BucketError + 'a {
@@ -157,7 +154,10 @@ fn io<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Error) -> BucketE
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+    use tidegate_common::formats::Sample;
     use crate::metrics::CloudMetrics;
     use crate::sinks::http;
     use tidegate_common::observe::metrics::Metrics;
@@ -179,7 +179,7 @@ mod tests {
         let meters = CloudMetrics::new(&Metrics::default()).of(("lane", "files"));
         // A client that follows the redirect gets an HTML page.
         let stays = |answer: &'static str| {
-            fs::write(&path, "one event").unwrap();
+            fs::write(&path, Sample::named("stored-events.parquet").bytes()).unwrap();
             let page = ("200 OK\r\netag: \"page\"", "<html>");
             let address =
                 http::testing::server(move |asked| if asked.starts_with("PUT") { (answer, "") } else { page });
@@ -192,5 +192,10 @@ mod tests {
         assert!(stays("200 OK\r\ncontent-type: text/html"), "MinIO's console does so");
         assert!(stays("302 Found\r\nlocation: /login"));
         assert!(stays("403 Forbidden"));
+
+        fs::write(&path, "damaged").unwrap();
+        let address = http::testing::server(|_| ("200 OK\r\netag: \"1\"", ""));
+        uploads.upload_lane(&format!("http://{address}/events"), "lane", &meters, &CancellationToken::new()).unwrap();
+        assert!(path.exists(), "a damaged file is not uploaded");
     }
 }

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use rangemap::RangeInclusiveSet;
 
 use crate::checkpoint::{Checkpoint, Position};
+use crate::stored::loss::Losses;
 use crate::stored::merge::MergedRows;
 use crate::stored::parquet_reader::ParquetFile;
 use crate::stored::row::{Column, Row};
@@ -44,14 +45,17 @@ impl ConvertedEvents {
             while !rest.is_empty() {
                 let together = listing::first_overlapping(rest);
                 rest = &rest[together.len()..];
-                match events.add_files(together, logs) {
-                    Err(error) if error.is_damage() || error.is_gone() => {
-                        tracing::warn!(%error, "cannot read a stored file; its events are read again from the broker");
-                        events.last_contiguous = None;
-                        events.without_stream = 0;
-                        events.last_positions.clear();
-                    }
-                    result => result?,
+                let losses = Losses::default();
+                let problem = match events.add_files(together, logs, &losses) {
+                    Ok(()) => losses.take().first().map(ToString::to_string),
+                    Err(error) if error.is_gone() => Some(error.to_string()),
+                    Err(error) => return Err(error),
+                };
+                if let Some(problem) = problem {
+                    tracing::warn!(problem, "cannot read a stored file; its events are read again from the broker");
+                    events.last_contiguous = None;
+                    events.without_stream = 0;
+                    events.last_positions.clear();
                 }
             }
         }
@@ -71,9 +75,10 @@ impl ConvertedEvents {
         checkpoint.through.extend(self.last_positions.into_iter().map(|(partition, (_, at))| (partition, at)));
     }
 
-    fn add_files(&mut self, files: &[StoredFile], logs: &RangeInclusive<u64>) -> Result<(), FileError> {
+    fn add_files(&mut self, files: &[StoredFile], logs: &RangeInclusive<u64>, losses: &Losses) -> Result<(), FileError> {
         let needed = files.iter().filter(|file| file.last_log() >= *logs.start() && file.first_log() <= *logs.end());
-        let cursors = needed.map(|file| ParquetFile::open(file)?.select(Selection::default()));
+        let opened = needed.filter_map(|file| ParquetFile::open_or_skip(file, losses).transpose());
+        let cursors = opened.map(|file| file.map(|file| file.select(Selection::default(), losses)));
         let mut rows = MergedRows::new(cursors.collect::<Result<_, _>>()?);
         let written_ms = files.iter().map(|file| file.written_ms).max().unwrap_or(0);
         while let Some(row) = rows.next()? {

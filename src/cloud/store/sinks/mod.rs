@@ -18,6 +18,7 @@ mod recovery;
 pub mod s3;
 mod shared;
 pub mod state;
+pub(crate) mod state_check;
 mod unlikely_time;
 
 use std::time::{Duration, Instant};

@@ -22,7 +22,9 @@ use super::files::{EXTENSION, FilesError, PARTIAL, failed};
 use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::checkpoint::{Checkpoint, Position};
 use crate::compaction::{CompactionError, convert};
-use crate::stored::{FileKind, StoredFile, listing};
+use crate::stored::manifest::ManifestGuard;
+use crate::stored::{FileKind, StoredFile, inventory, listing};
+use tidegate_api::damage;
 use tidegate_audit::EventArrival;
 use tidegate_common::sys::{files, quarantine, random};
 
@@ -97,7 +99,9 @@ pub fn recover(dir: &Path) -> Result<State, FilesError> {
         state = FileSinkState { next, ..FileSinkState::default() };
         write_state(dir, state::BASE_FILE, &state, &checkpoint)?;
         for file in found.iter().filter(|file| file.is_partial && file.path.exists()) {
-            fs::rename(&file.path, dir.join(&file.name)).map_err(failed("cannot rename", &file.path))?;
+            let length = fs::metadata(&file.path).map_err(failed("cannot read", &file.path))?.len();
+            let crc = crc_of(&file.path, length)?.ok_or_else(|| FilesError::Changed { dir: dir.to_owned() })?;
+            inventory::close_log(dir, &file.path, &file.name, crc)?;
         }
     }
     write_state(dir, state::FILE, &state, &checkpoint)?;
@@ -105,6 +109,8 @@ pub fn recover(dir: &Path) -> Result<State, FilesError> {
     if let Some(named) = named {
         audit_log::remove_all_but(dir, named.log.as_ref()).map_err(failed("cannot remove old logs in", dir))?;
     }
+    let request = dir.join(state::CHECK_FILE);
+    files::remove_if_exists(&request).map_err(failed("cannot remove", &request))?;
     Ok((state, checkpoint))
 }
 
@@ -186,7 +192,7 @@ fn load(dir: &Path, converted: &RangeInclusiveSet<u64>) -> Result<(Recovery, u64
             _ if is_staged => {}
             Ok(None) => is_crash = false,
             Err(FilesError::State { reason: StateError::Damaged, .. }) => {
-                tracing::warn!(file = %path.display(), "the sink's state is damaged; rebuilding it from the files");
+                damage::healed(&path, "the sink's state was damaged, and is rebuilt from its second copy and the files");
                 // The files may no longer have all that the audit has counted.
                 quarantine::keep(&path, StateError::Damaged);
                 if path.ends_with(state::FILE) {
@@ -208,8 +214,12 @@ fn load(dir: &Path, converted: &RangeInclusiveSet<u64>) -> Result<(Recovery, u64
         if converted.contains(&state.next.saturating_sub(1)) {
             is_crash = false;
         } else if !is_staged {
-            tracing::error!(file = %partial.display(),
-                "a sink output file is damaged or missing; the events that it has lost are read again from the broker");
+            let text = "the open log was damaged or missing; the sink reads its lost events again from the broker or \
+                        the gateways, and \"tidegate audit\" shows any that stay missing";
+            damage::healed(&partial, text);
+            if let Err(error) = write_state(dir, state::LOST_FILE, &state, &checkpoint) {
+                tracing::warn!(%error, "cannot save which events are stored again; they may count twice in history");
+            }
             is_crash = false;
         }
     }
@@ -233,7 +243,10 @@ impl Recovery {
         let current = self.state.current.as_ref().filter(|current| current.name == file.name);
         let covered = current.map_or(0, |current| current.committed);
         let unreadable = failed("cannot read", &file.path);
-        let mut reader = BufReader::new(File::open(&file.path).map_err(&unreadable)?);
+        let mut reader = match File::open(&file.path) {
+            Err(error) if files::is_bad_sector(&error) => return set_aside(file, 0).map(|()| false),
+            opened => BufReader::new(opened.map_err(&unreadable)?),
+        };
         let metadata = reader.get_ref().metadata().map_err(&unreadable)?;
         let is_redelivery = current.is_none() && file.number < self.state.next;
         let arrival = EventArrival { partition: u32::MAX, at_ms: metadata.mtime().saturating_mul(1000), is_redelivery };
@@ -261,6 +274,7 @@ impl Recovery {
         if intact < metadata.len() && !self.is_crash {
             set_aside(file, intact)?;
         } else if intact == 0 {
+            unlist(file)?;
             fs::remove_file(&file.path).map_err(failed("cannot remove", &file.path))?;
         } else if file.is_partial {
             truncate(&file.path, intact).map_err(failed("cannot truncate", &file.path))?;
@@ -306,16 +320,26 @@ fn set_aside(file: &EventFile, intact: u64) -> Result<(), FilesError> {
     let repair = || {
         files::remove_if_exists(&copy)?;
         let mut out = File::create_new(&copy)?;
-        io::copy(&mut File::open(&file.path)?.take(intact), &mut out)?;
+        if intact > 0 {
+ io::copy(&mut File::open(&file.path)?.take(intact), &mut out)?;
+}
         out.set_modified(fs::metadata(&file.path)?.modified()?)?;
         out.sync_all()?;
         fs::rename(&file.path, &aside)?;
         if intact > 0 { fs::rename(&copy, &file.path) } else { fs::remove_file(&copy) }
     };
+    unlist(file)?;
     repair().map_err(failed("cannot repair", &file.path))?;
     tracing::warn!(file = %aside.display(), intact_bytes = intact,
         "set aside a damaged output file of the sink; any intact beginning stays under the old name");
     Ok(())
+}
+
+/// Takes a closed log off the manifest. Its lost events are stored again, so no copy of it may be put back.
+fn unlist(file: &EventFile) -> Result<(), FilesError> {
+    let log = file.path.parent().filter(|_| !file.is_partial).and_then(|dir| StoredFile::in_lane(dir, &file.name));
+    let Some(log) = log else { return Ok(()) };
+    Ok(ManifestGuard::lock(&log.dir)?.set(&log, None)?)
 }
 
 /// Returns whether the file at `path` begins with the committed bytes of `current`.
@@ -326,7 +350,7 @@ pub fn is_intact(path: &Path, current: &CurrentFile) -> Result<bool, FilesError>
 /// Returns the CRC-32 of the first `length` bytes of a file, or `None` if they are missing or unreadable.
 fn crc_of(path: &Path, length: u64) -> Result<Option<u32>, FilesError> {
     let file = match File::open(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(e) if e.kind() == io::ErrorKind::NotFound || files::is_bad_sector(&e) => return Ok(None),
         file => file.map_err(failed("cannot open", path))?,
     };
     let mut file = file.take(length);
@@ -340,11 +364,12 @@ fn crc_of(path: &Path, length: u64) -> Result<Option<u32>, FilesError> {
 
 /// Reads a state file, or returns `None` if it does not exist.
 pub fn read_state(path: &Path) -> Result<Option<State>, FilesError> {
+    let invalid = |reason| FilesError::State { path: path.to_owned(), reason };
     let bytes = match fs::read(path) {
+        Err(e) if files::is_bad_sector(&e) => return Err(invalid(StateError::Damaged)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(failed("cannot read", path))?,
     };
-    let invalid = |reason| FilesError::State { path: path.to_owned(), reason };
     let (mut state, mut checkpoint) = state::decode(&bytes).map_err(invalid)?;
     if let Some((extent, dir)) = state.log.take().zip(path.parent()) {
         let parts = audit_log::read(dir, &extent).map_err(failed("cannot read the log of", path))?;

@@ -10,17 +10,18 @@ use std::io::Read;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::Checkpoint;
-use tidegate_common::sys::state_file::{self, FormatError, StateFormat};
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
 
 /// Name of the file with the state of the last commit.
 pub const FILE: &str = "state";
 /// Name of the file with the state that covers only completed files. It applies if the open file is damaged.
 pub const BASE_FILE: &str = "state.base";
+/// Name of the file with the last state whose open file was damaged. Followers learn from it which events come twice.
+pub const LOST_FILE: &str = "state.lost";
+/// Name of the empty file with which a reader asks the sink to recover.
+pub const CHECK_FILE: &str = "state.check";
 
 const FORMAT: StateFormat = StateFormat::new("file-sink", 1, u64::MAX);
-
-/// Read limit for [`peek`], enough for the file's header and the line of JSON.
-const PEEK_BYTES_MAX: u64 = 4096;
 
 /// JSON header of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,11 +81,11 @@ pub fn decode(bytes: &[u8]) -> Result<(FileSinkState, Checkpoint), StateError> {
     serde_json::from_slice(header).ok().zip(Checkpoint::restore(snapshot).ok()).ok_or(StateError::OtherVersion)
 }
 
-/// Reads only the header of a state file, without verifying the checksum.
-pub fn peek(file: impl Read) -> Option<FileSinkState> {
-    let mut start = Vec::new();
-    file.take(PEEK_BYTES_MAX).read_to_end(&mut start).ok()?;
-    let (header, _) = split_line(state_file::unverified_body(&start)?)?;
+/// Verifies a state file, and decodes only its header.
+pub fn peek(mut file: impl Read) -> Option<FileSinkState> {
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).ok()?;
+    let (header, _) = split_line(FORMAT.decode(&bytes).ok()?)?;
     serde_json::from_slice(header).ok()
 }
 

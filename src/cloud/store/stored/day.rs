@@ -77,7 +77,16 @@ impl Day {
         if value == NULL {
             return Some(Self::Unknown);
         }
-        let midnight = Timestamp::parse(&format!("{value}T00:00:00Z")).ok()?;
+        Self::from_date(value)
+    }
+
+    /// Returns its month, such as `2026-12`.
+    pub fn month(self) -> Option<String> {
+        Some(self.folder().strip_prefix(PREFIX)?.rsplit_once('-')?.0.to_owned())
+    }
+
+    pub fn from_date(date: &str) -> Option<Self> {
+        let midnight = Timestamp::parse(&format!("{date}T00:00:00Z")).ok()?;
         Some(Self::Date(midnight.unix_ms().div_euclid(DAY_MS)))
     }
 }

@@ -49,15 +49,40 @@ pub enum FileKind {
 impl StoredFile {
     /// Returns the file in the lane's directory `dir`, or `None` if it is not there or its name is not one of ours.
     pub fn find(dir: &Path, name: String, kind: FileKind) -> Option<Self> {
+        let file = Self::named(dir, name, kind)?;
+        let metadata = fs::metadata(file.path()).ok()?;
+        Some(Self { bytes: metadata.len(), written_ms: modified_ms(&metadata), ..file })
+    }
+
+    /// Like [`Self::find`], but the file need not exist, and has no size or time.
+    pub fn named(dir: &Path, name: String, kind: FileKind) -> Option<Self> {
         let logs = match kind {
             FileKind::Parquet(_) => logs_of_parquet(&name)?,
             FileKind::OpenLog | FileKind::ClosedLog => log_number(&name).map(|number| number..=number)?,
         };
-        let mut file = Self { dir: dir.to_owned(), name, kind, logs, bytes: 0, written_ms: 0 };
-        let metadata = fs::metadata(file.path()).ok()?;
-        file.bytes = metadata.len();
-        file.written_ms = metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000);
-        Some(file)
+        Some(Self { dir: dir.to_owned(), name, kind, logs, bytes: 0, written_ms: 0 })
+    }
+
+    /// Like [`Self::named`], for the result of [`Self::name_in_lane`].
+    pub fn in_lane(dir: &Path, name_in_lane: &str) -> Option<Self> {
+        match name_in_lane.rsplit_once('/') {
+            Some((folder, name)) => Self::named(dir, name.to_owned(), FileKind::Parquet(Day::from_folder(folder)?)),
+            None => Self::named(dir, name_in_lane.to_owned(), FileKind::ClosedLog),
+        }
+    }
+
+    /// Returns its path within the lane, without the suffixes that it has only for a while.
+    pub fn name_in_lane(&self) -> String {
+        match self.kind {
+            FileKind::OpenLog | FileKind::ClosedLog => self.name.clone(),
+            FileKind::Parquet(day) => format!("{}/{}", day.folder(), self.name.trim_end_matches(READY)),
+        }
+    }
+
+    /// Returns the file as it is now, also if it has been queued for its upload since.
+    pub fn locate(&self) -> Option<Self> {
+        let find = |name: String| Self::find(&self.dir, name, self.kind);
+        find(self.name.clone()).or_else(|| find(format!("{}{READY}", self.name)))
     }
 
     pub fn path(&self) -> PathBuf {
@@ -65,6 +90,13 @@ impl StoredFile {
             FileKind::OpenLog => self.dir.join(format!("{}{PARTIAL}", self.name)),
             FileKind::ClosedLog => self.dir.join(&self.name),
             FileKind::Parquet(day) => self.dir.join(day.folder()).join(&self.name),
+        }
+    }
+
+    pub fn day(&self) -> Option<Day> {
+        match self.kind {
+            FileKind::OpenLog | FileKind::ClosedLog => None,
+            FileKind::Parquet(day) => Some(day),
         }
     }
 
@@ -95,6 +127,10 @@ impl StoredFile {
         let begun_ms = self.begun_ms().unwrap_or(self.written_ms);
         TimeSpan { min_ms: begun_ms.min(self.written_ms), max_ms: self.written_ms }
     }
+}
+
+pub fn modified_ms(metadata: &fs::Metadata) -> i64 {
+    metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000)
 }
 
 /// Returns the time as it appears in names.

@@ -53,7 +53,6 @@ impl<'s> MergedRows<'s> {
         self.unstarted.iter().map(RowCursor::bytes).sum()
     }
 
-    /// Returns the next row. After an error, it goes on without the rest of the file that has failed.
     #[allow(clippy::should_implement_trait)] // an iterator cannot lend its rows
     pub fn next(&mut self) -> Result<Option<Row<'_>>, FileError> {
         if self.unstarted.is_empty() && !self.cursors.is_empty() {

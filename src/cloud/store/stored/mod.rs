@@ -4,6 +4,7 @@
 //! LANE/2026-12-23T05-00-00Z-000017.ndjson.zst.partial                        the open log
 //! LANE/2026-12-23T04-00-00Z-000016.ndjson.zst                                a closed log, about to be converted
 //! LANE/date=2026-12-23/2026-12-23T00-00-00Z-000001-000015-RANDOM.parquet     that day's events from the logs 1 to 15
+//! LANE/manifest-2026-12                                                      the files that the month should have
 //! ```
 //! A log has one zstd *frame* per commit. Each row of a Parquet file names the log and the frame that it came from, so
 //! a reader can go on where it was, whatever has been converted and merged since. [`scan`] answers questions by device
@@ -14,6 +15,8 @@
 //! - While a log exists, readers take its events from it. Parquet files whose logs overlap are read together, without
 //!   duplicates.
 //! - A file's name alone never causes a deletion, because a restored directory uses numbers again.
+//! - No byte is used before its checksum is verified. A reader skips a damaged row group or frame, and its caller gets a
+//!   [`loss::Loss`] for it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,12 +28,17 @@ use tidegate_common::sys::files;
 pub mod day;
 mod event;
 pub mod follow;
+mod gap;
+pub mod inventory;
 pub mod listing;
 pub mod log;
+pub mod loss;
+pub(crate) mod manifest;
 pub mod merge;
 pub mod parquet_reader;
 pub mod parquet_writer;
 pub mod row;
+pub mod row_range;
 pub mod scan;
 
 /// A file or folder that cannot be read or written.

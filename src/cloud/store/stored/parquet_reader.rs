@@ -1,11 +1,11 @@
 //! Reads the rows of a Parquet file that a query can need, with one row group in memory.
+//!
+//! The `parquet` crate gets only bytes whose checksum is right.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
@@ -18,19 +18,27 @@ use parquet::file::reader::{ChunkReader, Length};
 use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::file::statistics::Statistics;
 
-use super::parquet_writer::{CHECKSUMS_KEY, GroupChecksum, VERSION, VERSION_KEY, to_io};
+use super::loss::{Loss, Losses};
+use super::parquet_writer::{CHECKSUMS_KEY, GroupChecksum, SEAL_BYTES, SEAL_MARK, VERSION, VERSION_KEY, read_range, to_io};
+use super::row_range::{RowKey, RowRange};
 use super::row::{Cell, Column, OwnedCell, Row};
 use super::scan::Selection;
-use super::{FileError, StoredFile};
+use super::{FileError, StoredFile, manifest};
 use tidegate_readings::steps::TimeSpan;
 
 /// Number of rows that are decoded at once.
 const BATCH_ROWS: usize = 1024;
+/// A file ends with the length of its footer, and `PAR1`.
+const TAIL_BYTES: usize = 8;
+/// A damaged length must not exhaust the memory. A footer takes about 3 KB per row group.
+const FOOTER_BYTES_MAX: u64 = 256 << 20;
+/// The version in the footer of a file from before the seal, as Thrift encodes it.
+const UNSEALED_VERSION: &[u8] = b"tidegate.version\x18\x011";
 
 /// An open file and its footer.
 pub struct ParquetFile {
     file: File,
-    path: PathBuf,
+    stored: StoredFile,
     footer: ParquetMetaData,
     footer_bytes: u64,
     checksums: Vec<GroupChecksum>,
@@ -49,6 +57,9 @@ pub struct RowCursor<'s> {
     passed_rows: usize,
     /// The indexes in the decoded batch, from the current row on.
     batch: Range<usize>,
+    /// The index of the open group.
+    group: usize,
+    losses: Losses,
 }
 
 struct ColumnCursor {
@@ -69,14 +80,41 @@ struct GroupBytes {
 impl ParquetFile {
     pub fn open(stored: &StoredFile) -> Result<Self, FileError> {
         let path = stored.path();
-        let file = File::open(&path).map_err(FileError::at(&path))?;
-        let footer = ParquetMetaDataReader::new().parse_and_finish(&file).map_err(to_io);
-        let footer = footer.map_err(FileError::at(&path))?;
-        check_version(&footer).map_err(FileError::at(&path))?;
-        let checksums = checksums(&footer).ok_or_else(|| io::Error::other("Tidegate has not written this file"));
-        let checksums = checksums.map_err(FileError::at(&path))?;
-        let footer_bytes = stored.bytes.saturating_sub(checksums.last().map_or(0, |last| last.end));
-        Ok(Self { file, path, footer, footer_bytes, checksums })
+        File::open(&path).and_then(|file| Self::new(file, stored)).map_err(FileError::at(&path))
+    }
+
+    /// Like [`Self::open`], but a damaged footer is a loss, and no error.
+    pub fn open_or_skip(stored: &StoredFile, losses: &Losses) -> Result<Option<Self>, FileError> {
+        match Self::open(stored) {
+            Err(error) if error.is_damage() => {
+                let entry = manifest::entry(stored)?.unwrap_or_default();
+                let loss = Loss::within(stored, error.source.to_string());
+                losses.add(Loss { events: entry.events, times: entry.times(), ..loss });
+                Ok(None)
+            }
+            opened => opened.map(Some),
+        }
+    }
+
+    /// Reads the footer of `file`, which has the content of `stored`.
+    pub fn new(file: File, stored: &StoredFile) -> io::Result<Self> {
+        let bytes = read_footer(&file)?;
+        let footer = ParquetMetaDataReader::decode_metadata(&bytes).map_err(to_io)?;
+        match footer_value(&footer, VERSION_KEY) {
+            Some(VERSION) => {}
+            found => return Err(other_version(found.unwrap_or("none"))),
+        }
+        let checksums = checksums(&footer).ok_or_else(|| io::Error::other("Tidegate has not written this file"))?;
+        Ok(Self { file, stored: stored.clone(), footer, footer_bytes: bytes.len() as u64, checksums })
+    }
+
+    /// Reads the whole file, and fails at the first wrong checksum.
+    pub fn verify(&self) -> io::Result<()> {
+        for group in 0..self.checksums.len() {
+            self.read_group(group)?;
+            self.read_filters(group)?;
+        }
+        Ok(())
     }
 
     /// Returns all times by which a query may look for its events.
@@ -86,7 +124,6 @@ impl ParquetFile {
         span
     }
 
-    #[cfg(test)]
     pub fn rows(&self) -> u64 {
         self.footer.file_metadata().num_rows().cast_unsigned()
     }
@@ -98,25 +135,33 @@ impl ParquetFile {
     }
 
     /// Returns a cursor before the first row. Its rows have the selected gateways and devices, but any time.
-    pub fn select(self, selection: Selection<'_>) -> Result<RowCursor<'_>, FileError> {
-        let mut groups = VecDeque::new();
-        for (index, group) in self.footer.row_groups().iter().enumerate() {
-            if self.may_have(group, &selection).map_err(to_io).map_err(FileError::at(&self.path))? {
-                groups.push_back(index);
-            }
+    ///
+    /// The cursor skips damaged row groups. It adds each to `losses` before it shows a later row.
+    pub fn select<'s>(self, selection: Selection<'s>, losses: &Losses) -> RowCursor<'s> {
+        // A damaged filter only costs time.
+        let may_have = |group: &usize| self.may_have(*group, &selection).unwrap_or(true);
+        RowCursor {
+            groups: (0..self.checksums.len()).filter(may_have).collect(),
+            file: self,
+            selection,
+            ranges: VecDeque::new(),
+            columns: Vec::new(),
+            passed_rows: 0,
+            batch: 0..0,
+            group: 0,
+            losses: losses.clone(),
         }
-        let ranges = VecDeque::new();
-        Ok(RowCursor { file: self, selection, groups, ranges, columns: Vec::new(), passed_rows: 0, batch: 0..0 })
     }
 
-    fn may_have(&self, group: &RowGroupMetaData, selection: &Selection<'_>) -> Result<bool, ParquetError> {
+    fn may_have(&self, index: usize, selection: &Selection<'_>) -> Result<bool, ParquetError> {
+        let group = self.footer.row_group(index);
         if !selection.overlaps(reading_times(group)) {
             return Ok(false);
         }
         for (column, names) in selection.names() {
             // A name that is missing counts as empty, and is not in the filter.
             if !names.contains(&"")
-                && let Some(filter) = Sbbf::read_from_column_chunk(group.column(column as usize), &self.file)?
+                && let Some(filter) = Sbbf::read_from_column_chunk(group.column(column as usize), &self.read_filters(index)?)?
                 && !names.iter().any(|name| filter.check(*name))
             {
                 return Ok(false);
@@ -126,21 +171,24 @@ impl ParquetFile {
     }
 
     fn offsets_of(&self, group: usize) -> Range<u64> {
-        group.checked_sub(1).map_or(0, |previous| self.checksums[previous].end)..self.checksums[group].end
+        group.checked_sub(1).map_or(0, |previous| self.checksums[previous].end)..self.checksums[group].filters
     }
 
-    fn read_group(&self, group: usize) -> io::Result<Arc<GroupBytes>> {
-        let Range { start, end } = self.offsets_of(group);
-        let damaged = || io::Error::other(format!("row group {group} has a wrong checksum"));
-        if start > end || end > self.file.metadata()?.len() {
-            return Err(damaged());
+    fn read_group(&self, group: usize) -> io::Result<GroupBytes> {
+        self.read_checked(group, self.offsets_of(group), self.checksums[group].crc)
+    }
+
+    fn read_filters(&self, group: usize) -> io::Result<GroupBytes> {
+        let GroupChecksum { filters, filters_crc, end, .. } = self.checksums[group];
+        self.read_checked(group, filters..end, filters_crc)
+    }
+
+    fn read_checked(&self, group: usize, offsets: Range<u64>, crc: u32) -> io::Result<GroupBytes> {
+        let bytes = read_range(&self.file, offsets.clone())?;
+        if crc32fast::hash(&bytes) != crc {
+            return Err(io::Error::other(format!("row group {group} has a wrong checksum")));
         }
-        let mut bytes = vec![0; (end - start) as usize];
-        self.file.read_exact_at(&mut bytes, start)?;
-        if crc32fast::hash(&bytes) != self.checksums[group].crc {
-            return Err(damaged());
-        }
-        Ok(Arc::new(GroupBytes { start, bytes: bytes.into() }))
+        Ok(GroupBytes { start: offsets.start, bytes: bytes.into() })
     }
 }
 
@@ -153,11 +201,34 @@ impl RowCursor<'_> {
 
     /// Moves to the next row. Returns `false` at the end.
     pub fn advance(&mut self) -> Result<bool, FileError> {
-        self.batch.next();
-        if !self.batch.is_empty() {
+        if self.batch.len() > 1 {
+            self.batch.next();
             return Ok(true);
         }
-        self.decode_batch().map_err(FileError::at(&self.file.path))
+        let after = (!self.batch.is_empty()).then(|| RowKey::of(&self.row()));
+        self.batch = 0..0;
+        let mut loss = None;
+        let has_row = loop {
+            match self.decode_batch().map_err(|source| FileError { path: self.file.stored.path(), source }) {
+                Err(error) if error.is_damage() => self.skip_group(&error, &mut loss),
+                has_row => break has_row?,
+            }
+        };
+        if let Some(loss) = loss {
+            let before = has_row.then(|| RowKey::of(&self.row()));
+            self.losses.add(Loss { rows: RowRange { after, before }, ..loss });
+        }
+        Ok(has_row)
+    }
+
+    /// Adds the open group to `loss`, which its damaged neighbors share.
+    fn skip_group(&mut self, error: &FileError, loss: &mut Option<Loss>) {
+        let group = self.file.footer.row_group(self.group);
+        let new = || Loss { times: TimeSpan::EMPTY, ..Loss::within(&self.file.stored, error.source.to_string()) };
+        let loss = loss.get_or_insert_with(new);
+        *loss.events.get_or_insert(0) += group.num_rows().cast_unsigned();
+        loss.times.include(reading_times(group));
+        self.ranges.clear();
     }
 
     /// Returns a cell of the current row.
@@ -188,7 +259,8 @@ impl RowCursor<'_> {
                 return Ok(true);
             }
             let Some(group) = self.groups.pop_front() else { return Ok(false) };
-            let bytes = self.file.read_group(group)?;
+            self.group = group;
+            let bytes = Arc::new(self.file.read_group(group)?);
             self.open_group(group, &bytes).map_err(to_io)?;
         }
     }
@@ -323,17 +395,27 @@ impl ChunkReader for GroupBytes {
     }
 }
 
-fn check_version(footer: &ParquetMetaData) -> io::Result<()> {
-    let found = match footer_value(footer, VERSION_KEY) {
-        Some(VERSION) => return Ok(()),
-        Some(found) => format!("format version {found}"),
-        // The caller reports a file of another program.
-        None if footer_value(footer, CHECKSUMS_KEY).is_none() => return Ok(()),
-        None => "no format version".to_owned(),
-    };
-    let text =
-        format!("the file has {found}, but this Tidegate reads only version {VERSION}; run the one that wrote it");
-    Err(io::Error::new(io::ErrorKind::Unsupported, text))
+/// Returns the encoded footer, if its seal is right.
+fn read_footer(file: &File) -> io::Result<Vec<u8>> {
+    let damaged = || io::Error::other("the footer is damaged or cut off");
+    let end = file.metadata()?.len();
+    let tail = read_range(file, end.saturating_sub(TAIL_BYTES as u64)..end)?;
+    let length = u64::from(u32::from_le_bytes(*tail.first_chunk().ok_or_else(damaged)?));
+    let start = end.checked_sub(length + (SEAL_BYTES + TAIL_BYTES) as u64).filter(|_| length <= FOOTER_BYTES_MAX);
+    let bytes = read_range(file, start.ok_or_else(damaged)?..end)?;
+    let (seal, sealed) = bytes.split_at(SEAL_BYTES);
+    if seal == [*SEAL_MARK, crc32fast::hash(sealed).to_le_bytes()].concat() {
+        return Ok(sealed[..length as usize].to_vec());
+    }
+    let is_old = !seal.starts_with(SEAL_MARK) && memchr::memmem::find(sealed, UNSEALED_VERSION).is_some();
+    Err(if is_old { other_version("1") } else { damaged() })
+}
+
+fn other_version(found: &str) -> io::Error {
+    let text = format!(
+        "the file has format version {found}, but this Tidegate reads only version {VERSION}; run the one that wrote it"
+    );
+    io::Error::new(io::ErrorKind::Unsupported, text)
 }
 
 /// Returns `None` unless the footer is one of ours. A later release may have added columns at the end.

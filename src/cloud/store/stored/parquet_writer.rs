@@ -1,10 +1,13 @@
 //! Writes sorted rows to a Parquet file, with one row group in memory.
 //!
 //! The statistics of the times, and Bloom filters of gateways and devices, are the index. The `parquet` crate writes no
-//! checksums, so the footer gets one for each row group.
+//! checksums, so the footer gets those of each row group. Its own lies in a *seal* just before it, where other readers
+//! do not look.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,7 +27,11 @@ use super::row::{Cell, Column, Row, SCHEMA};
 /// The key in the footer with the version of the format. A later release raises it only if a reader must not ignore
 /// what that release has added.
 pub const VERSION_KEY: &str = "tidegate.version";
-pub const VERSION: &str = "1";
+pub const VERSION: &str = "2";
+
+/// The seal is this mark, and the CRC-32 of the rest of the file in little-endian order.
+pub const SEAL_MARK: &[u8; 4] = b"TGCK";
+pub const SEAL_BYTES: usize = 8;
 
 /// The key in the footer whose value is a JSON array with a [`GroupChecksum`] for each row group.
 pub const CHECKSUMS_KEY: &str = "tidegate.checksums";
@@ -37,15 +44,19 @@ const PAGE_BYTES: usize = 512 << 10;
 /// The share of the row groups that a query for one device reads in vain.
 const BLOOM_FALSE_POSITIVES: f64 = 0.0001;
 
-/// The CRC-32 of the bytes from the end of the previous row group, or the start of the file, to the offset `end`.
+/// The checksums of one row group. It starts at the end of the previous one, or at the start of the file.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct GroupChecksum {
-    pub end: u64,
+    /// The CRC-32 of its columns, which end at the offset `filters`.
     pub crc: u32,
+    pub filters: u64,
+    /// The CRC-32 of its Bloom filters, which end at the offset `end`.
+    pub filters_crc: u32,
+    pub end: u64,
 }
 
 pub struct ParquetWriter {
-    writer: SerializedFileWriter<ChecksumWriter>,
+    writer: SerializedFileWriter<File>,
     /// The rows that have not been written yet, in the order of [`Column::ALL`].
     columns: Vec<ColumnBuffer>,
     rows: usize,
@@ -63,13 +74,8 @@ struct ColumnBuffer {
     ends: Vec<usize>,
 }
 
-struct ChecksumWriter {
-    file: File,
-    crc: crc32fast::Hasher,
-}
-
 impl ParquetWriter {
-    /// `level` is that of zstd.
+    /// `file` must be open for reading too. `level` is that of zstd.
     pub fn new(file: File, level: i32) -> io::Result<Self> {
         Self::with_schema(file, level, SCHEMA)
     }
@@ -78,8 +84,7 @@ impl ParquetWriter {
         let schema = parse_message_type(schema).map_err(to_io)?;
         let columns = schema.get_fields().iter().map(|_| ColumnBuffer::default()).collect();
         let properties = properties(&schema, ZstdLevel::try_new(level).map_err(to_io)?);
-        let out = ChecksumWriter { file, crc: crc32fast::Hasher::new() };
-        let writer = SerializedFileWriter::new(out, Arc::new(schema), Arc::new(properties)).map_err(to_io)?;
+        let writer = SerializedFileWriter::new(file, Arc::new(schema), Arc::new(properties)).map_err(to_io)?;
         Ok(Self { writer, columns, rows: 0, text_bytes: 0, checksums: Vec::new() })
     }
 
@@ -112,9 +117,14 @@ impl ParquetWriter {
         let checksums = serde_json::to_string(&self.checksums)?;
         self.writer.append_key_value_metadata(KeyValue::new(CHECKSUMS_KEY.to_owned(), checksums));
         self.writer.append_key_value_metadata(KeyValue::new(VERSION_KEY.to_owned(), VERSION.to_owned()));
+        let seal_start = self.writer.bytes_written() as u64;
+        self.writer.write_all(&[0; SEAL_BYTES])?;
         // Unlike `into_inner`, this keeps the error of the operating system.
         self.writer.finish().map_err(to_io)?;
-        self.writer.inner().file.try_clone()
+        let file = self.writer.inner();
+        let crc = crc_of(file, seal_start + SEAL_BYTES as u64..file.metadata()?.len())?;
+        file.write_all_at(&[*SEAL_MARK, crc.to_le_bytes()].concat(), seal_start)?;
+        file.try_clone()
     }
 
     fn write_group(&mut self) -> Result<(), ParquetError> {
@@ -126,8 +136,13 @@ impl ParquetWriter {
         }
         group.close()?;
         self.writer.flush()?;
-        let crc = std::mem::take(&mut self.writer.inner_mut().crc).finalize();
-        self.checksums.push(GroupChecksum { end: self.writer.bytes_written() as u64, crc });
+        let start = self.checksums.last().map_or(0, |previous| previous.end);
+        let end = self.writer.bytes_written() as u64;
+        let columns = self.writer.flushed_row_groups().last().into_iter().flat_map(|group| group.columns());
+        let filters = columns.filter_map(|column| column.bloom_filter_offset()).min().map_or(end, i64::cast_unsigned);
+        let crc = crc_of(self.writer.inner(), start..filters)?;
+        let filters_crc = crc_of(self.writer.inner(), filters..end)?;
+        self.checksums.push(GroupChecksum { crc, filters, filters_crc, end });
         self.rows = 0;
         self.text_bytes = 0;
         Ok(())
@@ -155,16 +170,17 @@ impl ColumnBuffer {
     }
 }
 
-impl Write for ChecksumWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.file.write(bytes)?;
-        self.crc.update(&bytes[..written]);
-        Ok(written)
+pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    if range.start > range.end || range.end > file.metadata()?.len() {
+        return Err(io::Error::other("the file ends early"));
     }
+    let mut bytes = vec![0; (range.end - range.start) as usize];
+    file.read_exact_at(&mut bytes, range.start)?;
+    Ok(bytes)
+}
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+fn crc_of(file: &File, range: Range<u64>) -> io::Result<u32> {
+    Ok(crc32fast::hash(&read_range(file, range)?))
 }
 
 fn properties(schema: &Type, level: ZstdLevel) -> WriterProperties {
@@ -217,6 +233,7 @@ pub(super) fn to_io(error: ParquetError) -> io::Error {
 mod tests {
     use super::*;
     use crate::stored::day::Day;
+    use crate::stored::loss::Losses;
     use crate::stored::parquet_reader::ParquetFile;
     use crate::stored::scan::Selection;
     use crate::stored::{FileError, FileKind, StoredFile, listing};
@@ -228,7 +245,7 @@ mod tests {
         std::fs::create_dir(&folder).unwrap();
         let name = listing::parquet_name(0, &(1..=1));
         let schema = SCHEMA.replace('}', "optional int64 later; }");
-        let mut writer = ParquetWriter::with_schema(File::create(folder.join(&name)).unwrap(), 1, &schema).unwrap();
+        let mut writer = ParquetWriter::with_schema(File::create_new(folder.join(&name)).unwrap(), 1, &schema).unwrap();
         // A reader takes the first value of a key.
         writer.writer.append_key_value_metadata(KeyValue::new(VERSION_KEY.to_owned(), version.to_owned()));
         let mut row = Row::default();
@@ -239,7 +256,7 @@ mod tests {
         writer.finish().unwrap();
 
         let file = StoredFile::find(dir.path(), name, FileKind::Parquet(Day::Unknown)).unwrap();
-        let mut cursor = ParquetFile::open(&file)?.select(Selection::default())?;
+        let mut cursor = ParquetFile::open(&file)?.select(Selection::default(), &Losses::default());
         assert!(cursor.advance()?);
         Ok(cursor.cell(Column::Device).text().unwrap().to_owned())
     }
@@ -247,7 +264,7 @@ mod tests {
     #[test]
     fn added_column_is_ignored_and_later_version_is_no_damage() {
         assert_eq!(read_later_file(VERSION).unwrap(), "pump-3");
-        let error = read_later_file("2").unwrap_err();
-        assert!(!error.is_damage() && error.to_string().contains("format version 2"), "{error}");
+        let error = read_later_file("3").unwrap_err();
+        assert!(!error.is_damage() && error.to_string().contains("format version 3"), "{error}");
     }
 }

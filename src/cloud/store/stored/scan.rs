@@ -13,10 +13,12 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::day::Day;
 use super::log::{LogPosition, LogReader};
+use super::loss::{Loss, Losses};
 use super::merge::MergedRows;
 use super::parquet_reader::{ParquetFile, RowCursor};
 use super::row::Column;
-use super::{FileError, FrameId, StoredEvent, StoredFile, listing};
+use super::{FileError, FrameId, StoredEvent, StoredFile, inventory, listing, manifest};
+use crate::sinks::state_check;
 use crate::erasure::Erasures;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::steps::TimeSpan;
@@ -67,6 +69,7 @@ struct LaneScan<'l, 's> {
     scan: &'l mut Scan<'s>,
     dir: &'l Path,
     visit: &'l mut dyn FnMut(FoundEvent<'_>) -> io::Result<()>,
+    losses: Losses,
 }
 
 /// A fast search for names in a line. It saves parsing most lines of other devices.
@@ -81,9 +84,9 @@ impl StoredEvents {
         &self.dir
     }
 
-    /// Passes each selected event to `visit` once: lane by lane, day by day, and last those in logs. Fails if a file
-    /// that can have such events is damaged.
-    pub fn scan(&self, scan: Scan<'_>, visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>) -> io::Result<()> {
+    /// Passes each selected event to `visit` once: lane by lane, day by day, and last those in logs. Returns the
+    /// damaged and missing places that can have more of them.
+    pub fn scan(&self, scan: Scan<'_>, visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>) -> io::Result<Vec<Loss>> {
         self.scan_dirs(listing::lanes(&self.dir)?, scan, visit)
     }
 
@@ -93,7 +96,7 @@ impl StoredEvents {
         lane: &str,
         scan: Scan<'_>,
         visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<Loss>> {
         let mut dirs = listing::lanes(&self.dir)?;
         dirs.retain(|dir| dir.ends_with(lane));
         self.scan_dirs(dirs, scan, visit)
@@ -104,14 +107,16 @@ impl StoredEvents {
         dirs: Vec<PathBuf>,
         mut scan: Scan<'_>,
         mut visit: impl FnMut(FoundEvent<'_>) -> io::Result<()>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<Loss>> {
         let erased = self.erasures.current();
         let mut visit =
             |found: FoundEvent<'_>| if erased.covers(found.event, found.time) { Ok(()) } else { visit(found) };
+        let mut losses = Vec::new();
         for dir in dirs {
-            LaneScan { events: self, scan: &mut scan, dir: &dir, visit: &mut visit }.run()?;
+            let lane = LaneScan { events: self, scan: &mut scan, dir: &dir, visit: &mut visit, losses: Losses::default() };
+            losses.append(&mut lane.run()?);
         }
-        Ok(())
+        Ok(losses)
     }
 
     /// Returns the size of the files that a scan for `selection` would look into.
@@ -179,14 +184,38 @@ impl<'s> Scan<'s> {
 }
 
 impl<'s> LaneScan<'_, 's> {
-    fn run(mut self) -> io::Result<()> {
+    fn run(mut self) -> io::Result<Vec<Loss>> {
+        // A file can be put back, or go missing, while the others are read.
+        let mut losses = self.missing_files()?;
+        self.read_files()?;
+        let mut later = self.missing_files()?;
+        later.retain(|loss| !losses.contains(loss));
+        losses.append(&mut later);
+        losses.append(&mut self.losses.take());
+        losses.retain(|loss| self.scan.selection.overlaps(loss.times));
+        Ok(losses)
+    }
+
+    fn missing_files(&self) -> Result<Vec<Loss>, FileError> {
+        let mut parts = manifest::part_names(self.dir)?;
+        parts.retain(|name| match manifest::first_day(name) {
+            Some(Day::Date(first)) => (first..first + 31).any(|day| self.scan.selection.reaches(Day::Date(day))),
+            Some(Day::Unknown) | None => true,
+        });
+        let damaged = inventory::damaged_in(self.dir, parts)?;
+        let missing = damaged.iter().filter(|file| file.is_missing).map(|file| file.to_loss());
+        let losses = missing.chain(state_check::lost_open_log(self.dir)?);
+        Ok(losses.filter(|loss| (self.scan.wants)(&loss.file)).collect())
+    }
+
+    fn read_files(&mut self) -> io::Result<()> {
         // The logs are listed first, so that a conversion moves no event to where the scan has already been.
         let logs = listing::logs(self.dir)?;
         let in_logs: BTreeSet<u64> = logs.iter().map(StoredFile::first_log).collect();
         self.read_parquet_files(0, &|log| !in_logs.contains(&log))?;
         let mut converted = BTreeSet::new();
         for log in logs.iter().filter(|log| (self.scan.wants)(log)) {
-            match LogReader::open(log, LogPosition::default()) {
+            match LogReader::open(log, LogPosition::default(), &self.losses) {
                 Err(error) if error.is_gone() => _ = converted.insert(log.first_log()),
                 reader => self.read_log(log, reader?)?,
             }
@@ -226,7 +255,7 @@ impl<'s> LaneScan<'_, 's> {
             return Ok(None);
         }
         (self.scan.on_file)(file);
-        ParquetFile::open(file)?.select(self.scan.selection).map(Some)
+        Ok(ParquetFile::open_or_skip(file, &self.losses)?.map(|file| file.select(self.scan.selection, &self.losses)))
     }
 
     fn read_log(&mut self, log: &StoredFile, mut reader: LogReader) -> io::Result<()> {
@@ -234,17 +263,15 @@ impl<'s> LaneScan<'_, 's> {
         (self.scan.on_file)(log);
         let selection = self.scan.selection;
         let prefilter = Prefilter::new(&selection);
-        let mut visit_line = |line: &[u8], stored_in| {
+        reader.read_all(|line, stored_in| {
             if prefilter.may_match(line)
                 && let Some((event, time)) = StoredEvent::parse(line)
                 && selection.has_names_of(&event)
             {
                 (self.visit)(FoundEvent { event: &event, time, dir: self.dir, stored_in })?;
             }
-            io::Result::Ok(())
-        };
-        while reader.read_frame(&mut visit_line)? {}
-        Ok(())
+            Ok(())
+        })
     }
 
     fn spend(&mut self, bytes: u64) -> io::Result<()> {

@@ -6,6 +6,7 @@ use std::io;
 use std::ops::Range;
 
 use tidegate_config::EPISODES_LANE;
+use tidegate_store::stored::loss::Loss;
 use tidegate_store::stored::scan::{Scan, Selection, StoredEvents};
 use tidegate_store::stored::{FileKind, FrameId, StoredFile};
 
@@ -29,7 +30,7 @@ pub struct Window<'w> {
 
 impl<'w> Window<'w> {
     /// Returns the lines of its events in order, or `None` if they take too much memory.
-    pub fn read(&self, stored: &StoredEvents) -> io::Result<Option<Vec<Vec<u8>>>> {
+    pub fn read(&self, stored: &StoredEvents, losses: &mut Vec<Loss>) -> io::Result<Option<Vec<Vec<u8>>>> {
         let by_time = Selection { ranges_ms: Some(std::slice::from_ref(&self.arrivals_ms)), ..Selection::default() };
         let wants = |file: &StoredFile| {
             let Range { start, end } = self.arrivals_ms;
@@ -54,7 +55,7 @@ impl<'w> Window<'w> {
         });
         match scanned {
             Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => return Ok(None),
-            scanned => scanned?,
+            scanned => losses.extend(scanned?),
         }
         events.sort_unstable();
         Ok(Some(events.into_iter().map(|event| event.line).collect()))

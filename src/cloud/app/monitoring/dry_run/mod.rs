@@ -12,6 +12,7 @@ use tidegate_config::EPISODES_LANE;
 use tidegate_control::state::alert_rules::RuleTargets;
 use tidegate_history::{History, HistoryError};
 use tidegate_readings::rules::Rule;
+use tidegate_store::stored::loss::{self, Loss};
 use tidegate_store::stored::scan::StoredEvents;
 use tidegate_store::stored::{self, StoredFile};
 
@@ -42,7 +43,8 @@ pub fn run(history: &History, targets: &RuleTargets, rules: &[Rule], now_ms: i64
     let stored_from_ms = files.iter().filter_map(StoredFile::begun_ms).min().unwrap_or(now_ms);
 
     let mut simulation = Simulation::new(targets, rules, week_ago_ms..=now_ms);
-    let cutoff = simulate(&mut simulation, history.stored(), week_ago_ms..now_ms + SKEW_MS_MAX + 1)?;
+    let mut losses = Vec::new();
+    let cutoff = simulate(&mut simulation, history.stored(), week_ago_ms..now_ms + SKEW_MS_MAX + 1, &mut losses)?;
     if cutoff.is_none() {
         simulation.advance_to_present();
     }
@@ -58,6 +60,7 @@ pub fn run(history: &History, targets: &RuleTargets, rules: &[Rule], now_ms: i64
         let end = time(to_ms);
         result.warnings.push(format!("{cutoff}, so it ends at {end}; try the rule with one gateway"));
     }
+    result.warnings.extend(loss::summarize(losses).iter().map(|loss| format!("the run may lack {loss}")));
     Ok(result)
 }
 
@@ -67,6 +70,7 @@ fn simulate(
     simulation: &mut Simulation<'_>,
     stored: &StoredEvents,
     range_ms: Range<i64>,
+    losses: &mut Vec<Loss>,
 ) -> Result<Option<(Cutoff, i64)>, HistoryError> {
     let started = Instant::now();
     let gateways = simulation.gateways();
@@ -82,7 +86,7 @@ fn simulate(
         if started.elapsed() >= TIME_MAX {
             return Ok(Some((Cutoff::Time, complete_ms)));
         }
-        let Some(lines) = window.read(stored)? else {
+        let Some(lines) = window.read(stored, losses)? else {
             let Some([first, second]) = window.split() else { return Ok(Some((Cutoff::Memory, complete_ms))) };
             waiting.extend([second, first]);
             continue;

@@ -15,10 +15,10 @@ use zstd::stream::raw::{CParameter, Encoder, InBuffer, Operation, OutBuffer};
 
 use super::audit_log::AuditLog;
 use super::recovery;
-use super::state::{self, CurrentFile, FileSinkState, StateError};
+use super::state::{self, CurrentFile, FileSinkState, LogExtent, StateError};
 use crate::checkpoint::Checkpoint;
 use crate::retention;
-use crate::stored::{FileError, listing};
+use crate::stored::{FileError, inventory, listing};
 use tidegate_cloud_config::FilesSink;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -132,13 +132,13 @@ impl LaneFiles {
         Ok(OpenFile { file, path, length: current.committed, crc, line_bytes: 0, rotate_at })
     }
 
-    /// Fails if somebody has replaced the state or the open file, as restoring a backup does.
+    /// Fails if somebody has replaced the state or the open file, as restoring a backup does, or has found damage.
     pub fn ensure_unchanged(&self) -> Result<(), FilesError> {
         let is_ours = |open: &OpenFile| {
             let both = fs::metadata(&open.path).ok().zip(open.file.metadata().ok());
             both.is_some_and(|(named, ours)| named.ino() == ours.ino() && named.len() == open.length)
         };
-        let is_unchanged = state_stamp(&self.dir) == self.state_stamp && self.open.as_ref().is_none_or(is_ours);
+        let is_unchanged = state_stamp(&self.dir) == self.state_stamp && self.open.as_ref().is_none_or(is_ours) && !self.dir.join(state::CHECK_FILE).exists();
         if is_unchanged { Ok(()) } else { Err(FilesError::Changed { dir: self.dir.clone() }) }
     }
 
@@ -170,6 +170,13 @@ impl LaneFiles {
     /// size or age limit.
     pub fn commit(&mut self, checkpoint: &Checkpoint) -> Result<FileCommit, FilesError> {
         let frame_end = self.end_frame()?;
+        let bytes_max = self.config.rotate_bytes.min(LOG_BYTES).saturating_sub(frame_end.len() as u64);
+        let is_full = |open: &OpenFile| open.length >= bytes_max || open.line_bytes >= LOG_LINE_BYTES;
+        let is_last = self.open.as_ref().is_some_and(|open| is_full(open) || Instant::now() >= open.rotate_at);
+        if is_last {
+            // Followers have had time to read the earlier commits, and so recognize their events if they come again.
+            self.ensure_intact()?;
+        }
         let mut done = FileCommit::default();
         let committed = self.state.current.as_ref().map_or(0, |current| current.committed);
         if let (Some(open), Some(current)) = (&mut self.open, &mut self.state.current) {
@@ -180,7 +187,7 @@ impl LaneFiles {
         }
         let path = self.dir.join(state::FILE);
         let log = self.log.append(&self.dir, &checkpoint.audit).map_err(failed("cannot write the log of", &path))?;
-        let state = state::encode(&FileSinkState { log, ..self.state.clone() }, checkpoint);
+        let state = state::encode(&FileSinkState { log: log.clone(), ..self.state.clone() }, checkpoint);
         files::stage(&path, &state).map_err(failed("cannot replace", &path))?;
         if let Some(OpenFile { file, path, .. }) = &mut self.open {
             file.write_all(&frame_end).map_err(failed("cannot write", path))?;
@@ -190,10 +197,8 @@ impl LaneFiles {
         files::install(&path).map_err(failed("cannot replace", &path))?;
         self.state_stamp = state_stamp(&self.dir);
         self.log.remove_others(&self.dir).map_err(failed("cannot remove old logs in", &self.dir))?;
-        let bytes_max = self.config.rotate_bytes.min(LOG_BYTES);
-        let is_full = |open: &OpenFile| open.length >= bytes_max || open.line_bytes >= LOG_LINE_BYTES;
-        if self.open.as_ref().is_some_and(|open| is_full(open) || Instant::now() >= open.rotate_at) {
-            self.complete_file(checkpoint)?;
+        if is_last {
+            self.complete_file(checkpoint, log)?;
             done.rotated = true;
         }
         Ok(done)
@@ -225,16 +230,24 @@ impl LaneFiles {
         Ok(())
     }
 
-    fn complete_file(&mut self, checkpoint: &Checkpoint) -> Result<(), FilesError> {
-        let (Some(open), Some(current)) = (self.open.take(), self.state.current.take()) else { return Ok(()) };
+    fn ensure_intact(&self) -> Result<(), FilesError> {
+        let (Some(open), Some(current)) = (&self.open, &self.state.current) else { return Ok(()) };
+        if recovery::is_intact(&open.path, current)? { Ok(()) } else { Err(FilesError::Changed { dir: self.dir.clone() }) }
+    }
+
+    fn complete_file(&mut self, checkpoint: &Checkpoint, log: Option<LogExtent>) -> Result<(), FilesError> {
         // A closed log is not read again from the broker.
-        if !recovery::is_intact(&open.path, &current)? {
-            return Err(FilesError::Changed { dir: self.dir.clone() });
-        }
+        self.ensure_intact()?;
+        let (Some(open), Some(current)) = (self.open.take(), self.state.current.take()) else { return Ok(()) };
         // The base state comes first, because a closed log may be converted at once.
         recovery::write_state(&self.dir, state::BASE_FILE, &self.state, checkpoint)?;
-        fs::rename(&open.path, self.dir.join(&current.name)).map_err(failed("cannot rename", &open.path))?;
-        files::sync_dir(&self.dir).map_err(failed("cannot sync directory", &self.dir))
+        inventory::close_log(&self.dir, &open.path, &current.name, current.crc)?;
+        // Each of the two states must be enough if the other one is damaged.
+        let path = self.dir.join(state::FILE);
+        let state = state::encode(&FileSinkState { log, ..self.state.clone() }, checkpoint);
+        files::replace(&path, &state).map_err(failed("cannot replace", &path))?;
+        self.state_stamp = state_stamp(&self.dir);
+        Ok(())
     }
 
     /// Returns the bytes that complete the frame, without writing them.

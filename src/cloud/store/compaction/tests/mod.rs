@@ -1,6 +1,7 @@
 //! Tests that readers get each event once, in every state that a conversion, a merge or a restore can leave.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;
 
@@ -13,6 +14,7 @@ use crate::erasure::ErasureSet;
 use crate::sinks::files::LaneFiles;
 use crate::sinks::open_files;
 use crate::stored::follow::{Bookmark, Consumer, LaneFollower};
+use crate::stored::loss::Loss;
 use crate::stored::scan::{Scan, Selection, StoredEvents};
 use crate::stored::{FileKind, StoredEvent};
 use tidegate_api::erasures::Erasure;
@@ -20,6 +22,8 @@ use tidegate_audit::EventArrival;
 use tidegate_common::event::Timestamp;
 use tidegate_common::testing::size;
 use tidegate_topics::EntryId;
+
+mod damage;
 
 const START_MS: i64 = 1_798_000_000_000;
 const HOUR_MS: i64 = 3_600_000;
@@ -110,7 +114,7 @@ impl Lane {
         files.commit(&checkpoint).unwrap();
     }
 
-    /// Starts a compaction, and lets it do up to `steps` pieces of work. Returns the damage that it reports.
+    /// Starts a compaction, and lets it do up to `steps` pieces of work. Returns a file that is known as damaged.
     fn compact(&mut self, steps: usize) -> Option<String> {
         let lock = LaneLock::default();
         let clock = Clock::set_to(START_MS).0;
@@ -119,14 +123,18 @@ impl Lane {
         let mut pauses = 0;
         let mut done = 0;
         while done < steps && pauses < 4 {
-            if compaction.step(self.now).unwrap() {
+            let has_worked = match compaction.step(self.now) {
+                Err(CompactionError::Interrupted) => true,
+                has_worked => has_worked.unwrap(),
+            };
+            if has_worked {
                 done += 1;
             } else {
                 pauses += 1;
                 self.now += QUIET_AFTER;
             }
         }
-        compaction.damage()
+        inventory::damaged(&self.dir()).unwrap().first().map(|file| file.name())
     }
 
     fn backup(&self) -> Backup {
@@ -140,13 +148,18 @@ impl Lane {
         }
     }
 
-    fn scan(&self, selection: Selection<'_>) -> std::io::Result<Vec<String>> {
+    fn scan(&self, selection: Selection<'_>) -> Result<Vec<String>, String> {
+        let (lines, losses) = self.scan_with_losses(selection);
+        losses.first().map_or(Ok(lines), |loss| Err(loss.to_string()))
+    }
+
+    fn scan_with_losses(&self, selection: Selection<'_>) -> (Vec<String>, Vec<Loss>) {
         let mut lines = Vec::new();
-        StoredEvents::new(self.config.dir.clone()).scan(Scan::new(selection), |found| {
+        let losses = StoredEvents::new(self.config.dir.clone()).scan(Scan::new(selection), |found| {
             lines.push(text(found.event));
             Ok(())
-        })?;
-        Ok(sorted(lines))
+        });
+        (sorted(lines), losses.unwrap())
     }
 
     fn parquet_files(&self) -> Vec<StoredFile> {
@@ -192,36 +205,6 @@ impl Consumer for Reader {
         self.lines.append(&mut self.unsaved);
         Ok(ControlFlow::Continue(()))
     }
-}
-
-#[test]
-fn erasure_is_pending_while_a_log_or_a_damaged_file_can_have_its_events() {
-    let mut lane = Lane::new();
-    let mut set = ErasureSet::default();
-    let device = Some("d1".to_owned());
-    set.add(Erasure { id: "e".into(), device, to_ms: START_MS + 1, at_ms: START_MS + 1, ..Erasure::default() });
-    let erase = |lane: &Lane| {
-        let lock = LaneLock::default();
-        open_files(&lane.config, &lock, "lane", &Clock::set_to(START_MS).0).unwrap();
-        let list = lane.sink.path().join("clean");
-        let mut eraser = FileEraser::new(&lane.config.dir, vec![("lane", lock)], list, CancellationToken::new());
-        let pass = eraser.erase(&set, &|_, _| {}).unwrap();
-        assert_eq!(pass.pending.contains("e"), pass.error.is_some());
-        pass.error
-    };
-    lane.commit(60, true);
-    assert!(matches!(erase(&lane), Some(FileEraseError::Log(_))));
-
-    lane.compact(usize::MAX);
-    let backup = lane.backup();
-    fs::write(lane.parquet_files()[0].path(), "damaged").unwrap();
-    assert!(matches!(erase(&lane), Some(FileEraseError::File(_))));
-
-    lane.lay_over(&backup);
-    assert!(erase(&lane).is_none());
-    let others = lane.lines.iter().filter(|line| !line.contains(r#""subject":"d1""#)).cloned().collect();
-    assert_eq!(lane.scan(Selection::default()).unwrap(), sorted(others));
-    assert_eq!(lane.counted(), 60);
 }
 
 #[derive(Clone, Debug)]
@@ -270,7 +253,7 @@ proptest! {
                     lane.compact(0);
                     let mut inputs = lane.backup();
                     lane.compact(steps);
-                    inputs.retain(|(path, _)| !path.exists());
+                    inputs.retain(|(path, _)| !path.exists() && !path.to_string_lossy().contains("manifest-"));
                     lane.lay_over(&inputs.split_off(deleted.min(inputs.len())));
                 }
                 Step::Follow(bookmarks) => reader.follow(&lane, bookmarks),
@@ -340,38 +323,8 @@ fn scan_loses_nothing_to_a_compaction_that_runs_meanwhile() {
             lines.push(text(found.event));
             Ok(())
         });
-        scanned.unwrap();
+        assert_eq!(scanned.unwrap(), []);
         assert_eq!(sorted(lines), sorted(lane.lines.clone()), "after {moment} events");
-    }
-}
-
-#[test]
-fn damaged_file_is_reported_and_left_alone() {
-    for is_log in [true, false] {
-        let mut lane = Lane::new();
-        lane.commit(50, true);
-        if !is_log {
-            lane.compact(usize::MAX);
-        }
-        let all = listing::all_files(lane.sink.path()).unwrap();
-        let path = all.iter().find(|file| (file.kind == FileKind::ClosedLog) == is_log).unwrap().path();
-        let intact = fs::read(&path).unwrap();
-        let mut damaged = intact.clone();
-        damaged[100] ^= 1;
-        fs::write(&path, &damaged).unwrap();
-        lane.commit(50, true);
-
-        let name = path.file_name().unwrap().to_str().unwrap();
-        assert!(lane.compact(usize::MAX).unwrap().contains(name));
-        assert!(lane.scan(Selection::default()).unwrap_err().to_string().contains(name));
-        assert_eq!(fs::read(&path).unwrap(), damaged);
-        let mut reader = Reader::default();
-        reader.follow(&lane, usize::MAX);
-        assert!(lane.lines[50..].iter().all(|line| reader.lines.contains(line)));
-
-        fs::write(&path, intact).unwrap();
-        assert_eq!(lane.compact(usize::MAX), None);
-        assert_eq!(lane.rows(), 100);
     }
 }
 
