@@ -168,7 +168,7 @@ fn download(
         named.chain(args.conditions.iter().map(|(before, after)| (&**before, &**after))).chain([("format", format)]);
     let query: Vec<String> = all.map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
     let cloud = args.at.client()?;
-    let (location, bytes) = cloud.download("GET", &format!("/v1/export?{}", query.join("&")), "")?;
+    let (location, bytes) = cloud.download("GET", &format!("/v1/export?partial=true&{}", query.join("&")), "")?;
     let mut bytes = BufReader::with_capacity(BUFFER_BYTES, bytes);
     let copied = std::thread::scope(|scope| {
         let (running, ended) = mpsc::channel::<()>();

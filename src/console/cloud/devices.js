@@ -434,7 +434,7 @@ function download(chart, filter) {
       from: iso(chart.from_ms),
       to: iso(chart.to_ms),
     });
-    const answer = await fetch(`/v1/export?${asked}`, {
+    const answer = await fetch(`/v1/export?${asked}&partial=true`, {
       headers: token.get() ? { authorization: `Bearer ${token.get()}` } : {},
     });
     if (!answer.ok) throw new Error((await answer.json()).detail);

@@ -8,11 +8,11 @@ use serde_json::json;
 use super::{Lines, Store, counts, export, noon_ms, wait_history};
 use crate::cloud::history::{eventually, time_range};
 use crate::support::cloud::Cloud;
-use crate::support::web;
+use crate::support::{binary, web};
 
 /// Returns the exit code, the number of lines of the output, and the messages.
 fn run(cloud: &Cloud, args: &[&str]) -> (i32, usize, String) {
-    let output = Command::new(PROGRAM).args(args).env("TIDEGATE_CLOUD", cloud.url()).output().unwrap();
+    let output = Command::new(binary()).args(args).env("TIDEGATE_CLOUD", cloud.url()).output().unwrap();
     let lines = String::from_utf8_lossy(&output.stdout).lines().count();
     (output.status.code().unwrap(), lines, String::from_utf8_lossy(&output.stderr).into_owned())
 }
@@ -44,7 +44,10 @@ fn flipped_bit_costs_export_and_history_one_row_group() {
 
     let (code, rows, messages) = run(&cloud, &["export", "--format", "ndjson"]);
     assert_eq!((code, rows), (1, DEVICES - FIRST_GROUP), "{messages}");
-    assert!(messages.contains("12 events of lane telemetry") && messages.contains(file.to_str().unwrap()), "{messages}");
+    assert!(
+        messages.contains("12 events of lane telemetry") && messages.contains(file.to_str().unwrap()),
+        "{messages}"
+    );
     assert_eq!(export(&cloud, "device=camera-19").len(), 1);
     let response = web::get(format!("{}/v1/export?format=ndjson&device=camera-00", cloud.url())).call();
     assert!(response.and_then(|mut response| response.body_mut().read_to_vec()).is_err());

@@ -60,7 +60,9 @@ pub fn run(args: &ExportArgs, inputs_path: &Path, labels_path: Option<&Path>) ->
 
     let inputs = Inputs::new(&declared.columns);
     let mut arrivals = Arrivals::default();
-    let end = download(args, "ndjson", args.range(|bound| zone.resolve(bound))?, |bytes| read(bytes, &inputs, &mut arrivals))?;
+    let end = download(args, "ndjson", args.range(|bound| zone.resolve(bound))?, |bytes| {
+        read(bytes, &inputs, &mut arrivals)
+    })?;
 
     let mut tally = Tally { has_value: vec![false; declared.columns.len()], ..Tally::default() };
     tally.no_rows.extend((arrivals.without_input > 0).then_some((NoRow::NoInput, arrivals.without_input)));

@@ -13,14 +13,14 @@ use super::response::{Problem, Query, json_with_summary};
 use super::{ApiContext, is_unprovisioned, lane_exists};
 use tidegate_api::audit::{ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, StreamView, Totals};
 use tidegate_api::damage;
-use tidegate_cloud_config::Sink;
-use tidegate_store::stored::loss;
 use tidegate_audit::{AuditAction, OTHERS, Summary, gateway_of};
+use tidegate_cloud_config::Sink;
 use tidegate_common::event::Timestamp;
 use tidegate_config::RAW_LANE;
 use tidegate_control::{RequestError, Topic};
 use tidegate_fleet::raw::RawStatus;
 use tidegate_store::lane_monitor::{GatewayPattern, LaneMonitor, LaneStatus, blocking_problem};
+use tidegate_store::stored::loss;
 
 /// Maximum number of streams listed in one response. The totals always cover all streams.
 const STREAMS_MAX: usize = 10_000;

@@ -270,9 +270,10 @@ fn export(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
     let devices = filter.device.take_if(|device| device.contains('*'));
     // Whole events need no tables, so they can be exported while the broker is down.
     let tables = if format == Format::Ndjson { Arc::default() } else { shared.control.descriptions.current()?.tables };
+    let allows_losses = query.get("partial") == Some("true");
     let Export { id, body } = shared
         .exports
-        .start(Plan { filter, devices, series, from, to, format, tables })
+        .start(Plan { filter, devices, series, from, to, format, tables, allows_losses })
         .map_err(|error| Problem::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

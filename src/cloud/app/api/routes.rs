@@ -103,7 +103,7 @@ pub static ROUTES: &[Route] = &[
     Route { role: Admin, ..view("/v1/alerts/receivers", &[]) },
     view("/v1/alerts/coverage", &["gateway", "brief"]),
     post("/v1/alerts/dry-run", DESCRIPTIONS_BYTES_MAX),
-    view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", PATHS]),
+    view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", "partial", PATHS]),
     view("/v1/exports/{export}", &[]),
     view("/v1/erasures", &["id"]),
     change(Admin, "POST", "/v1/erasures", BodyKind::Json(ACTION_BYTES_MAX)),

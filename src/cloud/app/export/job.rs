@@ -59,10 +59,13 @@ pub struct BodyWriter {
 impl Job {
     pub fn run(self) {
         let mut out = BufWriter::with_capacity(CHUNK_BYTES, self.body.clone());
-        let result = self.write(&mut out);
+        let mut result = self.write(&mut out);
         drop(out);
 
         let mut progress = lock(&self.progress);
+        if let Some(missing) = progress.missing.first().filter(|_| result.is_ok() && !self.plan.allows_losses) {
+            result = Err(io::Error::other(format!("cannot read {missing}; ask with partial=true to get the rest")));
+        }
         progress.error = result.as_ref().err().map(ToString::to_string);
         progress.is_finished = true;
         drop(progress);

@@ -58,6 +58,8 @@ pub struct Plan {
     pub to: Timestamp,
     pub format: Format,
     pub tables: Arc<SeriesTables>,
+    /// Whether the client asks afterward what is missing. For any other, a loss breaks the response at its end.
+    pub allows_losses: bool,
 }
 
 /// An export that has started.

@@ -94,7 +94,16 @@ impl FileEraser {
     /// `dir` is the sink's directory, and `clean_path` the file for the list of clean files.
     pub fn new(dir: &Path, lanes: Vec<(&str, LaneLock)>, clean_path: PathBuf, stopping: CancellationToken) -> Self {
         let locks = lanes.into_iter().map(|(lane, lock)| (dir.join(lane), lock)).collect();
-        Self { dir: dir.to_owned(), locks, stopping, clean_path, clean: None, unsaved_files: 0, damaged_since: BTreeMap::new(), healing_time: HEALING_TIME }
+        Self {
+            dir: dir.to_owned(),
+            locks,
+            stopping,
+            clean_path,
+            clean: None,
+            unsaved_files: 0,
+            damaged_since: BTreeMap::new(),
+            healing_time: HEALING_TIME,
+        }
     }
 
     /// Erases what it can. `count` gets the number of events of an erasure that have left a file.

@@ -49,5 +49,9 @@ pub fn merge(
             output.push(&row)?;
         }
     }
-    Ok(Replacement { outputs: Vec::from_iter(output.finish(*day, inputs)?), inputs: inputs.to_vec(), losses: losses.take() })
+    Ok(Replacement {
+        outputs: Vec::from_iter(output.finish(*day, inputs)?),
+        inputs: inputs.to_vec(),
+        losses: losses.take(),
+    })
 }

@@ -279,7 +279,9 @@ impl Compaction {
         let is_input = |error: &FileError| inputs.iter().any(|input| input.path() == error.path);
         match outcome {
             Ok(files) => self.lock.while_recovered(|| files.install()).ok_or(CompactionError::Interrupted)?,
-            Err(CompactionError::File(error)) if error.is_gone() && is_input(&error) => Err(CompactionError::Interrupted),
+            Err(CompactionError::File(error)) if error.is_gone() && is_input(&error) => {
+                Err(CompactionError::Interrupted)
+            }
             Err(error) => Err(error),
         }
     }

@@ -17,8 +17,8 @@ use super::LaneLock;
 use super::s3::S3Client;
 use crate::lane_monitor::LaneMonitor;
 use crate::metrics::LaneMetrics;
-use crate::stored::listing::{self, PARQUET, READY};
 use crate::stored::inventory::{self, Verdict};
+use crate::stored::listing::{self, PARQUET, READY};
 use crate::stored::{FileError, FileKind, StoredFile, manifest};
 use tidegate_cloud_config::FilesSink;
 use tidegate_common::security::tls::TlsError;
@@ -157,9 +157,9 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use tidegate_common::formats::Sample;
     use crate::metrics::CloudMetrics;
     use crate::sinks::http;
+    use tidegate_common::formats::Sample;
     use tidegate_common::observe::metrics::Metrics;
 
     #[test]

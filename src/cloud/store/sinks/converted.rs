@@ -75,7 +75,12 @@ impl ConvertedEvents {
         checkpoint.through.extend(self.last_positions.into_iter().map(|(partition, (_, at))| (partition, at)));
     }
 
-    fn add_files(&mut self, files: &[StoredFile], logs: &RangeInclusive<u64>, losses: &Losses) -> Result<(), FileError> {
+    fn add_files(
+        &mut self,
+        files: &[StoredFile],
+        logs: &RangeInclusive<u64>,
+        losses: &Losses,
+    ) -> Result<(), FileError> {
         let needed = files.iter().filter(|file| file.last_log() >= *logs.start() && file.first_log() <= *logs.end());
         let opened = needed.filter_map(|file| ParquetFile::open_or_skip(file, losses).transpose());
         let cursors = opened.map(|file| file.map(|file| file.select(Selection::default(), losses)));

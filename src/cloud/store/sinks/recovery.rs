@@ -192,7 +192,10 @@ fn load(dir: &Path, converted: &RangeInclusiveSet<u64>) -> Result<(Recovery, u64
             _ if is_staged => {}
             Ok(None) => is_crash = false,
             Err(FilesError::State { reason: StateError::Damaged, .. }) => {
-                damage::healed(&path, "the sink's state was damaged, and is rebuilt from its second copy and the files");
+                damage::healed(
+                    &path,
+                    "the sink's state was damaged, and is rebuilt from its second copy and the files",
+                );
                 // The files may no longer have all that the audit has counted.
                 quarantine::keep(&path, StateError::Damaged);
                 if path.ends_with(state::FILE) {
@@ -321,8 +324,8 @@ fn set_aside(file: &EventFile, intact: u64) -> Result<(), FilesError> {
         files::remove_if_exists(&copy)?;
         let mut out = File::create_new(&copy)?;
         if intact > 0 {
- io::copy(&mut File::open(&file.path)?.take(intact), &mut out)?;
-}
+            io::copy(&mut File::open(&file.path)?.take(intact), &mut out)?;
+        }
         out.set_modified(fs::metadata(&file.path)?.modified()?)?;
         out.sync_all()?;
         fs::rename(&file.path, &aside)?;

@@ -19,14 +19,14 @@ use super::gap::{Gap, UnreadRows};
 use super::inventory::{self, ExpectedFile};
 use super::log::{LogPosition, LogReader};
 use super::loss::{Loss, Losses};
-use super::row_range::RowRange;
 use super::merge::MergedRows;
 use super::parquet_reader::ParquetFile;
 use super::row::{Column, Row};
+use super::row_range::RowRange;
 use super::scan::Selection;
 use super::{FileError, FileKind, FrameId, StoredEvent, StoredFile, listing, manifest};
-use crate::sinks::state_check::{self, LostCommit};
 use crate::sinks::state::FileSinkState;
+use crate::sinks::state_check::{self, LostCommit};
 use tidegate_common::event::Timestamp;
 use tidegate_readings::steps::TimeSpan;
 
@@ -378,7 +378,11 @@ impl<C: Consumer> Pass<'_, C> {
         Ok(())
     }
 
-    fn open_next_files(&mut self, unread: &UnreadRows, logs: &RangeInclusive<u64>) -> Result<Option<OpenFiles>, FileError> {
+    fn open_next_files(
+        &mut self,
+        unread: &UnreadRows,
+        logs: &RangeInclusive<u64>,
+    ) -> Result<Option<OpenFiles>, FileError> {
         let mut losses = missing_files(self.dir, [manifest::part_name(FileKind::Parquet(unread.day))].into())?;
         losses.retain(|loss| loss.file.day() == Some(unread.day));
         let mut stored = TimeSpan::EMPTY;

@@ -154,7 +154,8 @@ impl LogReader {
         let mut lines = BufReader::new(zstd::Decoder::with_context(&mut self.reader, &mut self.context).single_frame());
         loop {
             self.text.clear();
-            if lines.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut self.text).map_err(FileError::at(&path))? == 0 {
+            if lines.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut self.text).map_err(FileError::at(&path))? == 0
+            {
                 return Ok(());
             }
             visit(&self.text)?;

@@ -76,7 +76,8 @@ pub(super) fn describe_events(file: &StoredFile, events: Option<u64>, times: Tim
     let span = |span: TimeSpan| {
         format!("from {} to {}", Timestamp::from_unix_ms(span.min_ms), Timestamp::from_unix_ms(span.max_ms))
     };
-    let has_times = matches!(file.kind, FileKind::Parquet(_)) && ![TimeSpan::ALL_TIME, TimeSpan::EMPTY].contains(&times);
+    let has_times =
+        matches!(file.kind, FileKind::Parquet(_)) && ![TimeSpan::ALL_TIME, TimeSpan::EMPTY].contains(&times);
     let when = if has_times { span(times) } else { format!("that were stored {}", span(file.stored_during())) };
     match events {
         Some(events) => format!("{events} events of lane {lane} {when}"),

@@ -19,9 +19,11 @@ use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::file::statistics::Statistics;
 
 use super::loss::{Loss, Losses};
-use super::parquet_writer::{CHECKSUMS_KEY, GroupChecksum, SEAL_BYTES, SEAL_MARK, VERSION, VERSION_KEY, read_range, to_io};
-use super::row_range::{RowKey, RowRange};
+use super::parquet_writer::{
+    CHECKSUMS_KEY, GroupChecksum, SEAL_BYTES, SEAL_MARK, VERSION, VERSION_KEY, read_range, to_io,
+};
 use super::row::{Cell, Column, OwnedCell, Row};
+use super::row_range::{RowKey, RowRange};
 use super::scan::Selection;
 use super::{FileError, StoredFile, manifest};
 use tidegate_readings::steps::TimeSpan;
@@ -161,7 +163,8 @@ impl ParquetFile {
         for (column, names) in selection.names() {
             // A name that is missing counts as empty, and is not in the filter.
             if !names.contains(&"")
-                && let Some(filter) = Sbbf::read_from_column_chunk(group.column(column as usize), &self.read_filters(index)?)?
+                && let Some(filter) =
+                    Sbbf::read_from_column_chunk(group.column(column as usize), &self.read_filters(index)?)?
                 && !names.iter().any(|name| filter.check(*name))
             {
                 return Ok(false);

@@ -18,8 +18,8 @@ use super::merge::MergedRows;
 use super::parquet_reader::{ParquetFile, RowCursor};
 use super::row::Column;
 use super::{FileError, FrameId, StoredEvent, StoredFile, inventory, listing, manifest};
-use crate::sinks::state_check;
 use crate::erasure::Erasures;
+use crate::sinks::state_check;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::steps::TimeSpan;
 
@@ -113,7 +113,8 @@ impl StoredEvents {
             |found: FoundEvent<'_>| if erased.covers(found.event, found.time) { Ok(()) } else { visit(found) };
         let mut losses = Vec::new();
         for dir in dirs {
-            let lane = LaneScan { events: self, scan: &mut scan, dir: &dir, visit: &mut visit, losses: Losses::default() };
+            let lane =
+                LaneScan { events: self, scan: &mut scan, dir: &dir, visit: &mut visit, losses: Losses::default() };
             losses.append(&mut lane.run()?);
         }
         Ok(losses)

@@ -60,7 +60,8 @@ fn no_flipped_bit_changes_an_answer_in_silence() {
     let lane = converted_lane(30);
     let file = lane.largest_file();
     let range_ms = START_MS - 60 * HOUR_MS..START_MS;
-    let selection = Selection { gateways: None, devices: Some(&["d1"]), ranges_ms: Some(std::slice::from_ref(&range_ms)) };
+    let selection =
+        Selection { gateways: None, devices: Some(&["d1"]), ranges_ms: Some(std::slice::from_ref(&range_ms)) };
     let expected = lane.scan(selection).unwrap();
     let step = size(61, 13, 1);
     for offset in (seed() as usize % step..file.file.bytes as usize).step_by(step) {

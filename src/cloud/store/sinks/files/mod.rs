@@ -138,7 +138,9 @@ impl LaneFiles {
             let both = fs::metadata(&open.path).ok().zip(open.file.metadata().ok());
             both.is_some_and(|(named, ours)| named.ino() == ours.ino() && named.len() == open.length)
         };
-        let is_unchanged = state_stamp(&self.dir) == self.state_stamp && self.open.as_ref().is_none_or(is_ours) && !self.dir.join(state::CHECK_FILE).exists();
+        let is_unchanged = state_stamp(&self.dir) == self.state_stamp
+            && self.open.as_ref().is_none_or(is_ours)
+            && !self.dir.join(state::CHECK_FILE).exists();
         if is_unchanged { Ok(()) } else { Err(FilesError::Changed { dir: self.dir.clone() }) }
     }
 
@@ -232,7 +234,11 @@ impl LaneFiles {
 
     fn ensure_intact(&self) -> Result<(), FilesError> {
         let (Some(open), Some(current)) = (&self.open, &self.state.current) else { return Ok(()) };
-        if recovery::is_intact(&open.path, current)? { Ok(()) } else { Err(FilesError::Changed { dir: self.dir.clone() }) }
+        if recovery::is_intact(&open.path, current)? {
+            Ok(())
+        } else {
+            Err(FilesError::Changed { dir: self.dir.clone() })
+        }
     }
 
     fn complete_file(&mut self, checkpoint: &Checkpoint, log: Option<LogExtent>) -> Result<(), FilesError> {
