@@ -105,7 +105,7 @@ fn damaged_configuration_and_keys_come_back_and_edits_stay() {
     server.stop();
     files.iter().for_each(|file| fs::remove_file(file).unwrap());
     let said = server.succeed(&["backup", "repair"]);
-    assert!(contents() == good && said.contains("\n  admin = "), "{said}");
+    assert!(contents() == good && said.contains("\"admin\" = "), "{said}");
 
     server.set("log.level", "'debug'");
     let edited = contents();
@@ -120,7 +120,7 @@ fn damaged_configuration_and_keys_come_back_and_edits_stay() {
 #[test]
 fn repair_heals_the_backup_and_the_state_of_alerts() {
     let (mut plant, backup) = plant_with_backup();
-    plant.ok("alerts silence --rule gateway-offline --for 1h --reason moving-day");
+    plant.ok("alerts silence gateway-offline --for 1h --reason moving-day");
     wait_for_backup(&mut plant.server);
     plant.server.stop();
     let object = fs::read_dir(backup.path()).unwrap().next().unwrap().unwrap().path().join("config");
@@ -153,7 +153,10 @@ fn store_one_file(plant: &mut Plant) -> PathBuf {
     let devices = ["sensor-1"; 5].into_iter().chain(["meter-3", "unused"]);
     let event = |(number, device): (usize, &str)| {
         let id = number.to_string();
-        json!({ "specversion": "1.0", "id": id, "source": device, "type": "reading", "time": time, "data": { "n": number } })
+        json!({
+            "specversion": "1.0", "id": id, "source": "/plant", "subject": device, "type": "reading", "time": time,
+            "data": { "n": number },
+        })
     };
     let batch = json!(devices.enumerate().map(event).collect::<Vec<_>>()).to_string();
     let request = ureq::post(format!("{}/v1/events", plant.gateway.url()));

@@ -158,7 +158,9 @@ fn is_of_standalone(edge_text: &str) -> bool {
 
 fn files_in(dir: &Path) -> Vec<PathBuf> {
     let paths = listing::names(dir).unwrap_or_default().into_iter().map(|name| dir.join(name));
-    paths.filter(|path| !quarantine::is_quarantined(path)).collect()
+    // The scrubber's copy has this server's password, and would be out of date on a restored one.
+    let is_copy = |path: &Path| path.file_stem().is_some_and(|stem| stem == "second-copy");
+    paths.filter(|path| !quarantine::is_quarantined(path) && !is_copy(path)).collect()
 }
 
 fn named_files(dir: &Path, text: &str) -> BTreeSet<PathBuf> {
