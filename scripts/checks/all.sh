@@ -13,6 +13,11 @@ trap 'kill_jobs; rm -rf "$work"' EXIT
 check_dependencies() {
   need_cargo_deny
   cargo deny --locked check bans licenses sources
+  cargo tree --quiet --locked --package tidegate --no-default-features --features edge --edges normal >"$work/edge-crates"
+  if grep -w rustic_core "$work/edge-crates"; then
+    echo "the gateway's program must not contain the backup's library" >&2
+    return 1
+  fi
   if timeout 60 cargo deny fetch db 2>/dev/null; then
     cargo deny --locked check advisories
   else
