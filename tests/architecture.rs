@@ -118,8 +118,9 @@ fn no_code_cuts_the_remedy_out_of_an_error() {
 
 #[test]
 fn gateway_is_never_called_a_node() {
-    /// Files in which it is the word of ONNX, Sparkplug, OPC UA, Node.js or QEMU.
-    const EXEMPT: [&str; 11] = [
+    /// Files in which it is the word of ONNX, Sparkplug, OPC UA, Node.js, QEMU or restic.
+    const EXEMPT: [&str; 12] = [
+        "cloud/backup/repository",
         "edge/decode/payload",
         "edge/analytics/inference/graph.rs",
         "edge/analytics/inference/leaf_folding.rs",

@@ -221,10 +221,6 @@ fn every_kind_of_state_file_has_a_sample() {
         let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         for kind in product.split("StateFormat::new(\"").skip(1).filter_map(|rest| rest.split('"').next()) {
             kinds += 1;
-            // This file lies encrypted in the sample `backup/`.
-            if kind == "backup-snapshot" {
-                continue;
-            }
             let header = format!("\"tidegate\":\"{kind}\"");
             let hex: String = header.bytes().map(|byte| format!("{byte:02x}")).collect();
             assert!(samples.contains(&header) || samples.contains(&hex), "no sample has a state file of kind {kind}");

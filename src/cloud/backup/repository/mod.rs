@@ -24,7 +24,7 @@ mod write;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
 use parking_lot::Mutex;
@@ -167,6 +167,16 @@ impl Repository {
 
     pub fn name(&self) -> &str {
         &self.backend.name
+    }
+
+    /// Writes a snapshot with all `entries`, or none. Another attempt does not store the same data again.
+    pub fn write(&self, at_ms: i64, note: &str, entries: &[Entry]) -> Result<Snapshot> {
+        self.ensure_writable()?;
+        self.ensure_consistent()?;
+        let archived = write::archive(self, at_ms, note, entries);
+        let written = archived.and_then(|snapshot| write::commit(self, snapshot, entries));
+        self.is_consistent.store(matches!(written, Ok(_) | Err(RepositoryError::Sources(_))), Ordering::Relaxed);
+        written
     }
 
     /// Fails if the repository was deleted, or its disk is no longer mounted.

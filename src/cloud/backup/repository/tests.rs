@@ -126,6 +126,20 @@ fn pack_of_events() -> &'static str {
 }
 
 #[test]
+fn sample_is_readable() {
+    let dir = PathBuf::from("../../../tests/data/formats").join("backup");
+    let place = Place::open(&Backup { dir: Some(dir), ..Backup::default() }).unwrap();
+    assert_eq!(place.repositories().unwrap(), [NAME]);
+    let reader = Repository::open_read_only(&place, NAME, &password()).unwrap();
+    let snapshot = newest(&reader);
+    assert_eq!((snapshot.number, snapshot.at_ms, snapshot.note.as_str()), (1, 1000, "first"));
+    let file = &reader.files(&snapshot).unwrap()[KEY];
+    assert_eq!((file.mode, file.modified_ms, file.node.meta.group.as_deref()), (0o640, Some(5), Some(VITAL_GROUP)));
+    assert_eq!(reader.read_to_vec(file).unwrap(), b"secret");
+    assert!(reader.objects().unwrap().iter().all(|object| object.name == "config" || object.second_bytes.is_some()));
+}
+
+#[test]
 fn any_single_fault_costs_at_most_one_file_and_heals() {
     for name in ORIGINAL.keys() {
         for fault in [Fault::FlippedBit, Fault::CutEnd, Fault::Emptied, Fault::Deleted] {

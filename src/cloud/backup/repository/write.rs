@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -81,79 +80,72 @@ impl Source {
     }
 }
 
-impl Repository {
-    /// Writes a snapshot with all `entries`, or none. Another attempt does not store the same data again.
-    pub fn write(&self, at_ms: i64, note: &str, entries: &[Entry]) -> Result<Snapshot> {
-        self.ensure_writable()?;
-        self.ensure_consistent()?;
-        let written = self.archive(at_ms, note, entries).and_then(|snapshot| self.commit(snapshot, entries));
-        self.is_consistent.store(matches!(written, Ok(_) | Err(RepositoryError::Sources(_))), Ordering::Relaxed);
-        written
+/// Stores the data, the trees and the index of the next snapshot.
+pub(super) fn archive(repository: &Repository, at_ms: i64, note: &str, entries: &[Entry]) -> Result<Snapshot> {
+    let snapshots = repository.snapshots()?.intact;
+    let number = snapshots.last().map_or(1, |last| last.number.saturating_add(1));
+    let (parent, before) = choose_parent(repository, &snapshots)?;
+    let mut input =
+        Input { files: BTreeMap::new(), backend: repository.backend.clone(), failures: Failures::default() };
+    for entry in entries {
+        entry.path.split('/').try_for_each(ensure_plain)?;
+        let node = node_of(entry, before.get(&entry.path), number);
+        input.files.insert(PathBuf::from(&entry.path), (node, entry.source.clone()));
     }
-
-    /// Stores the data, the trees and the index of the next snapshot.
-    fn archive(&self, at_ms: i64, note: &str, entries: &[Entry]) -> Result<Snapshot> {
-        let snapshots = self.snapshots()?.intact;
-        let number = snapshots.last().map_or(1, |last| last.number.saturating_add(1));
-        let (parent, before) = self.choose_parent(&snapshots)?;
-        let mut input = Input { files: BTreeMap::new(), backend: self.backend.clone(), failures: Failures::default() };
-        for entry in entries {
-            entry.path.split('/').try_for_each(ensure_plain)?;
-            let node = node_of(entry, before.get(&entry.path), number);
-            input.files.insert(PathBuf::from(&entry.path), (node, entry.source.clone()));
-        }
-        let mut file = SnapshotFile {
-            time: Timestamp::from_millisecond(at_ms).unwrap_or_default().to_zoned(TimeZone::UTC),
-            hostname: "tidegate".to_owned(),
-            description: Some(note.to_owned()),
-            ..SnapshotFile::default()
-        };
-        file.tags.add(format!("{NUMBER_TAG}{number}"));
-        let options = BackupOptions::default().parent_opts(parent);
-        let index = self.index()?;
-        let file = self.backend.run(|| index.library.archive(&options, &input, file, &[PathBuf::from("/")]))?;
-        let failures = std::mem::take(&mut *input.failures.lock());
-        if !failures.is_empty() {
-            return Err(RepositoryError::Sources(failures));
-        }
-        Ok(Snapshot::new(*file.id, number, &file))
+    let mut file = SnapshotFile {
+        time: Timestamp::from_millisecond(at_ms).unwrap_or_default().to_zoned(TimeZone::UTC),
+        hostname: "tidegate".to_owned(),
+        description: Some(note.to_owned()),
+        ..SnapshotFile::default()
+    };
+    file.tags.add(format!("{NUMBER_TAG}{number}"));
+    let options = BackupOptions::default().parent_opts(parent);
+    let index = repository.index()?;
+    let file = repository.backend.run(|| index.library.archive(&options, &input, file, &[PathBuf::from("/")]))?;
+    let failures = std::mem::take(&mut *input.failures.lock());
+    if !failures.is_empty() {
+        return Err(RepositoryError::Sources(failures));
     }
+    Ok(Snapshot::new(*file.id, number, &file))
+}
 
-    /// Returns the newest snapshot whose files can be listed, and those. rustic_core would choose by date.
-    fn choose_parent(&self, snapshots: &[Snapshot]) -> Result<(ParentOptions, BTreeMap<String, FileCopy>)> {
-        for snapshot in snapshots.iter().rev() {
-            match self.files(snapshot) {
-                Err(RepositoryError::Damaged { .. }) => {}
-                files => return Ok((ParentOptions::default().parents(vec![snapshot.id.clone()]), files?)),
+/// Returns the newest snapshot whose files can be listed, and those. rustic_core would choose by date.
+fn choose_parent(
+    repository: &Repository,
+    snapshots: &[Snapshot],
+) -> Result<(ParentOptions, BTreeMap<String, FileCopy>)> {
+    for snapshot in snapshots.iter().rev() {
+        match repository.files(snapshot) {
+            Err(RepositoryError::Damaged { .. }) => {}
+            files => return Ok((ParentOptions::default().parents(vec![snapshot.id.clone()]), files?)),
+        }
+    }
+    Ok((ParentOptions::default().force(true), BTreeMap::new()))
+}
+
+/// Reads the list of files back, copies the vital data, and then makes the snapshot visible.
+pub(super) fn commit(repository: &Repository, snapshot: Snapshot, entries: &[Entry]) -> Result<Snapshot> {
+    let files = repository.files(&snapshot)?;
+    let mut vital = BTreeSet::<Id>::new();
+    for entry in entries {
+        let file = files.get(&entry.path).filter(|file| !file.is_lost);
+        let file = file.ok_or_else(|| RepositoryError::Damaged { what: entry.path.clone() })?;
+        if file.node.meta.group.as_deref() == Some(VITAL_GROUP) {
+            vital.extend(file.blobs().map(|id| **id));
+        }
+    }
+    // Two files with equal content can put a blob into two packs, and a reader may take either.
+    repository.for_each_pack(|pack| {
+        if pack.blobs.iter().any(|blob| vital.contains(&blob.id)) {
+            let object = Object::new(FileType::Pack, *pack.id);
+            if !repository.backend.ensure_copy(&object)? {
+                return Err(RepositoryError::Damaged { what: object.name });
             }
         }
-        Ok((ParentOptions::default().force(true), BTreeMap::new()))
-    }
-
-    /// Reads the list of files back, copies the vital data, and then makes the snapshot visible.
-    fn commit(&self, snapshot: Snapshot, entries: &[Entry]) -> Result<Snapshot> {
-        let files = self.files(&snapshot)?;
-        let mut vital = BTreeSet::<Id>::new();
-        for entry in entries {
-            let file = files.get(&entry.path).filter(|file| !file.is_lost);
-            let file = file.ok_or_else(|| RepositoryError::Damaged { what: entry.path.clone() })?;
-            if file.node.meta.group.as_deref() == Some(VITAL_GROUP) {
-                vital.extend(file.blobs().map(|id| **id));
-            }
-        }
-        // Two files with equal content can put a blob into two packs, and a reader may take either.
-        self.for_each_pack(|pack| {
-            if pack.blobs.iter().any(|blob| vital.contains(&blob.id)) {
-                let object = Object::new(FileType::Pack, *pack.id);
-                if !self.backend.ensure_copy(&object)? {
-                    return Err(RepositoryError::Damaged { what: object.name });
-                }
-            }
-            Ok(())
-        })?;
-        self.backend.commit_snapshot()?;
-        Ok(snapshot)
-    }
+        Ok(())
+    })?;
+    repository.backend.commit_snapshot()?;
+    Ok(snapshot)
 }
 
 impl ReadSource for Input {
