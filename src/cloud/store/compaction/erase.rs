@@ -30,8 +30,6 @@ use tidegate_common::sys::state_file::StateFormat;
 use tidegate_readings::steps::TimeSpan;
 
 const CLEAN_FORMAT: StateFormat = StateFormat::new("erased-files", 1, 256 << 20);
-/// The list of clean files is saved once this many have been read. After a restart, the others are read again.
-const UNSAVED_FILES_MAX: usize = 100;
 /// Number of passes in a row, while each finds a file replaced that it has listed.
 const PASSES_MAX: usize = 10;
 /// Running time for which an erasure waits for a file to be healed.
@@ -66,13 +64,13 @@ pub struct FileEraser {
     /// For each Parquet file, the number of erasures from the start of the set of which it has no events. No restore
     /// makes this wrong, because a name stands for its content. `None` until it is loaded.
     clean: Option<BTreeMap<PathBuf, usize>>,
-    unsaved_files: usize,
+    has_unsaved_files: bool,
     /// Since when each damaged or missing file has held up an erasure.
     damaged_since: BTreeMap<PathBuf, Instant>,
     pub(super) healing_time: Duration,
 }
 
-/// The files that have no events of any of these erasures. It only saves work, and may be deleted.
+/// The files that have no events of any of these erasures. Without it they are read again, and a damaged one waits.
 #[derive(Default, Serialize, Deserialize)]
 struct CleanFiles {
     erasures: BTreeSet<String>,
@@ -100,7 +98,7 @@ impl FileEraser {
             stopping,
             clean_path,
             clean: None,
-            unsaved_files: 0,
+            has_unsaved_files: false,
             damaged_since: BTreeMap::new(),
             healing_time: HEALING_TIME,
         }
@@ -119,7 +117,7 @@ impl FileEraser {
             pass.pending.append(&mut pass.unknown);
             pass.error.get_or_insert(FileEraseError::Changed);
         }
-        if self.unsaved_files >= UNSAVED_FILES_MAX {
+        if self.has_unsaved_files {
             self.save_clean_files(set);
         }
         Ok(pass)
@@ -204,7 +202,7 @@ impl FileEraser {
         }
         let is_log = !matches!(file.kind, FileKind::Parquet(_));
         let found = if is_log { erasures_in_log(file, set)? } else { erasures_in_parquet(file, suspects)? };
-        self.unsaved_files += usize::from(!is_log);
+        self.has_unsaved_files |= !is_log;
         suspects.retain(|erasure| found.contains(&erasure.id));
         if suspects.is_empty() {
             return Ok(());
@@ -257,7 +255,7 @@ impl FileEraser {
         if let Err(error) = CLEAN_FORMAT.write(&self.clean_path, &clean) {
             tracing::debug!(%error, "cannot save which files have no erased events; the next start reads them again");
         }
-        self.unsaved_files = 0;
+        self.has_unsaved_files = false;
     }
 }
 
