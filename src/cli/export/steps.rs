@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use rusqlite::types::Value;
 
@@ -40,10 +41,15 @@ const STEP_MS_MAX: i64 = 366 * DAY_MS;
 const STEPS_PER_REQUEST: i64 = 1500;
 /// A double has almost 16 digits, and sums lose the last ones.
 const DIGITS: i32 = 13;
+/// Time for which an export waits for a history that has just started, or has come back from the backup.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 struct StepExport<'a> {
     cloud: CloudClient,
     devices: BTreeSet<Device>,
+    /// Describes what history lacked when the export began.
+    missing: Vec<String>,
     /// The pattern that selects the series.
     series: &'a str,
     step: StepLength,
@@ -81,7 +87,6 @@ pub fn run(args: &ExportArgs, format: &str, step: StepLength, range: TimeRange, 
         return Err(CliError::usage(format!("--step cannot write {format}; use xlsx or csv")));
     }
     let export = StepExport::new(args, step, zone)?;
-    let missing = export.cloud.get::<DevicePage>("/v1/devices")?.progress.missing;
     let range_ms = export.choose_range(range)?;
     let mut totals = Totals::default();
     if format == "xlsx" {
@@ -108,7 +113,7 @@ pub fn run(args: &ExportArgs, format: &str, step: StepLength, range: TimeRange, 
     } else if let Some(out) = &args.out {
         print_error(&format!("wrote {} to {}\n", pluralize(totals.rows, "row"), out.display()));
     }
-    ensure_complete(&missing)
+    ensure_complete(&export.missing)
 }
 
 impl<'a> StepExport<'a> {
@@ -121,8 +126,9 @@ impl<'a> StepExport<'a> {
             ));
         }
         let cloud = args.at.client()?;
+        let missing = wait_for_history(&cloud)?;
         let devices = find_devices(&cloud, args.gateway.as_deref(), args.device.as_deref().unwrap_or("*"))?;
-        Ok(Self { cloud, devices, series: args.series.as_deref().unwrap_or("*"), step, zone })
+        Ok(Self { cloud, devices, missing, series: args.series.as_deref().unwrap_or("*"), step, zone })
     }
 
     /// An open range starts with the day or month of the first reading, and ends with the day of the last one.
@@ -302,6 +308,24 @@ fn find_devices(cloud: &CloudClient, gateway: Option<&str>, pattern: &str) -> Re
         return Err(CliError::usage(format!("history has no device {pattern:?}; check the names in the console")));
     }
     Ok(devices)
+}
+
+/// Waits until history has caught up once, and returns what it lacks.
+fn wait_for_history(cloud: &CloudClient) -> Result<Vec<String>, CliError> {
+    let started = Instant::now();
+    loop {
+        let mut progress = cloud.get::<DevicePage>("/v1/devices")?.progress;
+        if progress.complete_ms.is_some() {
+            // The state of alerts is quarantined in the same directory.
+            let lost = progress.quarantined.iter().filter(|file| file.contains(".db.quarantined-"));
+            progress.missing.extend(lost.map(|file| format!("expired events, whose values were in {file}")));
+            return Ok(progress.missing);
+        }
+        if started.elapsed() > CATCH_UP_TIMEOUT {
+            return Err(CliError::temporary("history is still reading the stored events; try again later"));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 /// Returns what the cloud is asked for, because it searches for a text and not for a pattern.

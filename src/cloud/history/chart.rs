@@ -27,6 +27,7 @@ const DEFAULT_SPAN_MS_MAX: i64 = DAY_MS;
 impl History {
     /// Returns a page of a device's series, or `None` if the device is unknown.
     pub fn chart(&self, selection: &Selection, fleet: &FleetContext) -> Result<Option<Chart>, HistoryError> {
+        let before = self.progress();
         let gateway = selection.gateway.as_deref();
         let device = self.with_database(|database| database.catalog().device(gateway, &selection.device))?;
         let Some(device) = device else { return Ok(None) };
@@ -52,7 +53,7 @@ impl History {
             from_ms: range_ms.start,
             to_ms: range_ms.end,
             has_all_episodes: false,
-            progress: self.progress(),
+            progress: self.progress_since(before),
         }))
     }
 
@@ -64,6 +65,7 @@ impl History {
         fleet: &FleetContext,
     ) -> Result<Comparison, HistoryError> {
         let now_ms = self.clock.unix_ms();
+        let before = self.progress();
         let mut found = Vec::new();
         let mut items = Vec::new();
         let mut value_times = TimeSpan::EMPTY;
@@ -86,7 +88,7 @@ impl History {
             view.total = 1;
             view.series.extend(series);
         }
-        let progress = self.progress();
+        let progress = self.progress_since(before);
         Ok(Comparison { items, from_ms: range_ms.start, to_ms: range_ms.end, has_all_episodes: false, progress })
     }
 

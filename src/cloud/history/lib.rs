@@ -153,6 +153,14 @@ impl History {
         is_closed && self.lock_progress().problem.is_none()
     }
 
+    /// Returns the progress for an answer that began at `before`. History may have been lost or healed meanwhile.
+    fn progress_since(&self, before: Progress) -> Progress {
+        let now = self.progress();
+        let lacked = !before.missing.is_empty() || !before.quarantined.is_empty();
+        let complete_ms = before.complete_ms.min(now.complete_ms);
+        Progress { complete_ms, ..if lacked { before } else { now } }
+    }
+
     fn open_database(&self) -> Result<(), HistoryError> {
         files::create_dir_durable(&self.dir)
             .map_err(|source| HistoryError::Directory { dir: self.dir.clone(), source })?;

@@ -113,7 +113,8 @@ impl History {
                 return Err(HistoryError::Stopped { problem });
             }
             if started.elapsed() > FREEZE_TIMEOUT {
-                return Err(HistoryError::Stopped { problem: "it is busy".to_owned() });
+                let busy = HistoryError::Stopped { problem: "it is busy".to_owned() };
+                return Err(if self.is_opening() { HistoryError::Opening } else { busy });
             }
             std::thread::sleep(POLL_INTERVAL);
         }

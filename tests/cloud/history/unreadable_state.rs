@@ -73,6 +73,16 @@ fn cloud_quarantines_damaged_history_and_the_state_of_alerts_and_sinks() {
 }
 
 #[test]
+fn export_of_steps_names_a_deleted_history() {
+    let mut site = stopped_site("history-deleted");
+    fs::remove_file(site.path(HISTORY)).unwrap();
+    site.clouds[0].restart();
+    wait_for_pump(&site);
+    let (code, rows, error) = site.cli(0, &["export", "--step", "1h"]);
+    assert!(code == 1 && rows.contains("pump") && error.contains("history.db"), "{code}\n{rows}{error}");
+}
+
+#[test]
 fn cloud_quarantines_empty_history_and_alerts_with_unknown_fields() {
     let mut site = stopped_site("history-empty");
     site.file(HISTORY, "");
