@@ -209,7 +209,7 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
         root: create_encrypted_key(&offline.join(ROOT_KEYS[0]), &passphrase)?,
         spare_root: SecretKey::from_pem(spare_root_key.as_bytes()).map_err(CliError::internal)?,
     };
-    let password = Password::generate(passphrase.reveal(), u64::try_from(now.unix_ms() / 1000).unwrap_or_default());
+    let password = Password::generate(passphrase.reveal(), u64::try_from(now.as_second()).unwrap_or_default());
     password.save(&dir.join(PASSWORD_FILE)).map_err(CliError::failed)?;
     let config = create_config(dir, &cloud_toml::text(args, place, &clusters))?;
     let bundle = create_bundle(args, &config, keys)?;
