@@ -198,8 +198,10 @@ impl FleetCopy {
     fn apply_description(&mut self, entry: &Entry, payload: &[u8]) -> Option<Order> {
         match MessageKind::of(entry).ok()?? {
             MessageKind::Change => {
+                let mut change = serde_json::from_slice(payload).ok()?;
+                self.descriptions.bridge_lost_changes(&mut change);
                 // A running cloud refuses the same changes.
-                let _ = self.descriptions.apply(&serde_json::from_slice(payload).ok()?, ChangeOrigin::default());
+                let _ = self.descriptions.apply(&change, ChangeOrigin::default());
                 None
             }
             MessageKind::Erasure => {
