@@ -36,7 +36,7 @@ impl Eraser {
             self.finished_version = set.version;
             return Ok(());
         }
-        if history.is_frozen() {
+        if history.safekeeper().is_frozen() {
             return Ok(());
         }
         pending.iter().try_for_each(|erasure| erase(history, erasure))?;

@@ -61,7 +61,8 @@ pub fn run(history: &History, stop: &dyn StopSignal) {
         if let HistoryError::Database(cause) = &error {
             history.note_if_damage(cause);
             // Damage can also show as a value of a wrong type, or as a violated constraint.
-            let is_unexplained = is_first_failure && history.damage.lock().is_none() && !history.is_frozen();
+            let is_unexplained =
+                is_first_failure && history.damage.lock().is_none() && !history.safekeeper().is_frozen();
             if is_unexplained && let Err(HistoryError::Database(cause)) = file::connect(&history.dir, u64::MAX) {
                 history.note_if_damage(&cause);
             }
@@ -132,7 +133,7 @@ impl<'f> Follower<'f> {
         let history = self.history;
         let has_copy = safekeeping::has_restored_copy(&history.dir);
         // The copy can have values that were erased since.
-        while history.is_frozen() || (has_copy && !history.stored.erasures.is_known()) {
+        while history.safekeeper().is_frozen() || (has_copy && !history.stored.erasures.is_known()) {
             if self.stop.is_set_within(POLL_INTERVAL) {
                 return Ok(ControlFlow::Break(()));
             }
@@ -143,7 +144,7 @@ impl<'f> Follower<'f> {
             *history.damage.lock() = None;
         }
         if has_copy {
-            history.install_restored_copy()?;
+            history.safekeeper().install_restored_copy()?;
         }
         Ok(ControlFlow::Continue(()))
     }
@@ -273,7 +274,7 @@ impl<'f> Follower<'f> {
 
     /// Enforces the size limit, and commits if that is due.
     fn maintain(&mut self) -> Result<(), HistoryError> {
-        self.history.freeze_or_thaw()?;
+        self.history.safekeeper().freeze_or_thaw()?;
         let uncommitted_rows = self.history.with_database(|database| Ok(database.uncommitted_rows()))?;
         if uncommitted_rows == 0 {
             return Ok(());

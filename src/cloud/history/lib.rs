@@ -143,6 +143,10 @@ impl History {
         self.lock_progress().clone()
     }
 
+    pub fn safekeeper(&self) -> safekeeping::Safekeeper<'_> {
+        safekeeping::Safekeeper { history: self }
+    }
+
     pub fn stored(&self) -> &Arc<StoredEvents> {
         &self.stored
     }

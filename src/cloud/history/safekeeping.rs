@@ -28,6 +28,11 @@ const GAP_FILE: &str = "history-gap.db";
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The side of a running history that the backup and the scrub use.
+pub struct Safekeeper<'h> {
+    pub(super) history: &'h History,
+}
+
 /// The database's file, which does not change while this value lives. History writes only its log meanwhile, and
 /// erasures wait.
 #[derive(Debug)]
@@ -60,15 +65,11 @@ impl Loss {
     }
 }
 
-impl History {
-    pub fn dir(&self) -> &Path {
-        &self.dir
-    }
-
+impl Safekeeper<'_> {
     /// Returns the verified database, without the values of any known erasure. Capture the stored events afterward, so
     /// that its bookmarks are not ahead of them.
     pub fn frozen_copy(&self) -> Result<FrozenFile, HistoryError> {
-        let erasures = self.stored.erasures.current();
+        let erasures = self.history.stored.erasures.current();
         let frozen = self.verified(&mut |_| true)?;
         let recorded = erasure::recorded(&file::open_unchanging(&frozen.path)?)?;
         if !erasures.all().iter().all(|erasure| recorded.contains(&erasure.id)) {
@@ -87,15 +88,15 @@ impl History {
     }
 
     pub fn loss(&self) -> Option<Loss> {
-        let is_damaged = self.damage.lock().is_some();
-        if is_damaged && !has_restored_copy(&self.dir) {
-            return Some(Loss::of_database(self.dir.join(FILE)));
+        let is_damaged = self.history.damage.lock().is_some();
+        if is_damaged && !has_restored_copy(&self.history.dir) {
+            return Some(Loss::of_database(self.history.dir.join(FILE)));
         }
-        recorded_loss(&self.dir)
+        recorded_loss(&self.history.dir)
     }
 
     fn awaits_copy(&self) -> bool {
-        self.loss().is_some_and(|loss| loss.needs_copy) || has_restored_copy(&self.dir)
+        self.loss().is_some_and(|loss| loss.needs_copy) || has_restored_copy(&self.history.dir)
     }
 
     fn verified(&self, pace: &mut dyn FnMut(u64) -> bool) -> Result<FrozenFile, HistoryError> {
@@ -109,12 +110,12 @@ impl History {
             if is_frozen {
                 break;
             }
-            if let Some(problem) = self.progress().problem {
+            if let Some(problem) = self.history.progress().problem {
                 return Err(HistoryError::Stopped { problem });
             }
             if started.elapsed() > FREEZE_TIMEOUT {
                 let busy = HistoryError::Stopped { problem: "it is busy".to_owned() };
-                return Err(if self.is_opening() { HistoryError::Opening } else { busy });
+                return Err(if self.history.is_opening() { HistoryError::Opening } else { busy });
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -123,54 +124,54 @@ impl History {
         } else {
             Err(checksum::damage("it is missing"))
         };
-        outcome.inspect_err(|error| self.note_if_damage(error))?;
+        outcome.inspect_err(|error| self.history.note_if_damage(error))?;
         Ok(frozen)
     }
 
     fn request_freeze(&self) -> FrozenFile {
-        let mut request = self.freeze_request.lock();
+        let mut request = self.history.freeze_request.lock();
         let is_frozen = request.upgrade().unwrap_or_default();
         *request = Arc::downgrade(&is_frozen);
-        FrozenFile { path: self.dir.join(FILE), is_frozen }
+        FrozenFile { path: self.history.dir.join(FILE), is_frozen }
     }
 
     pub(super) fn is_frozen(&self) -> bool {
-        self.freeze_request.lock().upgrade().is_some_and(|is_frozen| is_frozen.load(SeqCst))
+        self.history.freeze_request.lock().upgrade().is_some_and(|is_frozen| is_frozen.load(SeqCst))
     }
 
     /// Only the follower may call this, at a point where it may commit.
     pub(super) fn freeze_or_thaw(&self) -> Result<(), HistoryError> {
-        let request = self.freeze_request.lock().upgrade();
+        let request = self.history.freeze_request.lock().upgrade();
         if let Some(is_frozen) = request {
             if !is_frozen.load(SeqCst) {
-                self.with_database(Database::freeze)?;
+                self.history.with_database(Database::freeze)?;
                 is_frozen.store(true, SeqCst);
             }
-        } else if self.with_database(|database| Ok(database.was_frozen()))? {
+        } else if self.history.with_database(|database| Ok(database.was_frozen()))? {
             // A process loses its POSIX locks on a file when any of its threads closes that file.
-            self.with_database(Database::commit)?;
-            self.reopen_database(|_| Ok(()))?;
+            self.history.with_database(Database::commit)?;
+            self.history.reopen_database(|_| Ok(()))?;
         }
         Ok(())
     }
 
     /// Replaces the closed database with the backup's copy. After a crash, the next call goes on.
     pub(super) fn install_restored_copy(&self) -> Result<(), HistoryError> {
-        let restored = self.dir.join(RESTORED_FILE);
+        let restored = self.history.dir.join(RESTORED_FILE);
         // The check at the start finds a copy that cannot be read.
         if !self.reaches_stored_events(&restored).unwrap_or(false) {
-            let gap = self.dir.join(GAP_FILE);
-            match quarantined(&self.dir, FILE).first() {
+            let gap = self.history.dir.join(GAP_FILE);
+            match quarantined(&self.history.dir, FILE).first() {
                 Some(damaged) => fs::rename(damaged, &gap)?,
                 None => fs::write(&gap, "")?,
             }
             quarantine::try_keep(&gap, &[], "the backup's history ends before the oldest stored events")?;
         }
-        quarantined(&self.dir, FILE).iter().try_for_each(fs::remove_file)?;
-        files::remove_if_exists(&self.dir.join(format!("{FILE}{LOG_SUFFIX}")))?;
-        files::sync_dir(&self.dir)?;
-        fs::rename(restored, self.dir.join(FILE))?;
-        files::sync_dir(&self.dir)?;
+        quarantined(&self.history.dir, FILE).iter().try_for_each(fs::remove_file)?;
+        files::remove_if_exists(&self.history.dir.join(format!("{FILE}{LOG_SUFFIX}")))?;
+        files::sync_dir(&self.history.dir)?;
+        fs::rename(restored, self.history.dir.join(FILE))?;
+        files::sync_dir(&self.history.dir)?;
         tracing::info!("history has the backup's copy; it catches up from the stored events");
         Ok(())
     }
@@ -178,7 +179,7 @@ impl History {
     /// Returns whether the database at `path` has read each lane at least up to its oldest stored log.
     fn reaches_stored_events(&self, path: &Path) -> Result<bool, HistoryError> {
         let sql = file::open_unchanging(path)?;
-        for lane in listing::lanes(self.stored.dir())? {
+        for lane in listing::lanes(self.history.stored.dir())? {
             let bookmark = Bookmarks::new(&sql).load(&lane)?;
             let mut stored = listing::logs(&lane)?;
             stored.extend(listing::all_parquet_files(&lane)?);

@@ -131,7 +131,9 @@ impl Answer {
     fn new(mut rows: Vec<String>, page: &Value) -> Self {
         rows.sort();
         let notes = ["missing", "damaged", "quarantined"].into_iter().filter_map(|field| page[field].as_array());
-        Self { rows, lacks: notes.flatten().map(Value::to_string).collect() }
+        // History also lists the quarantined files of its neighbors, which stay when those are healed.
+        let is_lack = |note: &String| !note.contains(".quarantined-") || note.contains(".db.quarantined-");
+        Self { rows, lacks: notes.flatten().map(Value::to_string).filter(is_lack).collect() }
     }
 
     pub fn lost<'r>(&self, before: &'r [String]) -> Vec<&'r String> {

@@ -111,7 +111,7 @@ impl Monitoring {
     /// Returns how the backup gets history's database.
     pub fn history_source(&self) -> HistorySource {
         let history = self.history();
-        Box::new(move || match history.as_ref().map(|history| history.frozen_copy()) {
+        Box::new(move || match history.as_ref().map(|history| history.safekeeper().frozen_copy()) {
             None => HistoryFile::Off,
             Some(Ok(frozen)) => HistoryFile::Frozen { path: frozen.path().to_owned(), guard: Box::new(frozen) },
             Some(Err(HistoryError::Opening)) => HistoryFile::Opening,

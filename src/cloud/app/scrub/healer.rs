@@ -177,7 +177,7 @@ fn lost_files(scrubber: &Scrubber, errors: &mut Vec<ScrubError>) -> Vec<LostFile
     }
     let Some(dir) = scrubber.config.history_dir().filter(|_| scrubber.config.history.enabled) else { return lost };
     let loss = match scrubber.parts.get() {
-        Some(parts) => Ok(parts.history.as_ref().and_then(|history| history.loss())),
+        Some(parts) => Ok(parts.history.as_ref().and_then(|history| history.safekeeper().loss())),
         None => safekeeping::check_stopped(&dir),
     };
     match loss {

@@ -44,7 +44,7 @@ pub fn run(scrubber: &Scrubber, speed: Speed) -> Option<Vec<ScrubError>> {
             pass.step(Position::Broker, |pass| Ok(check(&mut |bytes| pass.pace(bytes))?));
         }
         if let Some(history) = &parts.history {
-            pass.step(Position::History, |pass| Ok(history.check(&mut |bytes| pass.pace(bytes))?));
+            pass.step(Position::History, |pass| Ok(history.safekeeper().check(&mut |bytes| pass.pace(bytes))?));
         }
     }
     for lane in scrubber.lanes(&mut pass.errors) {

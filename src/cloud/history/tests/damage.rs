@@ -50,7 +50,7 @@ fn while_following<T>(rig: &Rig, work: impl FnOnce() -> T) -> T {
 }
 
 fn copy(rig: &Rig) -> Vec<u8> {
-    while_following(rig, || fs::read(rig.history.frozen_copy().unwrap().path()).unwrap())
+    while_following(rig, || fs::read(rig.history.safekeeper().frozen_copy().unwrap().path()).unwrap())
 }
 
 fn put_back(rig: &Rig, copy: &[u8]) {
@@ -91,7 +91,7 @@ fn chart_finds_a_block_that_was_damaged_after_the_start() {
     rig.history.reopen_database(damage).unwrap();
     let selection = Selection { device: "d".into(), from_ms: Some(rig.start - 700 * HOUR), ..Selection::default() };
     assert!(rig.history.chart(&selection, &FleetContext::default()).is_err());
-    assert!(rig.history.loss().unwrap().needs_copy);
+    assert!(rig.history.safekeeper().loss().unwrap().needs_copy);
 }
 
 #[test]
@@ -104,11 +104,11 @@ fn deleted_database_is_reported_and_comes_back_from_the_copy() {
     rig.history.close_database();
     fs::remove_file(rig.dir.path().join(FILE)).unwrap();
     rig.store([]);
-    assert!(rig.history.loss().unwrap().needs_copy);
-    assert!(matches!(rig.history.frozen_copy(), Err(HistoryError::AwaitingCopy)));
+    assert!(rig.history.safekeeper().loss().unwrap().needs_copy);
+    assert!(matches!(rig.history.safekeeper().frozen_copy(), Err(HistoryError::AwaitingCopy)));
 
     put_back(&rig, &copy);
-    assert_eq!((chart(&rig), rig.history.loss()), (before, None));
+    assert_eq!((chart(&rig), rig.history.safekeeper().loss()), (before, None));
 }
 
 #[test]
@@ -118,14 +118,14 @@ fn copy_that_ends_before_the_stored_events_is_reported() {
     rig.store([event("g", "d", rig.start - HOUR, json!({"a": 1}))]);
     rig.delete_file(1);
     put_back(&rig, &copy);
-    assert!(!rig.history.loss().unwrap().needs_copy);
+    assert!(!rig.history.safekeeper().loss().unwrap().needs_copy);
 }
 
 #[test]
 fn frozen_file_stays_the_same_while_history_commits_and_stops() {
     let rig = rig_with_expired_events();
     let (frozen, before) = while_following(&rig, || {
-        let frozen = rig.history.frozen_copy().unwrap();
+        let frozen = rig.history.safekeeper().frozen_copy().unwrap();
         let before = fs::read(frozen.path()).unwrap();
         rig.history
             .with_database(|database| database.bookmarks().save(Path::new("new"), &Bookmark::default()))
@@ -143,7 +143,7 @@ fn copy_shows_no_value_that_was_erased_since() {
     rig.history.stored.erasures.add(erasure);
     fs::write(safekeeping::incoming_path(rig.dir.path()), copy).unwrap();
     safekeeping::put_back(rig.dir.path()).unwrap();
-    rig.history.install_restored_copy().unwrap();
+    rig.history.safekeeper().install_restored_copy().unwrap();
     rig.history.open_database().unwrap();
     assert_eq!(rig.devices("g")["total"], 0);
 }
