@@ -108,7 +108,9 @@ fn token_of_another_server_stops_a_restore_and_is_a_warning_of_doctor() {
     assert!(out.contains("were not checked") && out.contains("matches no operator"), "{out}");
 
     // An installed server cannot read the token, so its backup lacks it.
-    fs::remove_file(token_file).unwrap();
+    fs::remove_file(&token_file).unwrap();
+    // A file that is only missing would count as damage, and keep its copy.
+    fs::create_dir(token_file).unwrap();
     let restore = |dir: &Path| {
         let backup = plant.backup();
         let args = ["restore", "--dir", dir.to_str().unwrap(), backup.to_str().unwrap()];
