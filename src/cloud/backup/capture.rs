@@ -1,10 +1,11 @@
 //! Adds the configuration and the small state files to a snapshot. Every function blocks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use super::draft::{DATA_MODE, Draft};
 use super::snapshot::{CONFIG, CONFIG_FILE, DATA, HISTORY};
@@ -37,6 +38,8 @@ pub struct RunningConfig {
     /// The files that the texts name, and that this process has seen.
     named: BTreeSet<PathBuf>,
     password_file: Option<PathBuf>,
+    /// The modification time of each file, and the first content that it had with that time.
+    seen: BTreeMap<PathBuf, (SystemTime, Vec<u8>)>,
 }
 
 impl RunningConfig {
@@ -47,11 +50,11 @@ impl RunningConfig {
         let edge_text = files::read_text_prefix(&file.with_file_name(EDGE_FILE), CONFIG_BYTES_MAX).ok();
         let edge_text = edge_text.filter(|text| is_of_standalone(text));
         let password_file = config.backup.password_file.as_ref().and_then(|file| std::path::absolute(file).ok());
-        Some(Self { file, text, edge_text, named: BTreeSet::new(), password_file })
+        Some(Self { file, text, edge_text, named: BTreeSet::new(), password_file, seen: BTreeMap::new() })
     }
 
     pub fn add_to(&mut self, draft: &mut Draft<'_>) -> Result<(), FileError> {
-        let dir = self.file.parent().unwrap_or(Path::new("/"));
+        let dir = &self.file.parent().unwrap_or(Path::new("/")).to_owned();
         let mode = fs::metadata(&self.file).map_or(DATA_MODE, |file| file.mode() & 0o777);
         draft.add_small(&format!("{CONFIG}/{CONFIG_FILE}"), mode, self.text.clone().into_bytes());
         self.named.extend(named_files(dir, &self.text));
@@ -69,7 +72,9 @@ impl RunningConfig {
                 draft.keep_stale(&copy.path);
             }
         }
-        for file in paths.union(&self.named) {
+        paths.extend(self.named.clone());
+        self.seen.retain(|file, _| paths.contains(file));
+        for file in &paths {
             if Some(file) != self.password_file.as_ref() && !damage::is_damaged(file) {
                 self.add_file(draft, dir, file)?;
             }
@@ -77,12 +82,26 @@ impl RunningConfig {
         Ok(())
     }
 
-    fn add_file(&self, draft: &mut Draft<'_>, dir: &Path, file: &Path) -> Result<(), FileError> {
+    /// These files have no checksum. Other content with the same time and size is damage, so the first one counts.
+    fn read_undamaged(&mut self, file: &Path) -> io::Result<(u32, Vec<u8>)> {
+        let metadata = fs::metadata(file)?;
+        let modified = metadata.modified()?;
+        if let Some((seen_modified, content)) = self.seen.get(file)
+            && (*seen_modified, content.len() as u64) == (modified, metadata.len())
+        {
+            return Ok((metadata.mode() & 0o777, content.clone()));
+        }
+        let (mode, content) = read(file)?;
+        self.seen.insert(file.to_owned(), (modified, content.clone()));
+        Ok((mode, content))
+    }
+
+    fn add_file(&mut self, draft: &mut Draft<'_>, dir: &Path, file: &Path) -> Result<(), FileError> {
         let is_named = self.named.contains(file);
         let is_unfit = fs::metadata(file).is_ok_and(|found| !found.is_file() || found.len() > CONFIG_BYTES_MAX);
         let name = file.strip_prefix(dir).ok().and_then(Path::to_str).filter(|name| !is_unfit && !name.contains(".."));
         let path = format!("{CONFIG}/{}", name.unwrap_or_default());
-        match name.map(|_| read(file)) {
+        match name.map(|_| self.read_undamaged(file)) {
             Some(Ok((mode, content))) => draft.add_small(&path, mode, content),
             Some(Err(error)) if files::is_missing(&error) && !is_named => {}
             Some(Err(error)) if is_lost(&error) => draft.keep_stale(&path),

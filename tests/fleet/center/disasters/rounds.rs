@@ -100,11 +100,17 @@ fn change_of_the_fleet_is_copied_before_the_events_are_due() {
 fn backup_keeps_the_running_configuration_after_a_typo_or_a_lost_key() {
     let mut plant = BackedUpSite::start(0);
     plant.site.wait_backup();
-    let files = ["cloud.toml", "cloud/join.secret"].map(|name| plant.site.server.path(name));
+    let files = ["cloud.toml", "cloud/join.secret", "cloud/ca.key"].map(|name| plant.site.server.path(name));
     let read = || files.each_ref().map(|file| fs::read(file).unwrap());
     let good = read();
     plant.site.server.set("backup.intervall", "'1s'");
     fs::remove_file(&files[1]).unwrap();
+    // A fault of the disk leaves the file's time as it is.
+    let damaged = plant.site.server.path("damaged");
+    copy(&files[2], &damaged);
+    flip_a_bit(&damaged);
+    fs::File::open(&damaged).unwrap().set_modified(files[2].metadata().unwrap().modified().unwrap()).unwrap();
+    fs::rename(damaged, &files[2]).unwrap();
     plant.site.wait_backup();
     plant.restore();
     assert_eq!(read(), good);
