@@ -477,7 +477,7 @@ fn is_unprovisioned(lane: &tidegate_api::status::LaneStatus) -> bool {
 fn request_repair(shared: &ApiContext, bytes: &[u8]) -> Result<warp::reply::Response, Problem> {
     let scrubber = shared.scrubber.as_ref().ok_or_else(|| Problem::not_found("only the control process repairs"))?;
     scrubber.request_repair(body::parse_json(bytes)?);
-    Ok(json(StatusCode::ACCEPTED, &scrubber.status()))
+    Ok(json(StatusCode::OK, &scrubber.status()))
 }
 
 fn status(shared: &ApiContext) -> Status {

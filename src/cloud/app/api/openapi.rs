@@ -108,7 +108,7 @@ fn operator_operations() -> Vec<Operation> {
             "Begins to read and heal all files and the backup; /v1/status has the result",
         )
         .takes::<damage::RepairRequest>()
-        .returns::<damage::ScrubStatus>(202),
+        .returns::<damage::ScrubStatus>(200),
         Operation::new("GET /v1/alerts", "Lists the alerts, the silences, and how each receiver is doing")
             .returns::<alerts::AlertsView>(200)
             .fails(404),

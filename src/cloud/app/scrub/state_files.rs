@@ -51,8 +51,7 @@ pub fn check_running(config: &CloudConfig) {
 pub fn check_stopped(config: &CloudConfig, known_alerts: Option<&Path>) {
     // The embedded broker has started before.
     let broker_clock = config.broker.dir.join(retention_clock::FILE);
-    if quarantine::recent(&config.broker.dir, Duration::MAX).iter().any(|kept| kept.with_extension("") == broker_clock)
-    {
+    if just_quarantined(&broker_clock).is_some() {
         damage::healed(broker_clock, WRITTEN_AGAIN);
     }
     let mut lost = Vec::new();
@@ -64,6 +63,10 @@ pub fn check_stopped(config: &CloudConfig, known_alerts: Option<&Path>) {
         let is_derived = kind != ALERTS_KIND && kind != retention_clock::FILE;
         let copy = if is_derived { None } else { fetch_in_time(config, &path, kind) };
         if copy.is_some_and(|copy| files::replace_private(&path, &copy, 0o600).is_ok()) {
+            // A quarantined file would still tell of a loss. If it cannot be deleted, `doctor` names it.
+            if let Some(kept) = just_quarantined(&path) {
+                let _ = files::remove_if_exists(&kept);
+            }
             damage::healed(path, "the file was damaged or missing; it is back from the backup");
         } else if kind == ALERTS_KIND {
             let text = "the file was damaged or missing, so the silences, acknowledgments and past alerts are lost";
@@ -72,6 +75,11 @@ pub fn check_stopped(config: &CloudConfig, known_alerts: Option<&Path>) {
             damage::healed(path, WRITTEN_AGAIN);
         }
     }
+}
+
+/// Returns the name under which this process has quarantined `path`.
+fn just_quarantined(path: &Path) -> Option<PathBuf> {
+    quarantine::recent(path.parent()?, Duration::MAX).into_iter().find(|kept| kept.with_extension("") == path)
 }
 
 /// Returns the path and the kind of each damaged file.
