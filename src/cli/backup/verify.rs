@@ -116,8 +116,9 @@ impl VerifyArgs {
         let loaded = embedded::load_cloud_config(self.config.as_deref());
         if let Some(place) = &self.place {
             let settings = self.source.settings(place);
-            let own = loaded.ok().filter(|own| own.backup.dir == settings.dir && own.backup.bucket == settings.bucket);
-            return Ok((settings, own.as_ref().map_or(Writer::Unknown, Writer::of)));
+            let local =
+                loaded.ok().filter(|local| local.backup.dir == settings.dir && local.backup.bucket == settings.bucket);
+            return Ok((settings, local.as_ref().map_or(Writer::Unknown, Writer::of)));
         }
         let config = loaded?;
         if config.backup.place().is_none() {
