@@ -86,7 +86,8 @@ impl BackupMonitor {
                 MutexGuard::unlock_fair(rounds);
             }
         };
-        if let Err(error) = tasks::background_thread("backup", work) {
+        // At a lower priority, a busy machine would keep the fleet's changes out of the backup for minutes.
+        if let Err(error) = tasks::thread("backup", work) {
             monitored.state.lock().problem = Some(format!("cannot start a thread: {error}; check the system's limits"));
         }
         let stopping = tasks.stopping().clone();
