@@ -12,7 +12,7 @@ use crate::stored::day::{Day, EventTimes};
 use crate::stored::log::{LogPosition, LogReader};
 use crate::stored::loss::{Loss, Losses};
 use crate::stored::row::{self, Column, Line, Rows};
-use crate::stored::{FileError, FrameId, StoredEvent, StoredFile};
+use crate::stored::{FrameId, StoredEvent, StoredFile};
 use tidegate_readings::steps::TimeSpan;
 
 /// More closed logs than this are a backlog, which is converted without pauses.
@@ -67,7 +67,7 @@ pub(super) fn convert(
                 Err(error) => losses.add(Loss::within(log, error.to_string())),
             }
             if conversion.rows.bytes() >= MEMORY_BYTES_MAX {
-                conversion.write(&logs[..count])?;
+                conversion.write(&logs[..count], stopping)?;
             }
             Ok(())
         })?;
@@ -75,7 +75,7 @@ pub(super) fn convert(
             break;
         }
     }
-    conversion.write(&logs[..count])?;
+    conversion.write(&logs[..count], stopping)?;
     Ok(Replacement { outputs: conversion.outputs, inputs: logs[..count].to_vec(), losses: losses.take() })
 }
 
@@ -101,11 +101,14 @@ impl Conversion {
     }
 
     /// Writes the rows so far, which are from `logs`.
-    fn write(&mut self, logs: &[StoredFile]) -> Result<(), FileError> {
+    fn write(&mut self, logs: &[StoredFile], stopping: &CancellationToken) -> Result<(), CompactionError> {
         let Self { rows, order, outputs, .. } = self;
         let Some(StoredFile { dir, .. }) = logs.first() else { return Ok(()) };
         *order = sorted(rows, order);
         for of_one_day in order.chunk_by(|(day_a, _), (day_b, _)| day_a == day_b) {
+            if stopping.is_cancelled() {
+                return Err(CompactionError::Interrupted);
+            }
             let mut output = Output::create(dir, LEVEL)?;
             let mut first_log = u64::MAX;
             let mut last_log = 0;

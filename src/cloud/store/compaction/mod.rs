@@ -278,6 +278,7 @@ impl Compaction {
     ) -> Result<Vec<Day>, CompactionError> {
         let is_input = |error: &FileError| inputs.iter().any(|input| input.path() == error.path);
         match outcome {
+            Ok(_) if self.stopping.is_cancelled() => Err(CompactionError::Interrupted),
             Ok(files) => self.lock.while_recovered(|| files.install()).ok_or(CompactionError::Interrupted)?,
             Err(CompactionError::File(error)) if error.is_gone() && is_input(&error) => {
                 Err(CompactionError::Interrupted)

@@ -94,7 +94,7 @@ impl ManifestGuard {
         self.set_all(&[(file, entry)])
     }
 
-    /// Makes the changes durable in their order. Neighbors in one part take one write.
+    /// Makes the changes durable. Neighbors in one part take one write.
     pub fn set_all(&self, changes: &[(&StoredFile, Option<Entry>)]) -> Result<(), FileError> {
         for of_one_part in changes.chunk_by(|(a, _), (b, _)| part_name(a.kind) == part_name(b.kind)) {
             self.change_part(&part_name(of_one_part[0].0.kind), |part| {
@@ -106,7 +106,7 @@ impl ManifestGuard {
                 }
             })?;
         }
-        Ok(())
+        files::sync_dir(&self.dir).map_err(FileError::at(&self.dir))
     }
 
     /// Makes the two files of each part equal again.
@@ -114,7 +114,7 @@ impl ManifestGuard {
         part_names(&self.dir)?.iter().try_for_each(|name| self.change_part(name, |_| {}))
     }
 
-    /// Writes the first file first, so that it is the newer one after a crash.
+    /// Does not sync the directory. Until that is done, the old and the new content must both be right.
     fn change_part(&self, name: &str, change: impl FnOnce(&mut Part)) -> Result<(), FileError> {
         let paths = file_names(name).map(|name| self.dir.join(name));
         let found = [read_file(&paths[0])?, read_file(&paths[1])?];
@@ -133,7 +133,7 @@ impl ManifestGuard {
             match found {
                 PartFile::Intact(saved) if *saved == part => {}
                 PartFile::Missing if part.files.is_empty() => {}
-                _ => write_file(&self.dir, path, &part).map_err(FileError::at(path))?,
+                _ => write_file(path, &part).map_err(FileError::at(path))?,
             }
             if *found == PartFile::Damaged && intact.is_some() {
                 damage::healed(path, "the file was damaged, and was replaced by its second copy");
@@ -199,14 +199,13 @@ fn read_file(path: &Path) -> Result<PartFile, FileError> {
     }
 }
 
-fn write_file(dir: &Path, path: &Path, part: &Part) -> io::Result<()> {
+fn write_file(path: &Path, part: &Part) -> io::Result<()> {
     if part.files.is_empty() {
-        files::remove_if_exists(path)?;
-        return files::sync_dir(dir);
+        return files::remove_if_exists(path);
     }
     let mut bytes = FORMAT.encode_json(part);
     let old_length = fs::metadata(path).map_or(0, |old| old.len() as usize);
-    match files::replace(path, &bytes) {
+    match files::stage(path, &bytes).and_then(|()| fs::rename(files::staged(path), path)) {
         // Old files must be deleted on a full disk too. The other copy covers a torn write.
         Err(error) if files::is_full(&error) && bytes.len() <= old_length => {
             bytes.resize(old_length, b'\n');
