@@ -15,7 +15,7 @@ const DAMAGES: [Damage; 4] = [Damage::FlippedBit, Damage::CutEnd, Damage::BadSec
 #[derive(Clone)]
 pub struct Target {
     pub path: PathBuf,
-    /// The path from `server/` or `backup/` on, with `*` for numbers, hashes and lanes.
+    /// The path from `server/` or `backup/` on, with `*` for numbers and hashes.
     pub kind: String,
 }
 
@@ -105,7 +105,7 @@ fn add_files(dir: &Path, kind_of_dir: &str, kinds: &mut BTreeMap<String, Vec<Tar
 }
 
 fn generalize(name: &str) -> String {
-    if matches!(name, "telemetry" | "episodes") || name.chars().all(|letter| letter.is_ascii_hexdigit()) {
+    if name.chars().all(|letter| letter.is_ascii_hexdigit()) {
         return "*".to_owned();
     }
     let generalize_part = |part: &str| {
