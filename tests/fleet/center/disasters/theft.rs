@@ -91,8 +91,8 @@ fn earlier_snapshot_gets_only_the_confirmed_later_orders() {
     let listed = plant.refused_restore(&["--before", &time]);
     assert!(listed.contains("erase the device freezer") && listed.contains("revoke the gateway gw-1"), "{listed}");
     assert!(plant.refused_restore(&["--before", &time, "--apply", "al"]).contains("no later order has the ID"));
-    let own = ["device tenant", "gateway gw-0", "the join token", "operator anna", "credentials of door"];
-    let ids = own.map(|order| id_of(&listed, order)).join(",");
+    let owners_orders = ["device tenant", "gateway gw-0", "the join token", "operator anna", "credentials of door"];
+    let ids = owners_orders.map(|order| id_of(&listed, order)).join(",");
     let said = plant.restore_with(&["--before", &time, "--apply", &ids]);
     assert!(said.contains("applied 5 later orders, and left out 2"), "{said}");
 
@@ -163,7 +163,7 @@ fn recovery_shows_the_changes_of_a_thief_and_leaves_their_repository() {
     site.ok("operators add owner");
     site.wait_backup();
     site.server.stop();
-    let own = plant.last_repository().file_name().unwrap().to_str().unwrap().to_owned();
+    let recovered = plant.last_repository().file_name().unwrap().to_str().unwrap().to_owned();
 
     // The thief writes the newest snapshot, and a repository with the highest number.
     thief.server.restart();
@@ -171,8 +171,8 @@ fn recovery_shows_the_changes_of_a_thief_and_leaves_their_repository() {
     thief.wait_backup();
     thief.server.stop();
     copy(&stolen, &plant.backup().join("9999999999-0123456789abcdef"));
-    assert!(plant.refused_restore(&[]).contains(&own));
-    plant.restore_with(&["--repository", &own]);
+    assert!(plant.refused_restore(&[]).contains(&recovered));
+    plant.restore_with(&["--repository", &recovered]);
     let operators = plant.site.ok("operators list");
     assert!(operators.contains("owner") && !operators.contains("lure"), "{operators}");
 }
