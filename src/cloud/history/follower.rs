@@ -19,7 +19,7 @@ use tidegate_common::sys::random;
 use tidegate_readings::series::SeriesTables;
 use tidegate_store::erasure::ErasureSet;
 use tidegate_store::stored::follow::{Bookmark, Consumer, LaneFollower};
-use tidegate_store::stored::{self, StoredEvent, StoredFile, listing, loss};
+use tidegate_store::stored::{self, StoredEvent, StoredFile, inventory, listing, loss};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two searches for the oldest stored file, and for quarantined files.
@@ -225,11 +225,13 @@ impl<'f> Follower<'f> {
             self.list_files()?;
         }
         let mut is_complete = true;
+        let mut awaited = Vec::new();
         for dir in listing::lanes(self.history.stored.dir())? {
+            awaited.extend(inventory::awaited_events(&dir).map(|loss| loss.to_string()));
             is_complete &= !self.stop.is_set() && self.poll_lane(dir)?.is_continue();
         }
         let missing = self.lanes.values().flat_map(|lane| lane.follower.missing(&lane.bookmark));
-        self.history.lock_progress().missing = loss::summarize(missing);
+        self.history.lock_progress().missing = loss::summarize(missing.chain(awaited));
         if !is_complete {
             return Ok(ControlFlow::Break(()));
         }

@@ -27,7 +27,7 @@ use tidegate_readings::summaries::{DeviceSummary, Window, windows_of};
 use tidegate_store::erasure::Erasures;
 use tidegate_store::sinks::postgres::{self, RowSelection};
 use tidegate_store::stored::scan::{Prefilter, Scan, Selection, StoredEvents};
-use tidegate_store::stored::{StoredEvent, StoredFile, loss};
+use tidegate_store::stored::{StoredEvent, StoredFile, inventory, listing, loss};
 
 /// The export fails if the client reads nothing for this long.
 const STALL_MAX: Duration = Duration::from_secs(300);
@@ -302,7 +302,9 @@ impl Job {
         };
         let wants = |_: &StoredFile| !self.body.is_interrupted();
         let scan = Scan { on_file: &on_file, wants: &wants, ..Scan::new(selection) };
-        let losses = stored.scan(scan, |found| visit(found.event, found.time))?;
+        let lanes = listing::lanes(stored.dir())?;
+        let mut losses: Vec<_> = lanes.iter().filter_map(|lane| inventory::awaited_events(lane)).collect();
+        losses.extend(stored.scan(scan, |found| visit(found.event, found.time))?);
         // An export with summaries reads the files three times.
         for text in loss::summarize(losses) {
             let missing = &mut lock(&self.progress).missing;

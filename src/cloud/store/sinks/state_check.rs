@@ -79,6 +79,28 @@ pub fn lost_open_log(dir: &Path) -> Result<Option<Loss>, FileError> {
     Ok(Some(Loss::within(&log, reason.to_owned())))
 }
 
+/// Returns the events of a damaged open log that the sink has not stored again yet. Ask before reading the lane.
+///
+/// The broker sends them first. So they count only until the sink begins a further log, and the audit has them then.
+pub fn awaited_events(dir: &Path) -> Option<Loss> {
+    let lost_path = dir.join(state::LOST_FILE);
+    let lost_next = File::open(&lost_path).ok().and_then(state::peek)?.next;
+    if listing::lane_state(dir)?.next > lost_next + 1 {
+        return None;
+    }
+    let (lost_state, lost) = recovery::read_state(&lost_path).ok()??;
+    let (_, current) = recovery::read_state(&dir.join(state::FILE)).ok()??;
+    let delivered = |stream: &str| current.audit.summary(stream).map_or(0, |summary| summary.delivered);
+    let events: u64 = lost.audit.summaries().map(|(stream, had)| had.delivered.saturating_sub(delivered(stream))).sum();
+    if events == 0 {
+        return None;
+    }
+    let log = StoredFile::named(dir, lost_state.current?.name, FileKind::OpenLog)?;
+    let written_ms = listing::modified_ms(&fs::metadata(&lost_path).ok()?);
+    let reason = "the file was damaged, and the sink is reading them again".to_owned();
+    Some(Loss { events: Some(events), ..Loss::within(&StoredFile { written_ms, ..log }, reason) })
+}
+
 /// Returns whether the log of `state` has been closed. The base state is written before that.
 fn is_closed(dir: &Path, state: &FileSinkState) -> bool {
     let base = || File::open(dir.join(state::BASE_FILE)).ok().and_then(state::peek);

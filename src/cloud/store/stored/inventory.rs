@@ -15,7 +15,7 @@ use super::row_range::RowRange;
 use super::{FileError, FileKind, StoredFile, listing};
 pub use crate::compaction::salvage::accept_loss;
 use crate::compaction::staging::{self, TemporaryGuard};
-pub use crate::sinks::state_check::check_state;
+pub use crate::sinks::state_check::{awaited_events, check_state};
 use tidegate_common::sys::files;
 use tidegate_readings::steps::TimeSpan;
 
