@@ -54,8 +54,8 @@ fn survive_damage_in(folders: &[&str]) -> Plant {
 
 #[test]
 fn flipped_bit_in_the_fleets_state_costs_nothing() {
-    let plant = survive_damage_in(&["segments"]);
-    plant.wait_output("devices list", PLACE);
+    let mut plant = survive_damage_in(&["segments"]);
+    plant.server.wait_until("/v1/descriptions", |descriptions| descriptions.to_string().contains(PLACE));
     plant.wait_output("doctor", "came from the other copy");
 }
 
