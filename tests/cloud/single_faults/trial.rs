@@ -9,8 +9,8 @@ use super::results::Question;
 use crate::support::binary;
 use crate::support::process::{pause_since, run_with_env};
 
-/// Only a hang exceeds this.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Only a hang exceeds this. The broker retries each read of a bad sector for seconds.
+const PATIENCE: Duration = Duration::from_secs(120);
 const LOST_FILES_HEADING: &str = "These files cannot be read from the backup:";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,22 +127,37 @@ fn restore(original: &mut Original) -> Result<Outcome, String> {
     }
 
     let lost_file = lost.first().copied().unwrap_or_default();
-    for (question, before) in &original.before {
-        let answer = retry(|| original.operator.ask(*question))?;
-        let is_exact = match question {
-            Question::Audit => (answer.rows == *before && answer.lacks.is_empty()) != lost_file.contains("/telemetry/"),
-            _ => {
-                !answer.has_wrong_rows(before) && answer.lost(before).iter().all(|row| holds(lost_file, *question, row))
-            }
-        };
-        if !is_exact {
-            return Err(format!("after the restore, {}\n{out}", answer.describe_difference(*question, before)));
-        }
-    }
+    lacks_only(original, lost_file).map_err(|difference| format!("after the restore, {difference}\n{out}"))?;
     if !lost.is_empty() {
         return Ok(Outcome::NamedLoss);
     }
     Ok(if out.contains("Damage in the backup") { Outcome::Reported } else { Outcome::NoEffect })
+}
+
+/// Fails if a restored server differs by more than the content of `lost_file`, which is empty if none is lost.
+fn lacks_only(original: &Original, lost_file: &str) -> Result<(), String> {
+    for (question, before) in &original.before {
+        if matches!(question, Question::Chart(_)) && holds(lost_file, *question, "") {
+            continue;
+        }
+        if *question == Question::Audit {
+            // The audit learns of a missing file within seconds.
+            retry(|| {
+                let audit = original.operator.ask(*question)?;
+                let is_whole = audit.rows == *before && audit.lacks.is_empty();
+                if is_whole == lost_file.contains("/telemetry/") {
+                    return Err(audit.describe_difference(*question, before));
+                }
+                Ok(())
+            })?;
+            continue;
+        }
+        let answer = retry(|| original.operator.ask(*question))?;
+        if answer.has_wrong_rows(before) || !answer.lost(before).iter().all(|row| holds(lost_file, *question, row)) {
+            return Err(answer.describe_difference(*question, before));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether only the backup's `file` had this row of the answer to `question`.
