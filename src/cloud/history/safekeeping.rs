@@ -24,8 +24,11 @@ const INCOMING_FILE: &str = "history.db.incoming";
 const RESTORED_FILE: &str = "history.db.restored";
 /// The name under which a database is quarantined if the backup's copy was too old to replace all of it.
 const GAP_FILE: &str = "history-gap.db";
-/// Time limit for the follower to freeze the file. A round of the backup waits meanwhile.
-const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time limits for the follower, which has a low priority, to freeze the file. A round of the backup waits for a copy.
+const COPY_TIMEOUT: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
+/// After an error, the follower gets only the time limit divided by this.
+const RESTART_SHARE: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The side of a running history that the backup and the scrub use.
@@ -70,7 +73,7 @@ impl Safekeeper<'_> {
     /// that its bookmarks are not ahead of them.
     pub fn frozen_copy(&self) -> Result<FrozenFile, HistoryError> {
         let erasures = self.history.stored.erasures.current();
-        let frozen = self.verified(&mut |_| true)?;
+        let frozen = self.verified(COPY_TIMEOUT, &mut |_| true)?;
         let recorded = erasure::recorded(&file::open_unchanging(&frozen.path)?)?;
         if !erasures.all().iter().all(|erasure| recorded.contains(&erasure.id)) {
             return Err(HistoryError::Erasing);
@@ -81,7 +84,7 @@ impl Safekeeper<'_> {
     /// Reads the whole database. Damage is no error: [`Self::loss`] has it afterward. `pace` gets the bytes that were
     /// read, and ends the check with `false`.
     pub fn check(&self, pace: &mut dyn FnMut(u64) -> bool) -> Result<(), HistoryError> {
-        match self.verified(pace) {
+        match self.verified(CHECK_TIMEOUT, pace) {
             Err(error) if !self.awaits_copy() => Err(error),
             _ => Ok(()),
         }
@@ -99,7 +102,7 @@ impl Safekeeper<'_> {
         self.loss().is_some_and(|loss| loss.needs_copy) || has_restored_copy(&self.history.dir)
     }
 
-    fn verified(&self, pace: &mut dyn FnMut(u64) -> bool) -> Result<FrozenFile, HistoryError> {
+    fn verified(&self, timeout: Duration, pace: &mut dyn FnMut(u64) -> bool) -> Result<FrozenFile, HistoryError> {
         let frozen = self.request_freeze();
         let started = Instant::now();
         loop {
@@ -110,10 +113,13 @@ impl Safekeeper<'_> {
             if is_frozen {
                 break;
             }
-            if let Some(problem) = self.history.progress().problem {
+            // The follower keeps its last error until it has caught up again.
+            if started.elapsed() > timeout / RESTART_SHARE
+                && let Some(problem) = self.history.progress().problem
+            {
                 return Err(HistoryError::Stopped { problem });
             }
-            if started.elapsed() > FREEZE_TIMEOUT {
+            if started.elapsed() > timeout || !pace(0) {
                 let busy = HistoryError::Stopped { problem: "it is busy".to_owned() };
                 return Err(if self.history.is_opening() { HistoryError::Opening } else { busy });
             }
