@@ -23,7 +23,7 @@ Reads the whole backup, checks that it has not stopped, and writes nothing. It a
 from TIDEGATE_PASSPHRASE.
 
   sudo tidegate backup verify                       the backup in this server's [backup]
-  tidegate backup verify /mnt/backup/tidegate       on any machine, where only its age shows that it has stopped
+  tidegate backup verify /mnt/backup/tidegate       on any machine, which judges it by its age
 
 Exit codes: 0 it is intact; 1 it is damaged, incomplete or has stopped; 64 wrong place or passphrase; 75 temporary
 failure.";
