@@ -24,7 +24,7 @@ use tidegate_storage::service_user;
 
 pub const AFTER: &str = "\
 The server does this by itself once a month, and heals damage as soon as it meets it. Run this command to check now, or
-if the server does not start. It needs no passphrase. A deleted or invalid configuration file gets its last good version.
+if the server does not start. It needs no passphrase. It also undoes a deletion or an invalid edit of cloud.toml.
 
   sudo tidegate backup repair
   sudo tidegate backup repair --accept-loss     go on without what no copy has

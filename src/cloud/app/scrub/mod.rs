@@ -138,7 +138,7 @@ impl Scrubber {
         self.parts.get_or_init(|| parts);
         let [healing, reading, scrubber] = [self, self, self].map(Arc::clone);
         let started = tasks::thread("healer", move || healing.keep_looking())
-            .and_then(|_| tasks::background_thread("scrubber", move || reading.keep_reading()));
+            .and_then(|_| tasks::thread("scrubber", move || reading.keep_reading()));
         if let Err(error) = started {
             self.saved.lock().problem = Some(format!("cannot start a thread: {error}; check the system's limits"));
         }
