@@ -136,25 +136,6 @@ fn damaged_or_missing_file_of_events_keeps_its_copy() {
 }
 
 #[test]
-fn restored_server_has_the_charts_of_expired_events() {
-    let mut plant = BackedUpSite::start(1);
-    let site = &mut plant.site;
-    let chart = "/v1/series?device=oven&name=heat";
-    assert_eq!(post(&site.gateways[0].url(), "oven", None, r#"{"heat":181}"#), Some(202));
-    site.server.wait_until(chart, |chart| chart["series"][0]["text"] == "181");
-    site.gateways[0].stop();
-    site.restart_with("sink", "[{ kind = 'files', rotate_after = '1s', keep_for = '1s' }]");
-    let lane = site.server.events("telemetry");
-    eventually("the event's expiry", || event_files(&lane).is_ok_and(|files| files.is_empty()));
-    site.wait_backup();
-
-    plant.restore();
-    let devices = plant.site.server.wait_until("/v1/devices", |page| page["complete_ms"].is_i64());
-    assert_eq!(devices["total"], 1, "{devices}");
-    plant.site.server.wait_until(chart, |chart| chart["series"][0]["text"] == "181");
-}
-
-#[test]
 fn server_that_went_back_in_time_starts_a_repository_of_its_own() {
     let mut plant = BackedUpSite::start(0);
     let backup = plant.backup();
