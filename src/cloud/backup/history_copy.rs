@@ -28,7 +28,7 @@ pub enum HistoryFile {
         path: PathBuf,
         guard: Box<dyn Send>,
     },
-    Opening,
+    Busy,
     /// History has stopped, or lacks what the last copy has. It reports that by itself.
     Unusable,
     Off,
@@ -71,7 +71,7 @@ impl HistoryCopier {
                 let frozen_ms = draft.description.at_ms;
                 self.upload = Some(Upload { file, _guard: guard, frozen_ms, bytes, added_bytes: 0 });
             }
-            HistoryFile::Opening => return Ok(Progress::Waiting),
+            HistoryFile::Busy => return Ok(Progress::Waiting),
             HistoryFile::Unusable => draft.keep_stale(PATH),
             HistoryFile::Off => {
                 draft.remove_all(PATH);

@@ -111,11 +111,14 @@ impl Monitoring {
     /// Returns how the backup gets history's database.
     pub fn history_source(&self) -> HistorySource {
         let history = self.history();
-        Box::new(move || match history.as_ref().map(|history| history.safekeeper().frozen_copy()) {
-            None => HistoryFile::Off,
-            Some(Ok(frozen)) => HistoryFile::Frozen { path: frozen.path().to_owned(), guard: Box::new(frozen) },
-            Some(Err(HistoryError::Opening)) => HistoryFile::Opening,
-            Some(Err(_)) => HistoryFile::Unusable,
+        Box::new(move || {
+            let Some(history) = &history else { return HistoryFile::Off };
+            match history.safekeeper().frozen_copy() {
+                Ok(frozen) => HistoryFile::Frozen { path: frozen.path().to_owned(), guard: Box::new(frozen) },
+                Err(HistoryError::Opening) => HistoryFile::Busy,
+                Err(HistoryError::Stopped { .. }) if history.progress().problem.is_none() => HistoryFile::Busy,
+                Err(_) => HistoryFile::Unusable,
+            }
         })
     }
 
