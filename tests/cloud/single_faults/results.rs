@@ -108,8 +108,7 @@ impl Operator {
     }
 
     fn export(&self) -> Result<Answer, String> {
-        let mut response =
-            self.get(&format!("/v1/export?format=ndjson&partial=true&partial=true&{}", self.time_range))?;
+        let mut response = self.get(&format!("/v1/export?format=ndjson&partial=true&{}", self.time_range))?;
         let lines = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
         let end = self.page(response.headers()["location"].to_str().unwrap())?;
         // A log and a Parquet file may spell the same event differently.
