@@ -58,17 +58,20 @@ class Site:
 
 async def main(now, before):
     started = time.time()
-    tick = 0
-    while time.time() < started + DURATION or tick % 20 or now.complete_s() < started + DURATION:
-        tick += 1
-        devices = [(tick * RATE // 10 + index) % rig.DEVICES for index in range(RATE // 10)]
+    sent = counted_s = complete_s = 0
+    while complete_s < started + DURATION:
+        # A busy machine gets more requests at a time, so that the rate holds.
+        due = min(int((time.time() - started) * RATE), sent + RATE)
+        devices = [number % rig.DEVICES for number in range(sent, due)]
+        sent = due
         posts = [(f"/v1/devices/dev-{device:02}/events", rig.reading(device)) for device in devices]
         answers = await asyncio.gather(*(site.gateway.request("POST", *post) for post in posts for site in (now, before)))
         assert all(status == 202 for status, _ in answers), answers
-        if tick % 20 == 0:
+        if time.time() > counted_s + 2:
+            counted_s, complete_s = time.time(), now.complete_s()
             now.count_files()
             before.count_files()
-        await asyncio.sleep(started + tick / 10 - time.time())
+        await asyncio.sleep(0.1)
     print(f"{now.report() / before.report():.3f} times the bytes, in {time.time() - started:.0f} s")
 
 
