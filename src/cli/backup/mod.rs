@@ -86,6 +86,9 @@ impl SourceArgs {
     /// Asks for the passphrase.
     pub fn unlock(&self, settings: &Backup) -> Result<UnlockedPlace, CliError> {
         let before_ms = self.before.map(Bound::in_local_zone).map(Timestamp::unix_ms);
+        if let Some(url) = settings.bucket.as_ref().filter(|url| url.starts_with("s3:")) {
+            return Err(CliError::usage(format!("{url} is no HTTP URL; name the bucket as https://HOST/BUCKET")));
+        }
         let place = Place::open(settings).map_err(CliError::usage)?;
         let passphrase = passphrase::ask(Path::new(&place.to_string()))?;
         Ok(UnlockedPlace { place, passphrase, choice: Choice { repository: self.repository.clone(), before_ms } })

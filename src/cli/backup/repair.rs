@@ -20,7 +20,6 @@ use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault, FaultyFile};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks;
-use tidegate_storage::service_user;
 
 pub const AFTER: &str = "\
 The server does this by itself once a month, and heals damage as soon as it meets it. Run this command to check now, or
@@ -99,7 +98,7 @@ fn heal_config(config_file: &Path, request: RepairRequest) -> Result<(), CliErro
             continue;
         }
         let failed = |error| CliError::cannot_write(&file.path, &error);
-        let _link_owner = service_user::act_as_link_owner(&file.path).map_err(failed)?;
+        let _owner = server::act_as_path_owner(files.dir(), &file.path).map_err(failed)?;
         show_returning_lines(&file);
         if !asks || confirm(&format!("{}: {}. Take its second copy?", file.path.display(), file.fault))? {
             file.put_back().map_err(failed)?;
@@ -115,13 +114,15 @@ fn show_returning_lines(file: &FaultyFile) {
     }
     let current = fs::read(&file.path).unwrap_or_default();
     let current = String::from_utf8_lossy(&current);
-    let mut out = format!("These lines return to {}. Remove those that you no longer want:\n", file.path.display());
+    let mut out = String::new();
     for line in String::from_utf8_lossy(&file.good_content()).lines() {
         if !current.lines().any(|kept| kept == line) {
             out += &format!("  {line}\n");
         }
     }
-    print(&out);
+    if !out.is_empty() {
+        print(&format!("These lines return to {}. Remove those that you no longer want:\n{out}", file.path.display()));
+    }
 }
 
 /// Returns `None` if the server runs. One that starts meanwhile waits for the lock.

@@ -9,7 +9,7 @@ use super::report::{ReadProgress, describe_faults, describe_source, describe_tim
 use crate::shared::embedded;
 use crate::shared::error::CliError;
 use crate::shared::local_process::{LocalCloud, is_cloud_running};
-use crate::shared::terminal::print;
+use crate::shared::terminal::{print, print_error};
 use crate::shared::text::pluralize;
 use tidegate_api::status::{BackupStatus, Status};
 use tidegate_backup::restore::{OpenBackup, short_id};
@@ -96,6 +96,7 @@ impl VerifyArgs {
             source.repository.clone_from(&status.repository);
         }
         let is_confirmed = matches!(writer, Writer::Running(BackupStatus { complete_ms: Some(_), .. }));
+        let is_starting = matches!(writer, Writer::Running(BackupStatus { complete_ms: None, .. }));
         let problem = match writer {
             Writer::Unknown => None,
             Writer::Stopped(reason) => Some(reason),
@@ -105,6 +106,10 @@ impl VerifyArgs {
         let opened = source.unlock(&settings).and_then(|unlocked| unlocked.open());
         let backup = opened.map_err(|error| match &stop {
             Some(reason) => CliError { message: format!("{error}\nThe backup has stopped: {reason}"), ..error },
+            None if is_starting => {
+                let message = format!("{error}\nThe server is still making its first copy since it started.");
+                CliError { message, ..error }
+            }
             None => error,
         })?;
         let is_judged_by_age = source.before.is_none() && !is_confirmed;
@@ -159,6 +164,13 @@ impl Writer {
             return Self::Unknown;
         };
         match status.backup {
+            Some(backup) if config.backup.place().as_ref() != Some(&backup.place) => {
+                let place = backup.place;
+                print_error(&format!(
+                    "tidegate: warning: the running server writes to {place}; restart it, so that it reads [backup]\n"
+                ));
+                Self::Unknown
+            }
             Some(backup) => Self::Running(backup),
             None => Self::Stopped("the running server makes none; restart it, so that it reads [backup]".to_owned()),
         }

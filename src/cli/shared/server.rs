@@ -2,6 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use tidegate_common::sys::{files, sd_notify};
 use tidegate_provision::desired::ClusterEndpoint;
 use tidegate_provision::{Progress, ProvisionPlan, Step};
 use tidegate_pulsar::admin_error::AdminError;
+use tidegate_storage::service_user::{self, UserGuard};
 
 /// A gateway or the broker may have the same directory, and their file is named `lock`.
 const LOCK_FILE: &str = "control.lock";
@@ -62,11 +64,23 @@ pub fn heal_config(config_file: &Path) -> Result<(), CliError> {
         } else {
             let failed =
                 |error| CliError::usage(format!("{what}, and it cannot be replaced: {error}; {REPAIR}, as root"));
+            let _owner = act_as_path_owner(files.dir(), &file.path).map_err(failed)?;
             file.put_back().map_err(failed)?;
             eprintln!("tidegate: warning: {what}; it is back from its second copy");
         }
     }
     Ok(())
+}
+
+/// Takes the rights of the user who can decide where `file` in `config_dir` leads, if that is not root.
+///
+/// A look for links is not enough, because a directory's owner can replace a subdirectory by one at any time.
+pub fn act_as_path_owner(config_dir: &Path, file: &Path) -> io::Result<UserGuard> {
+    let above_parent: Vec<&Path> = file.ancestors().skip(2).take_while(|dir| dir.starts_with(config_dir)).collect();
+    match above_parent.into_iter().rev().find(|dir| dir.metadata().is_ok_and(|found| found.uid() != 0)) {
+        Some(dir) => service_user::act_as_owner(dir),
+        None => service_user::act_as_link_owner(file),
+    }
 }
 
 /// Blocks while another control process has the data directory, and then keeps it until this process ends.
@@ -184,4 +198,32 @@ pub fn load_and_start_logs(args: &ConfigArgs) -> Result<CloudConfig, CliError> {
     print_warnings(&warnings);
     Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;
     Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
+
+    use super::*;
+
+    #[test]
+    fn link_that_appears_later_leads_no_write_outside() {
+        let root = tempfile::tempdir().unwrap();
+        let config_dir = root.path().join("etc");
+        let outside = root.path().join("outside");
+        fs::create_dir_all(config_dir.join("cloud")).unwrap();
+        fs::create_dir(&outside).unwrap();
+        fs::set_permissions(&outside, fs::Permissions::from_mode(0o555)).unwrap();
+        if rustix::process::geteuid().is_root() {
+            chown(config_dir.join("cloud"), Some(10_001), None).unwrap();
+        }
+        let file = config_dir.join("cloud/more/note");
+        let _owner = act_as_path_owner(&config_dir, &file).unwrap();
+        {
+            let _root = service_user::act_as_root();
+            symlink(&outside, config_dir.join("cloud/more")).unwrap();
+        }
+        assert_eq!(fs::write(&file, "note").unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+    }
 }

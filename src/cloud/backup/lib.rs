@@ -53,6 +53,8 @@ pub enum BackupError {
     Repository(#[from] RepositoryError),
     #[error("{place} holds no backup; check its name, and that it is mounted")]
     Empty { place: String },
+    #[error("{place} is a single repository; name the folder above it, and choose this one with --repository")]
+    SingleRepository { place: String },
     #[error("{place} no longer holds this server's backup; mount it, or delete {} to start a new one", state.display())]
     Emptied { place: String, state: PathBuf },
     #[error("{place} is full, so its oldest daily snapshots are being deleted; make room there")]

@@ -17,7 +17,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use tidegate_api::damage;
+use tidegate_api::damage::{self, Damage};
 use tidegate_backup::snapshot::CONFIG_FILE;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::files;
@@ -97,6 +97,10 @@ impl ConfigFiles {
             }
         };
         Some(Self { dir, copy_path, copies })
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     pub fn copy_path(&self) -> &Path {
@@ -200,7 +204,12 @@ impl FaultyFile {
             text += &format!(", and {} has that change", kept.display());
         }
         files::replace_private(&self.path, &self.good_content(), mode)?;
-        damage::healed(&self.path, text);
+        if matches!(self.fault, Fault::Invalid | Fault::Missing) {
+            let remedy = "if nobody has done that by hand, check the disk";
+            damage::add(Damage { is_healed: true, ..Damage::new(&self.path, &text, remedy) });
+        } else {
+            damage::healed(&self.path, text);
+        }
         Ok(())
     }
 }

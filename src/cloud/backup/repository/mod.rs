@@ -90,7 +90,10 @@ pub enum RepositoryError {
     Bucket(#[from] BucketError),
     #[error("{repository} holds no backup; check its name, and that it is mounted")]
     Missing { repository: String },
-    #[error("the passphrase does not open the backup {repository}; use the one that came with its password")]
+    #[error(
+        "the passphrase does not open the backup {repository}; use the one that \"tidegate init\" printed, unless \
+         \"backup key\" or \"keys recover\" has printed another since"
+    )]
     Passphrase { repository: String },
     #[error("{} holds no password of a backup; run \"tidegate backup key\"", path.display())]
     PasswordFile { path: PathBuf },

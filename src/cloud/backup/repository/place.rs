@@ -62,6 +62,11 @@ impl Place {
         self.has(OLD_FORMAT_FILE)
     }
 
+    /// Returns whether this is one of the folders in a place, which is easily named by mistake.
+    pub fn is_repository(&self) -> Result<bool> {
+        Ok(self.has("config")? && !self.list("snapshots")?.is_empty())
+    }
+
     /// Returns the password of a new repository that follows all those that `passphrase` opens, whatever the clock says.
     pub fn next_password(&self, passphrase: &str, now_ms: i64) -> Result<Password> {
         let seconds = u64::try_from(now_ms / 1000).unwrap_or_default();

@@ -77,6 +77,7 @@ impl OpenBackup {
             _ if choice.before_ms.is_some() && !names.is_empty() => BackupError::NoSnapshot,
             (None, Some(name)) => BackupError::Empty { place: format!("{place}/{name}") },
             (None, None) if place.has_old_format()? => BackupError::Version,
+            (None, None) if place.is_repository()? => BackupError::SingleRepository { place: place.to_string() },
             (None, None) => BackupError::Empty { place: place.to_string() },
         })
     }
