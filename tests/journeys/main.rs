@@ -19,6 +19,8 @@ mod deaths;
 mod delivery;
 mod devices;
 mod first_event;
+mod fleet_state;
+mod healing;
 mod imports;
 mod lapses;
 mod late_readings;

@@ -10,7 +10,7 @@ use super::disk::{self, DiskTarget};
 use super::finding::Finding;
 use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
-use super::{certificates, clock, clusters, gateway, limits, server_keys};
+use super::{certificates, clock, clusters, damage, gateway, limits, server_keys};
 use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
@@ -86,7 +86,11 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     if let Some(dir) = config.history_dir().filter(|dir| !is_in_sink(dir)) {
         checks.push(Check::blocking("disk", move || disk::quarantined(&dir)));
     }
+    if config.backup.place().is_none() && !config.cloud.is_worker() {
+        checks.push(Check::blocking("backup", || vec![no_backup()]));
+    }
     checks.push(file_permissions(&config));
+    checks.extend(config.file.clone().map(|file| Check::blocking("damage", move || damage::config_files(&file))));
     checks.push(pulsar(&config, &clock));
     if !config.is_embedded {
         let config = config.clone();
@@ -109,7 +113,9 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     if let Some(status) = &status {
         findings.extend(sink_problems(status));
         findings.extend(fleet_problems(status));
+        findings.extend(damage::findings(status));
         findings.extend(status.backup.as_ref().map(backup));
+        findings.extend(status.backup.as_ref().and_then(other_repositories));
         if has_standby && status.clusters.is_none() {
             let what = "the running cloud does not know the second cluster";
             let why = "it copies no change there, and cannot fail over";
@@ -125,6 +131,12 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     findings
 }
 
+fn no_backup() -> Finding {
+    let why = "a lost or damaged disk costs the fleet's keys, rules, events and history";
+    let remedy = "set dir or bucket in [backup] of cloud.toml; see docs/how-to/disasters.md";
+    Finding::warning("backup", "this server makes no backup", why, remedy)
+}
+
 /// Warns that the status of a running process cannot be read. `page` is its response, if it gave one.
 fn unchecked(page: Option<&str>) -> Finding {
     let refusal = page.and_then(|page| serde_json::from_str::<ProblemDocument>(page).ok());
@@ -134,7 +146,7 @@ fn unchecked(page: Option<&str>) -> Finding {
     Finding::warning("process", what, "their faults are not shown here", remedy)
 }
 
-fn backup(BackupStatus { place, complete_ms, problem }: &BackupStatus) -> Finding {
+fn backup(BackupStatus { place, complete_ms, problem, .. }: &BackupStatus) -> Finding {
     let age_s = complete_ms.map(|at_ms| Clock::system().unix_ms().saturating_sub(at_ms).max(0).unsigned_abs() / 1000);
     let why = "a restore would lose all changes since the last backup";
     match (problem, age_s) {
@@ -142,6 +154,17 @@ fn backup(BackupStatus { place, complete_ms, problem }: &BackupStatus) -> Findin
         (None, None) => Finding::warning("backup", format!("{place} is not complete yet"), why, "let the server run"),
         (None, Some(age_s)) => Finding::ok("backup", format!("{place} was complete {} ago", rough_duration(age_s))),
     }
+}
+
+/// Names the repositories that this server does not write, such as the one from which it was restored.
+fn other_repositories(backup: &BackupStatus) -> Option<Finding> {
+    if backup.other_repositories.is_empty() {
+        return None;
+    }
+    let what = format!("{} also has the repositories {}", backup.place, backup.other_repositories.join(", "));
+    let why = "they take space, and keep data that is erased here";
+    let remedy = "delete these folders once \"tidegate backup rehearse\" succeeds, unless another server writes them";
+    Some(Finding::warning("backup", what, why, remedy))
 }
 
 /// Returns the reason in `page`, if it is a response with the status 503.

@@ -2,6 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,9 +11,11 @@ use super::config_file::process_env;
 use super::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
 use super::server_certificate::Renewal;
 use super::terminal::print_warnings;
+use tidegate_api::damage::REPAIR;
 use tidegate_broker::{RunningBroker, SharedPort};
 use tidegate_cloud::api;
 use tidegate_cloud::run::RunningCloud;
+use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::clock::Clock;
@@ -23,6 +26,7 @@ use tidegate_common::sys::{files, sd_notify};
 use tidegate_provision::desired::ClusterEndpoint;
 use tidegate_provision::{Progress, ProvisionPlan, Step};
 use tidegate_pulsar::admin_error::AdminError;
+use tidegate_storage::service_user::{self, UserGuard};
 
 /// A gateway or the broker may have the same directory, and their file is named `lock`.
 const LOCK_FILE: &str = "control.lock";
@@ -30,6 +34,7 @@ const LOCK_FILE: &str = "control.lock";
 /// Runs `tidegate cloud` until shutdown is requested. It restarts itself to change to another cluster.
 pub fn run(config: &CloudConfig) -> Result<(), CliError> {
     lock_data_dir(config);
+    super::original_server::ensure_gone(config)?;
     let listener = api::bind(&config.http).map_err(unavailable)?;
     Ok(run::run(async {
         let mut stop = StopSignals::listen()?;
@@ -49,6 +54,35 @@ pub fn run(config: &CloudConfig) -> Result<(), CliError> {
     })?)
 }
 
+/// Heals `config_file` and the files beside it, before anything reads them. Fails if one stays damaged.
+pub fn heal_config(config_file: &Path) -> Result<(), CliError> {
+    let Some(files) = ConfigFiles::load(config_file) else { return Ok(()) };
+    for file in files.names().iter().filter_map(|name| files.fault_of(name)) {
+        let what = format!("{}: {}", file.path.display(), file.fault);
+        if matches!(file.fault, Fault::Missing | Fault::Invalid) {
+            eprintln!("tidegate: warning: {what}; to get its last good version back, {REPAIR}");
+        } else {
+            let failed =
+                |error| CliError::usage(format!("{what}, and it cannot be replaced: {error}; {REPAIR}, as root"));
+            let _owner = act_as_path_owner(files.dir(), &file.path).map_err(failed)?;
+            file.put_back().map_err(failed)?;
+            eprintln!("tidegate: warning: {what}; it is back from its second copy");
+        }
+    }
+    Ok(())
+}
+
+/// Takes the rights of the user who can decide where `file` in `config_dir` leads, if that is not root.
+///
+/// A look for links is not enough, because a directory's owner can replace a subdirectory by one at any time.
+pub fn act_as_path_owner(config_dir: &Path, file: &Path) -> io::Result<UserGuard> {
+    let above_parent: Vec<&Path> = file.ancestors().skip(2).take_while(|dir| dir.starts_with(config_dir)).collect();
+    match above_parent.into_iter().rev().find(|dir| dir.metadata().is_ok_and(|found| found.uid() != 0)) {
+        Some(dir) => service_user::act_as_owner(dir),
+        None => service_user::act_as_link_owner(file),
+    }
+}
+
 /// Blocks while another control process has the data directory, and then keeps it until this process ends.
 ///
 /// Call it before binding a port, because the other control process may still listen on that port.
@@ -65,10 +99,15 @@ pub fn lock_data_dir(config: &CloudConfig) {
     }
 }
 
+/// Opens the file that the control process with the data directory `dir` locks.
+pub fn open_lock_file(dir: &Path) -> io::Result<File> {
+    files::create_data_dir(dir)?;
+    File::options().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))
+}
+
 fn wait_for_lock(dir: &Path) -> io::Result<File> {
     const WAITING: &str = "another control process has locked cloud.data_dir; waiting until it ends";
-    files::create_data_dir(dir)?;
-    let file = File::options().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))?;
+    let file = open_lock_file(dir)?;
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -100,6 +139,10 @@ impl Server {
         if let Some(broker) = &broker {
             broker.register_metrics(&cloud.metrics);
             cloud.watch_broker(broker.refusal());
+            if let Some(scrubber) = &cloud.scrubber {
+                let files = broker.files();
+                scrubber.watch_broker(Box::new(move |pace| files.check(pace)));
+            }
             broker.observe_gateways(Box::new(cloud.control.connection_observer()));
         }
         renewal.watch(&cloud.tasks).map_err(unavailable)?;
@@ -155,4 +198,32 @@ pub fn load_and_start_logs(args: &ConfigArgs) -> Result<CloudConfig, CliError> {
     print_warnings(&warnings);
     Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;
     Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
+
+    use super::*;
+
+    #[test]
+    fn link_that_appears_later_leads_no_write_outside() {
+        let root = tempfile::tempdir().unwrap();
+        let config_dir = root.path().join("etc");
+        let outside = root.path().join("outside");
+        fs::create_dir_all(config_dir.join("cloud")).unwrap();
+        fs::create_dir(&outside).unwrap();
+        fs::set_permissions(&outside, fs::Permissions::from_mode(0o555)).unwrap();
+        if rustix::process::geteuid().is_root() {
+            chown(config_dir.join("cloud"), Some(10_001), None).unwrap();
+        }
+        let file = config_dir.join("cloud/more/note");
+        let _owner = act_as_path_owner(&config_dir, &file).unwrap();
+        {
+            let _root = service_user::act_as_root();
+            symlink(&outside, config_dir.join("cloud/more")).unwrap();
+        }
+        assert_eq!(fs::write(&file, "note").unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+    }
 }

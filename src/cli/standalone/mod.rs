@@ -14,9 +14,9 @@ use clap::Args;
 use crate::diagnostics;
 use crate::shared::config_file::process_env;
 use crate::shared::error::{CliError, config_error};
-use crate::shared::server::{Server, lock_data_dir};
+use crate::shared::server::{Server, heal_config, lock_data_dir};
 use crate::shared::terminal::{print, print_warnings};
-use crate::shared::{embedded, endpoint, standalone_files};
+use crate::shared::{embedded, endpoint, original_server, standalone_files};
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::files::{self, LockHolder};
@@ -68,6 +68,7 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
     let log = if edge.log == Log::default() { &cloud.log } else { &edge.log };
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
     lock_data_dir(&cloud);
+    original_server::ensure_gone(&cloud)?;
     let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
     let mut gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
     Ok(run::run(async {
@@ -121,6 +122,7 @@ impl Setup {
         let dir = &edge.gateway.data_dir;
         check_not_running(dir)?;
         let cloud_file = given_or_created(args.cloud_config.as_deref(), dir, Mode::Cloud, || first_cloud_toml(&edge))?;
+        heal_config(&cloud_file)?;
         let env = process_env().for_standalone_cloud();
         let load_cloud = || CloudConfig::load(Some(&cloud_file), &env).map_err(config_error);
         let (mut cloud, mut warnings) = load_cloud()?;

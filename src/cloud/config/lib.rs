@@ -33,6 +33,7 @@ use tidegate_config::shared::tls::Tls;
 use tidegate_config::syntax::document::Document;
 use tidegate_config::syntax::env::Env;
 use tidegate_config::syntax::reader::{ConfigReader, OtherMode};
+use tidegate_config::syntax::secret::Secret;
 use tidegate_config::syntax::table::{Section, changes, variables_of};
 use tidegate_config::{ConfigErrors, Warning, edge};
 
@@ -41,6 +42,8 @@ use tidegate_config::{ConfigErrors, Warning, edge};
 pub struct CloudConfig {
     /// The file from which it was loaded.
     pub file: Option<PathBuf>,
+    /// The content of that file at the time, for the backup.
+    pub text: Option<Secret>,
     pub cloud: Cloud,
     pub pulsar: Pulsar,
     /// Whether `pulsar.service` was `"embedded"`. The URLs in `pulsar` are then those of `broker.listen`.
@@ -50,6 +53,8 @@ pub struct CloudConfig {
     pub clusters: Vec<Cluster>,
     /// No key sets this.
     pub control_plane: ControlPlane,
+    /// Whether this is the copy of `tidegate backup rehearse`, which notifies nobody. No key sets this.
+    pub is_rehearsal: bool,
     pub http: Http,
     /// TLS settings of the operator API. If a certificate is set, the API serves only HTTPS.
     pub tls: Tls,
@@ -68,12 +73,14 @@ impl Default for CloudConfig {
     fn default() -> Self {
         Self {
             file: None,
+            text: None,
             cloud: Cloud::default(),
             pulsar: Pulsar::default(),
             is_embedded: false,
             broker: Broker::default(),
             clusters: Vec::new(),
             control_plane: ControlPlane::default(),
+            is_rehearsal: false,
             http: Http::default(),
             tls: Tls::default(),
             lanes: vec![Lane::default()],
@@ -92,7 +99,9 @@ impl CloudConfig {
     /// Loads the configuration from `path`, or the defaults if there is no path, and applies the overrides in `env`.
     pub fn load(path: Option<&Path>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let (config, warnings) = Self::read(&Document::load(path)?, env)?;
-        Ok((Self { file: path.map(Path::to_owned), ..config }, warnings))
+        // A pipe cannot be read twice.
+        let text = path.filter(|path| path.is_file()).and_then(|path| std::fs::read_to_string(path).ok());
+        Ok((Self { file: path.map(Path::to_owned), text: text.map(Secret::new), ..config }, warnings))
     }
 
     pub fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
@@ -114,12 +123,14 @@ impl CloudConfig {
         }
         Self {
             file: None,
+            text: None,
             cloud: reader.section(),
             pulsar: reader.section(),
             is_embedded: false,
             broker: reader.section(),
             clusters: reader.tables(),
             control_plane: ControlPlane::default(),
+            is_rehearsal: false,
             http: reader.section(),
             tls: reader.section(),
             lanes: or_default(reader.tables(), default.lanes),

@@ -69,6 +69,7 @@ use self::rollouts::sender::Sender;
 use self::rollouts::uploads::DocumentUploads;
 use self::topics::{ControlTopics, DeviceConfigsTopic, ErasuresTopic, Replica, TopicInputs};
 pub use self::topics::{DescriptionsTopic, RequestError, SetupError, Topic, TopicState, saved_operator_names};
+pub use self::topics::{FleetCopy, Order, OrderSubject};
 use self::views::Views;
 use self::views::metrics::FleetGauges;
 use self::views::models::ModelViews;
@@ -211,6 +212,7 @@ fn start_senders(tasks: &Tasks, topics: &ControlTopics, requests: &Arc<GatewayRe
 fn follow_topics(tasks: &Tasks, topics: &ControlTopics) {
     let stop = tasks.stopping();
     tasks.spawn_contained("control readers", topics::read(topics.clone(), stop.clone()));
+    tasks.spawn_contained("control revocations", topics.keys.clone().maintain(stop.clone()));
     tasks.spawn_contained("control erasures", topics.erasures.clone().maintain(stop.clone()));
     tasks.spawn_contained("control operators", topics.operators.clone().maintain(stop.clone()));
     tasks.spawn_contained("control snapshots", topics.reports.clone().save_snapshots(stop.clone()));

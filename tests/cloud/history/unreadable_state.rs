@@ -29,6 +29,7 @@ fn history_of_another_version_stays_and_raises_an_alert() {
     database
         .execute_batch("create table later (years); insert into later values (5); pragma user_version = 99")
         .unwrap();
+    database.execute_batch("update checksum set version = 99").unwrap();
     database.close().unwrap();
     let before = fs::read(site.path(HISTORY)).unwrap();
 
@@ -69,6 +70,16 @@ fn cloud_quarantines_damaged_history_and_the_state_of_alerts_and_sinks() {
     assert!(lost.is_empty(), "{lost:?}");
     assert_eq!(page["quarantined"].as_array().unwrap().len(), 2, "{page}");
     eventually("the audit", || site.get(0, "/v1/audit")["totals"]["delivered"] == 1);
+}
+
+#[test]
+fn export_of_steps_names_a_deleted_history() {
+    let mut site = stopped_site("history-deleted");
+    fs::remove_file(site.path(HISTORY)).unwrap();
+    site.clouds[0].restart();
+    wait_for_pump(&site);
+    let (code, rows, error) = site.cli(0, &["export", "--step", "1h"]);
+    assert!(code == 1 && rows.contains("pump") && error.contains("history.db"), "{code}\n{rows}{error}");
 }
 
 #[test]

@@ -27,7 +27,7 @@ use tidegate_readings::summaries::{DeviceSummary, Window, windows_of};
 use tidegate_store::erasure::Erasures;
 use tidegate_store::sinks::postgres::{self, RowSelection};
 use tidegate_store::stored::scan::{Prefilter, Scan, Selection, StoredEvents};
-use tidegate_store::stored::{StoredEvent, StoredFile};
+use tidegate_store::stored::{StoredEvent, StoredFile, inventory, listing, loss};
 
 /// The export fails if the client reads nothing for this long.
 const STALL_MAX: Duration = Duration::from_secs(300);
@@ -59,10 +59,13 @@ pub struct BodyWriter {
 impl Job {
     pub fn run(self) {
         let mut out = BufWriter::with_capacity(CHUNK_BYTES, self.body.clone());
-        let result = self.write(&mut out);
+        let mut result = self.write(&mut out);
         drop(out);
 
         let mut progress = lock(&self.progress);
+        if let Some(missing) = progress.missing.first().filter(|_| result.is_ok() && !self.plan.allows_losses) {
+            result = Err(io::Error::other(format!("cannot read {missing}; ask with partial=true to get the rest")));
+        }
         progress.error = result.as_ref().err().map(ToString::to_string);
         progress.is_finished = true;
         drop(progress);
@@ -299,7 +302,16 @@ impl Job {
         };
         let wants = |_: &StoredFile| !self.body.is_interrupted();
         let scan = Scan { on_file: &on_file, wants: &wants, ..Scan::new(selection) };
-        stored.scan(scan, |found| visit(found.event, found.time))?;
+        let lanes = listing::lanes(stored.dir())?;
+        let mut losses: Vec<_> = lanes.iter().filter_map(|lane| inventory::awaited_events(lane)).collect();
+        losses.extend(stored.scan(scan, |found| visit(found.event, found.time))?);
+        // An export with summaries reads the files three times.
+        for text in loss::summarize(losses) {
+            let missing = &mut lock(&self.progress).missing;
+            if !missing.contains(&text) {
+                missing.push(text);
+            }
+        }
         lock(&self.progress).read_bytes = total_bytes;
         self.body.ensure_not_interrupted()
     }

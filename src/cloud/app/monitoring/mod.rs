@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::described::{DescribedHistory, TablesOutcome};
 use tidegate_alerts::{Alerts, Conditions};
+use tidegate_backup::history_copy::{HistoryFile, HistorySource};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -95,7 +96,9 @@ impl Monitoring {
         });
         let monitoring = Self { alerts: Some(alerts), described, topic, query_permits, coverage_turn: Arc::default() };
         if let Some(lane) = monitors.iter().find(|monitor| monitor.sink() == sink.name) {
-            let work = monitoring.clone().run(lane.clone(), conditions, tasks.stopping().clone());
+            // The API of a rehearsal shows the rules and receivers, but nothing checks or sends.
+            let alerts = monitoring.alerts.clone().filter(|_| !config.is_rehearsal);
+            let work = Self { alerts, ..monitoring.clone() }.run(lane.clone(), conditions, tasks.stopping().clone());
             tasks.spawn_contained("history and alerts", work);
         }
         monitoring
@@ -103,6 +106,20 @@ impl Monitoring {
 
     pub fn history(&self) -> Option<Arc<History>> {
         self.described.as_ref().map(|described| described.history.clone())
+    }
+
+    /// Returns how the backup gets history's database.
+    pub fn history_source(&self) -> HistorySource {
+        let history = self.history();
+        Box::new(move || {
+            let Some(history) = &history else { return HistoryFile::Off };
+            match history.safekeeper().frozen_copy() {
+                Ok(frozen) => HistoryFile::Frozen { path: frozen.path().to_owned(), guard: Box::new(frozen) },
+                Err(HistoryError::Opening) => HistoryFile::Busy,
+                Err(HistoryError::Stopped { .. }) if history.progress().problem.is_none() => HistoryFile::Busy,
+                Err(_) => HistoryFile::Unusable,
+            }
+        })
     }
 
     /// Runs `query`, which may block.

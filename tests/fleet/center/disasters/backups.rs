@@ -16,7 +16,7 @@ use tidegate_storage::testing::Mount;
 
 impl Site {
     /// Sends the alert `not-storing` to a new receiver, without the usual delay.
-    fn watch_storing(&mut self) -> Receiver {
+    pub(super) fn watch_storing(&mut self) -> Receiver {
         let receiver = Receiver::start();
         self.ok(&format!("alerts receivers set phone --url {} --format text", receiver.url));
         self.ok("alerts set not-storing --for 0s");
@@ -25,9 +25,17 @@ impl Site {
     }
 }
 
-fn objects(backup: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(backup.join("objects")).unwrap().map(|entry| entry.unwrap().path());
-    paths.filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect()
+/// Returns all files below `dir`, with their content.
+pub(super) fn objects(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            found.extend(objects(&path));
+        } else if let Ok(content) = fs::read(&path) {
+            found.insert(path, content);
+        }
+    }
+    found
 }
 
 #[test]
@@ -57,7 +65,7 @@ fn backup_of_an_unchanged_server_writes_nothing_and_shows_no_secret() {
 }
 
 #[test]
-fn verify_and_restore_refuse_a_wrong_passphrase_a_damaged_object_and_a_used_directory() {
+fn verify_and_restore_refuse_a_wrong_passphrase_a_ruined_backup_and_a_used_directory() {
     let mut plant = BackedUpSite::start(0);
     plant.site.wait_backup();
     assert!(plant.site.ok("backup verify").contains("The backup is intact"));
@@ -75,13 +83,17 @@ fn verify_and_restore_refuse_a_wrong_passphrase_a_damaged_object_and_a_used_dire
     run("wrong", &restore, 64, "the passphrase does not open");
     run(passphrase, &format!("restore --dir {}", plant.site.server.dir().display()), 64, "nothing is overwritten");
 
-    // The first object is part of every snapshot: the trust bundle's topic, or a file of the configuration.
-    let (path, object) = objects(&backup).pop_first().unwrap();
-    fs::write(&path, &object[1..]).unwrap();
+    let mut packs = objects(&backup);
+    packs.retain(|path, _| path.strip_prefix(&backup).unwrap().iter().any(|part| part == "data"));
+    for (path, pack) in &packs {
+        fs::write(path, &pack[1..]).unwrap();
+    }
     run(passphrase, "backup verify", 1, "is damaged");
     run(passphrase, &restore, 1, "is damaged");
     assert!(!new.join("cloud.toml").exists(), "a server could start on half of its data");
-    fs::write(&path, object).unwrap();
+    for (path, pack) in packs {
+        fs::write(path, pack).unwrap();
+    }
     run(passphrase, &restore, 0, "The backup cannot know");
 }
 
@@ -96,7 +108,9 @@ fn token_of_another_server_stops_a_restore_and_is_a_warning_of_doctor() {
     assert!(out.contains("were not checked") && out.contains("matches no operator"), "{out}");
 
     // An installed server cannot read the token, so its backup lacks it.
-    fs::remove_file(token_file).unwrap();
+    fs::remove_file(&token_file).unwrap();
+    // A file that is only missing would count as damage, and keep its copy.
+    fs::create_dir(token_file).unwrap();
     let restore = |dir: &Path| {
         let backup = plant.backup();
         let args = ["restore", "--dir", dir.to_str().unwrap(), backup.to_str().unwrap()];
@@ -119,7 +133,7 @@ fn running_server_replaces_the_objects_that_vanish() {
     plant.post(0, 10);
     plant.wait_complete();
     plant.site.wait_backup();
-    for path in objects(&plant.backup()).keys() {
+    for path in objects(&plant.backup()).keys().filter(|path| path.iter().any(|part| part == "data")) {
         // The server may just have deleted it.
         let _ = fs::remove_file(path);
     }

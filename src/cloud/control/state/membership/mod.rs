@@ -29,6 +29,7 @@ mod check;
 mod gateway;
 mod generations;
 pub mod record;
+mod revocations;
 
 #[cfg(test)]
 mod tests;
@@ -49,6 +50,7 @@ use tidegate_topics::Cut;
 
 pub use check::Refused;
 pub use gateway::{Claim, Gateway, Machine, Registration, Standing, Token, TokenState};
+pub use revocations::revocation_by;
 
 /// Maximum number of IDs, including removed ones. Each takes less than 1 KB of memory.
 pub const GATEWAYS_MAX: usize = rollout::GATEWAYS_MAX;
@@ -136,6 +138,7 @@ impl Members {
                 gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
             }
             Change::Excluded(exclusion) => self.exclude(*exclusion, by, at_ms),
+            Change::RevokedAgain(revocation) => revocations::revoke_again(self, *revocation),
             Change::CleanedUp(cleanup) => {
                 self.cleanups.remove(&cleanup);
             }
@@ -611,8 +614,7 @@ impl Members {
             self.revoked_keys.insert(key);
         }
         self.cleanups.extend(roles.into_iter().map(|role| Cleanup::Withdraw { gateway: name.clone(), role }));
-        let moves_away = |spec: &TokenSpec| spec.mover.as_ref().is_some_and(|mover| mover.gateway == *name);
-        self.revoke_tokens(|spec| spec.gateway.as_ref() == Some(name) || moves_away(spec));
+        self.revoke_tokens(|spec| spec.involves(name));
         self.effects.excluded.push(name.clone());
     }
 
