@@ -30,6 +30,8 @@ pub struct JoinTokenRequest {
     /// The groups of the gateways that join with the token.
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
+    /// Whether its gateways get `uplink.profile = "metered"`, unless their configuration sets that key.
+    pub metered: bool,
     /// Number of gateways that may join with it. Unlimited by default.
     pub uses: Option<u32>,
     /// Time until it expires, as a duration string. The default is 30d.
@@ -49,6 +51,8 @@ pub struct TokenView {
     pub state: TokenState,
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
+    /// Whether its gateways get `uplink.profile = "metered"`, unless their configuration sets that key.
+    pub metered: bool,
     /// Number of gateways that have joined with it.
     pub uses: u32,
     pub uses_max: Option<u32>,

@@ -1,13 +1,18 @@
 //! Gateways deliver through a factory's proxy, and save bytes on metered links.
 
+use std::fs;
+use std::process::Command;
+
 use serde_json::json;
-use tidegate_support::gateway::zone_far_from_midnight;
+use tidegate_support::gateway::{Gateway, zone_far_from_midnight};
 use tidegate_support::models::noise;
 use tidegate_support::ports::free_port;
 use tidegate_support::proxy::Proxy;
 use tidegate_support::server::Server;
 
 use crate::plant::{Plant, post_picture, wait};
+
+const PRESS: &str = "/v1/gateways/press-7";
 
 #[test]
 fn gateway_delivers_through_an_http_proxy() {
@@ -33,6 +38,64 @@ fn metered_profile_sends_events_together() {
     // A stop ends the minute of waiting.
     plant.gateway.stop();
     plant.assert_stored(0..3);
+}
+
+/// Waits for a heartbeat of the gateway's running process, and returns the interval that it announces.
+fn heartbeat_interval_s(plant: &mut Plant, restarts: u64) -> Option<u64> {
+    let view = plant.server.wait_until(PRESS, |view| view["health"]["restarts"] == restarts);
+    view["heartbeat_interval_s"].as_u64()
+}
+
+#[test]
+fn metered_token_outlasts_a_replacement_and_gives_way_to_a_push() {
+    let mut plant = Plant::metered(Server::init());
+    assert!(plant.ok("gateways token list").contains("metered"));
+    plant.gateway.wait_joined();
+    plant.post_numbers(0..3);
+    plant.gateway.wait_status("to hold the events", |status| status["lanes"][0]["link"]["lingering"] == 3);
+
+    // The tutorial's alert still arrives.
+    let phone = plant.receiver("phone", "text");
+    plant.ok("alerts set too-warm --series temperature --above 30");
+    plant.post("oven", json!({ "temperature": 35 }));
+    phone.wait_line("temperature is 35");
+
+    plant.ok("gateways set press-7 --label site=bonn");
+    plant.gateway.stop();
+    plant.gateway.start_again();
+    assert_eq!(heartbeat_interval_s(&mut plant, 1), Some(1800));
+    plant.assert_stored(0..3);
+
+    plant.gateway.stop();
+    plant.gateway = Gateway::builder().join(&plant.ok("gateways replace press-7")).start();
+    assert_eq!(heartbeat_interval_s(&mut plant, 0), Some(1800));
+
+    plant.push("[uplink]\nprofile = 'default'");
+    plant.server.wait_until(PRESS, |view| view["heartbeat_interval_s"] == 300);
+}
+
+#[test]
+fn gateway_stays_metered_on_a_server_from_before_its_token() {
+    let mut server = Server::init();
+    server.stop();
+    let snapshots = tempfile::tempdir().unwrap();
+    let snapshot = snapshots.path().join("server");
+    assert!(Command::new("cp").arg("-a").arg(server.dir()).arg(&snapshot).status().unwrap().success());
+    server.restart();
+    let mut plant = Plant::metered(server);
+
+    plant.gateway.stop();
+    plant.server.stop();
+    fs::remove_dir_all(plant.server.dir()).unwrap();
+    assert!(Command::new("cp").arg("-a").arg(&snapshot).arg(plant.server.dir()).status().unwrap().success());
+    plant.server.restart();
+    plant.gateway.start_again();
+    assert_eq!(heartbeat_interval_s(&mut plant, 1), Some(1800));
+
+    // A replacement can have the profile only from the server.
+    plant.gateway.stop();
+    plant.gateway = Gateway::builder().join(&plant.ok("gateways replace press-7")).start();
+    assert_eq!(heartbeat_interval_s(&mut plant, 0), Some(1800));
 }
 
 #[test]

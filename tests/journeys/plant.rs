@@ -36,6 +36,12 @@ impl Plant {
         Self { gateway: join(&mut server, &token, "press-7", local), server }
     }
 
+    /// Starts a plant whose gateway has a SIM card.
+    pub fn metered(mut server: Server) -> Self {
+        let token = server.join_token(&["--group", "plant-7", "--metered"]);
+        Self { gateway: join(&mut server, &token, "press-7", ""), server }
+    }
+
     /// Lets a second gateway, `press-8`, join the group.
     pub fn add_gateway(&mut self, local: &str) -> Gateway {
         let token = self.ok("gateways token create --group plant-7");

@@ -15,7 +15,7 @@ use tidegate_api::members::{JoinTokenRequest, TokenRevocation, TokenView};
 const PATH: &str = "/v1/join-tokens";
 
 const AFTER: &str = "\
-  tidegate gateways token create --group plant-7
+  tidegate gateways token create --group plant-7 --metered
   tidegate gateways token create --uses 200 --expires 365d --require-approval > join-token
   tidegate gateways token list
   tidegate gateways token revoke 3f9c0a7be214 --gateways
@@ -55,6 +55,9 @@ pub enum JoinTokenCommand {
 pub struct CreateArgs {
     #[command(flatten)]
     profile: ProfileArgs,
+    /// Save data on SIM cards: events wait up to a minute, and are sent together (uplink.profile = "metered")
+    #[arg(long)]
+    metered: bool,
     /// Number of gateways that may join with the token [default: unlimited]
     #[arg(long, value_name = "N")]
     uses: Option<u32>,
@@ -107,6 +110,7 @@ fn create(args: &CreateArgs) -> Result<String, CliError> {
     let request = JoinTokenRequest {
         groups: args.profile.group.clone(),
         labels: args.profile.labels(),
+        metered: args.metered,
         uses: args.uses,
         expires_in: Some(args.expires.clone()),
         require_approval: args.require_approval,
@@ -127,11 +131,16 @@ fn row(token: &TokenView) -> Vec<String> {
         Some(max) => format!("{} of {max}", token.uses),
         None => token.uses.to_string(),
     };
-    let note = match &token.gateway {
-        Some(gateway) => format!("only for {gateway}"),
-        None if token.require_approval => "requires approval".to_owned(),
-        None => String::new(),
-    };
+    let mut notes = Vec::new();
+    if let Some(gateway) = &token.gateway {
+        notes.push(format!("only for {gateway}"));
+    }
+    if token.require_approval {
+        notes.push("requires approval".to_owned());
+    }
+    if token.metered {
+        notes.push("metered".to_owned());
+    }
     vec![
         token.id.clone(),
         token.state.text().to_owned(),
@@ -140,6 +149,6 @@ fn row(token: &TokenView) -> Vec<String> {
         token.groups.join(","),
         labels(&token.labels),
         token.by.clone(),
-        note,
+        notes.join(", "),
     ]
 }

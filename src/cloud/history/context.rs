@@ -31,7 +31,7 @@ pub struct GatewayContext {
 impl FleetContext {
     pub fn gateway(&self, name: &str) -> &GatewayContext {
         static UNKNOWN: GatewayContext = GatewayContext {
-            profile: Profile { groups: Vec::new(), labels: Labels::new() },
+            profile: Profile { groups: Vec::new(), labels: Labels::new(), is_metered: false },
             is_offline: false,
             severities: BTreeMap::new(),
         };

@@ -57,6 +57,9 @@ pub struct Joined {
     pub shard: u16,
     /// The time in milliseconds over which the gateway spreads its reconnects, or 0.
     pub retry_min_ms: u64,
+    /// Whether `uplink.profile` is "metered".
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_metered: bool,
     /// Whether the gateway logs in to the broker with the token in [`TOKEN_FILE`].
     pub has_token: bool,
     /// The public keys of the trust bundle, by role.
@@ -142,6 +145,9 @@ impl Joined {
             (uplink("standby"), self.standby.join(",")),
         ]);
         values.retain(|_, text| !text.is_empty());
+        if self.is_metered {
+            values.insert(uplink("profile"), "metered".to_owned());
+        }
         if !self.broker_cas.is_empty() {
             values.insert(uplink("ca_file"), file(CA_FILE));
         }

@@ -48,6 +48,19 @@ fn joined_settings_fill_unset_keys_and_override_only_name_and_token() {
 }
 
 #[test]
+fn joined_profile_gives_way_to_a_local_or_pushed_one() {
+    let dir = tempfile::tempdir().unwrap();
+    save(dir.path(), FILES[0], &Joined { is_metered: true, ..joined() });
+    let linger_s = |local: &str, text: &str| {
+        let overlaid = load(dir.path(), local).with(PushedDocument { name: "p", text }).unwrap();
+        overlaid.config.uplink.linger.as_secs()
+    };
+    assert_eq!(linger_s("", "uplink.batch_events = 7"), 60);
+    assert_eq!(linger_s("", "uplink.profile = 'default'"), 0);
+    assert_eq!(linger_s("uplink.profile = 'default'", "uplink.batch_events = 7"), 0);
+}
+
+#[test]
 fn pushed_document_cannot_send_the_joined_token_elsewhere() {
     let dir = tempfile::tempdir().unwrap();
     save(dir.path(), FILES[0], &joined());

@@ -102,18 +102,24 @@ const prediction = ({ text, remedy }) => h("li", {}, remedy ? state("warn", `${t
 
 function add() {
   /** @param {Values} values */
-  const send = async ({ group }) => {
-    const { token } = await ask("/v1/join-tokens", { groups: group ? [group] : [], uses: 1, expires_in: "7d" });
+  const send = async ({ group, profile }) => {
+    const request = { groups: group ? [group] : [], metered: profile === "metered", uses: 1, expires_in: "7d" };
+    const { token } = await ask("/v1/join-tokens", request);
     return [
       h("p", {}, "Run this on the gateway. It works once, within seven days."),
       h("pre", {}, `sudo tidegate join ${token}`),
     ];
   };
+  const profiles = [
+    h("option", { value: "default" }, "default: sends at once"),
+    h("option", { value: "metered" }, "metered: saves mobile data"),
+  ];
+  const choice = h("label", {}, "Link ", h("select", { name: "profile" }, profiles));
   confirm({
     title: "Add a gateway",
     text: "This creates a join token for one machine.",
     label: "Create token",
-    fields: [field("Group (optional)", { name: "group" })],
+    fields: [field("Group (optional)", { name: "group" }), choice],
     send,
   });
 }

@@ -77,6 +77,7 @@ fn granted(gateway: &str, secret: u8) -> JoinReply {
         is_clone: false,
         shard,
         retry_min_ms,
+        is_metered: false,
     })
 }
 

@@ -136,6 +136,9 @@ pub struct Credentials {
     pub shard: u16,
     /// The time over which the fleet spreads its reconnects, in milliseconds, or 0 if it is too small for that.
     pub retry_min_ms: u64,
+    /// Whether `uplink.profile` is "metered", unless the gateway's configuration sets that key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_metered: bool,
 }
 
 /// The reason why a request is invalid. It never quotes the request.

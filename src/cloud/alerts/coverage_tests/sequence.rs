@@ -132,7 +132,7 @@ impl Fleet {
         let inputs = CoverageInputs { devices: Arc::new(DEVICES.map(known_device).into()), ..Default::default() };
         let mut fleet = Self { inputs, documents: BTreeMap::new() };
         for (gateway, group) in GATEWAYS.into_iter().zip(GROUPS) {
-            let profile = Profile { groups: vec![group.to_owned()], labels: labels_of(VARIABLES) };
+            let profile = Profile { groups: vec![group.to_owned()], labels: labels_of(VARIABLES), is_metered: false };
             fleet.inputs.gateways.insert(gateway.to_owned(), CoveredGateway { profile, ..Default::default() });
             fleet.merge_layers(gateway);
         }

@@ -303,6 +303,7 @@ impl Joining {
         Ok(JoinReply::Granted(Credentials {
             shard: shard.0,
             retry_min_ms: retry_min_ms(gateways),
+            is_metered: receipt.profile.is_metered,
             gateway: receipt.gateway.to_string(),
             token,
             receipt: secrets.seal.seal_receipt(&receipt),

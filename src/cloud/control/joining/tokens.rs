@@ -45,7 +45,8 @@ impl JoinTokens {
         if request.uses == Some(0) {
             return invalid("a token with 0 uses is useless; allow at least 1");
         }
-        let profile = Profile::default().changed(Some(&request.groups), &request.labels);
+        let mut profile = Profile::default().changed(Some(&request.groups), &request.labels);
+        profile.is_metered = request.metered;
         profile.check().map_err(RequestError::invalid)?;
         let secrets = self.secrets.as_ref().ok_or_else(|| RequestError::conflict(JoinError::Off))?;
         let secret = SharedSecret::new(random::bytes());
@@ -126,6 +127,7 @@ fn token_view(token: &Token, now_ms: u64) -> TokenView {
         state: token.state(now_ms),
         groups: spec.profile.groups.clone(),
         labels: spec.profile.labels.clone(),
+        metered: spec.profile.is_metered,
         uses: token.uses,
         uses_max: spec.uses_max,
         expires_at: spec.expires_ms.map(time),

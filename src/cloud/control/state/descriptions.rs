@@ -121,7 +121,7 @@ impl Descriptions {
     }
 
     /// Returns the part of `rules`, and of these tables and labels, that can affect `gateway`.
-    pub fn select(&self, rules: &[Rule], gateway: &str, Profile { groups, labels }: &Profile) -> RuleSet {
+    pub fn select(&self, rules: &[Rule], gateway: &str, Profile { groups, labels, .. }: &Profile) -> RuleSet {
         let no_devices = BTreeMap::new();
         let device_labels = self.labels.get(gateway).unwrap_or(&no_devices);
         RuleSet::for_gateway(rules, &self.tables, GatewayFacts { name: gateway, groups, labels, device_labels })

@@ -75,7 +75,7 @@ impl Layers<'_> {
     }
 
     /// Returns the stack at which the steps of [`Self::next_change`] would end, if `gateway` had `profile`.
-    pub fn stack_with(&self, gateway: &GatewayName, Profile { groups, labels }: &Profile) -> Stack {
+    pub fn stack_with(&self, gateway: &GatewayName, Profile { groups, labels, .. }: &Profile) -> Stack {
         let standing = self.rollouts.standing_stack(gateway);
         let mut stack = self.with_labels(gateway, standing.clone().within(groups), labels).unwrap_or(standing);
         for group in groups.iter().filter(|group| !self.members.groups(gateway).contains(group)) {

@@ -118,6 +118,8 @@ struct Grant {
     shard: u16,
     /// The time over which the fleet spreads its reconnects, or 0 if the uplink's default is long enough.
     retry_min_ms: u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_metered: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -437,6 +439,7 @@ impl State {
             is_clone,
             shard,
             retry_min_ms,
+            is_metered,
         } = credentials;
         let asker = self.asker();
         let key = self.asking_identity().key.clone();
@@ -452,6 +455,7 @@ impl State {
             is_clone,
             shard,
             retry_min_ms: limit_retry_min_ms(retry_min_ms),
+            is_metered,
         });
         self.identity = Identity { gateway, key, grant };
         self.standing = Standing::Joined;
@@ -567,6 +571,7 @@ impl State {
             is_admitted: self.standing == Standing::Joined,
             shard: self.identity.grant.as_ref().map_or(0, |grant| grant.shard),
             retry_min_ms: self.identity.grant.as_ref().map_or(0, |grant| grant.retry_min_ms),
+            is_metered: self.identity.grant.as_ref().is_some_and(|grant| grant.is_metered),
             tag_secrets: self.tag_secrets().into_iter().map(|(gateway, secret)| (gateway, secret.reveal())).collect(),
             forgotten_ids: self.forgotten_ids.clone(),
             tag_generation: self.tag_generation().to_owned(),

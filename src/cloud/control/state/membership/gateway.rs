@@ -120,11 +120,13 @@ impl Gateway {
 
     /// Adds the groups and labels of a join token, unless the result is invalid. The ID's own labels win.
     pub(super) fn add_token_profile(&mut self, of_token: &Profile) {
+        let is_metered = self.profile.is_metered || of_token.is_metered;
         let groups = [&self.profile.groups[..], &of_token.groups].concat();
         let merged = of_token.changed(Some(&groups), &self.profile.labels);
         if merged.check().is_ok() {
             self.profile = merged;
         }
+        self.profile.is_metered = is_metered;
     }
 
     pub fn clones(&self) -> usize {

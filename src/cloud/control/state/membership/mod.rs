@@ -365,9 +365,11 @@ impl Members {
             registration.moves.push(token);
         }
         let to = self.edit(new_id);
+        let is_metered = to.profile.is_metered || profile.is_metered;
         if to.profile.is_empty() && !to.has_joined() {
             to.profile = profile;
         }
+        to.profile.is_metered = is_metered;
         to.standing = Standing::Reserved;
     }
 
@@ -494,9 +496,11 @@ impl Members {
         let gateway = self.edit(name);
         // Only a pending key can still have the ID. That key is not revoked, so it may join under another ID.
         let pending = gateway.registration.take();
+        let is_metered = profile.is_metered || (pending.is_none() && gateway.profile.is_metered);
         if pending.is_some() || gateway.profile.is_empty() {
             gateway.profile = profile;
         }
+        gateway.profile.is_metered = is_metered;
         if let Some(Registration { key, .. }) = &pending {
             self.ids_by_key.remove(key);
             self.pending_keys.remove(key);

@@ -145,11 +145,14 @@ pub struct Generation {
     pub seed: SharedSecret,
 }
 
-/// The groups and labels that operators give to a gateway.
+/// The groups, the labels and the kind of link that operators give to a gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
+    /// Whether joining sets `uplink.profile = "metered"`. An ID keeps this until it is removed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_metered: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -286,6 +289,7 @@ impl RecordError {
 }
 
 impl Profile {
+    /// Returns whether there are neither groups nor labels.
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty() && self.labels.is_empty()
     }
@@ -294,7 +298,7 @@ impl Profile {
     #[must_use]
     pub fn changed(&self, groups: Option<&[String]>, labels: &BTreeMap<String, String>) -> Self {
         let mut changed =
-            Self { groups: groups.unwrap_or(&self.groups).to_vec(), labels: labels::changed(&self.labels, labels) };
+            Self { groups: groups.unwrap_or(&self.groups).to_vec(), labels: labels::changed(&self.labels, labels), is_metered: self.is_metered };
         changed.groups.sort();
         changed.groups.dedup();
         changed

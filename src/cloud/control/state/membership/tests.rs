@@ -502,3 +502,35 @@ fn lost_revocation_ends_its_key_and_spares_a_successor() {
         assert_eq!(log.join("other", 1, 0), Err(JoinRefusal::Revoked));
     }
 }
+
+fn metered() -> Profile {
+    Profile { is_metered: true, ..Profile::default() }
+}
+
+#[test]
+fn id_stays_metered_until_it_is_removed() {
+    let mut log = Log::new();
+    log.apply(Change::TokenCreated(TokenSpec { profile: metered(), ..token(1) })).unwrap();
+    log.join("spare", 1, 1).unwrap();
+    log.join(PRESS, 2, 0).unwrap();
+    assert!(!log.get(PRESS).profile.is_metered);
+
+    // The spare brings its SIM card along.
+    let take_over = token_to_move(2, ("spare", 1, None), PRESS);
+    log.exclude(PRESS, ExclusionKind::Replace(Some(Box::new(take_over))));
+    log.join(PRESS, 3, 2).unwrap();
+    assert_eq!(log.get(PRESS).profile, Profile { is_metered: true, ..groups(&["plant"]) });
+
+    log.exclude(PRESS, ExclusionKind::Remove);
+    assert!(!log.get(PRESS).profile.is_metered);
+}
+
+#[test]
+fn receipt_makes_a_prepared_id_metered_again() {
+    let mut log = Log::new();
+    let north = Some(vec!["north".to_owned()]);
+    log.apply(Change::Described { gateway: PRESS.into(), name: None, groups: north, labels: BTreeMap::new() }).unwrap();
+    let receipt = Permit::Receipt { profile: metered(), joined_ms: 25, token: None, has_moved: false };
+    log.join_with(PRESS, 1, receipt).unwrap();
+    assert_eq!(log.get(PRESS).profile, Profile { is_metered: true, ..groups(&["north"]) });
+}
