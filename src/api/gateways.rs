@@ -55,6 +55,8 @@ pub struct GatewayView {
     pub problems: Vec<Problem>,
     /// The gateway's own figures and problems, as of its last heartbeat.
     pub health: Option<Box<Health>>,
+    /// The bytes on its link, as of its last heartbeat.
+    pub link_usage: Option<LinkUsageView>,
     /// The gateway's clock minus the cloud's, in milliseconds. Null if its clock is not set, or if this process has
     /// not seen the last heartbeat arrive.
     pub clock_offset_ms: Option<i64>,
@@ -101,6 +103,17 @@ impl GatewayView {
     pub fn name_and_id(&self) -> String {
         name_and_id(&self.name, &self.gateway)
     }
+}
+
+/// The IP bytes that a gateway has sent and received in its recent running time, across restarts.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "LinkUsage"))]
+pub struct LinkUsageView {
+    pub bytes: u64,
+    /// The running time in which `bytes` were counted, in seconds. It grows to between 15 and 30 days.
+    pub observed_s: u64,
+    /// The bytes in 30 days of running at that rate. Null until an hour was observed.
+    pub bytes_per_month: Option<u64>,
 }
 
 /// Response of `GET /v1/names`.

@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::json;
 use tidegate_support::gateway::{Gateway, zone_far_from_midnight};
 use tidegate_support::models::noise;
 use tidegate_support::ports::free_port;
 use tidegate_support::proxy::Proxy;
+use tidegate_support::running_time::RunningTime;
 use tidegate_support::server::Server;
 
 use crate::plant::{Plant, post_picture, wait};
@@ -96,6 +98,36 @@ fn gateway_stays_metered_on_a_server_from_before_its_token() {
     plant.gateway.stop();
     plant.gateway = Gateway::builder().join(&plant.ok("gateways replace press-7")).start();
     assert_eq!(heartbeat_interval_s(&mut plant, 0), Some(1800));
+}
+
+#[test]
+fn center_shows_bytes_per_month_across_restarts_and_wrong_clocks() {
+    let mut time = RunningTime::build();
+    let mut plant = Plant::start();
+    let list = plant.ok("gateways list --health");
+    assert!(list.contains("LINK PER MONTH") && list.contains("too early"), "{list}");
+
+    plant.gateway.stop();
+    plant.gateway.env.extend(time.env());
+    plant.gateway.start_again();
+    plant.server.wait_until(PRESS, |view| view["health"]["restarts"] == 1);
+    assert!(post_picture(&plant.gateway, 1, &noise(1, 100_000)));
+    plant.server.wait_delivered(1);
+    time.set_clock(1000);
+    time.skip(Duration::from_secs(2 * 3600));
+    // The request wakes the gateway.
+    plant.gateway.wait_status("to have run for hours", |status| status["uptime_seconds"].as_u64() >= Some(7200));
+    plant.wait_output("gateways show press-7", "kB in 2 h)");
+
+    plant.gateway.stop();
+    plant.server.stop();
+    time.synchronize();
+    plant.server.restart();
+    plant.gateway.start_again();
+    let view = plant.server.wait_until(PRESS, |view| view["health"]["restarts"] == 2);
+    // The picture alone makes 36 MB a month. It is sent twice if the skip has overtaken its receipt.
+    let megabytes = view["link_usage"]["bytes_per_month"].as_u64().unwrap() / 1_000_000;
+    assert!((36..150).contains(&megabytes), "{view}");
 }
 
 #[test]

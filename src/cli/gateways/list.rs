@@ -8,8 +8,8 @@ use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
 use crate::shared::gateway_state::{labels, last_known_problems, running, state};
 use crate::shared::table::table;
-use crate::shared::text::{ago, document_label, json_line, lasted, or_dash};
-use tidegate_api::gateways::{GatewayView, RejectionView};
+use crate::shared::text::{ago, document_label, json_line, lasted, or_dash, rough_duration};
+use tidegate_api::gateways::{GatewayView, LinkUsageView, RejectionView};
 use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::health::Problem;
@@ -32,7 +32,7 @@ pub struct ListArgs {
     /// Show only the gateways in this group
     #[arg(long)]
     group: Option<String>,
-    /// Show backlog, disk, flash wear, link usage, certificates, clock and restarts
+    /// Show backlog, disk, flash wear, link bytes per month, certificates, clock and restarts
     #[arg(long)]
     health: bool,
     /// Print one JSON object per line
@@ -121,7 +121,7 @@ fn health(gateways: &[GatewayView]) -> String {
         "EVENTS WAITING",
         "FREE DISK",
         "FLASH PER DAY",
-        "LINK SINCE START",
+        "LINK PER MONTH",
         "CERTIFICATE",
         "CLOCK",
         "RESTARTS",
@@ -158,12 +158,18 @@ fn health_row(gateway: &GatewayView) -> Vec<String> {
         or_dash(health.map(|_| gateway.lanes.iter().fold(0_u64, |sum, lane| sum.saturating_add(lane.events)))),
         or_dash(health.and_then(|health| health.free_bytes).map(size)),
         or_dash(health.and_then(|health| health.flash_bytes_per_day).map(size)),
-        or_dash(health.map(|health| size(health.link_bytes))),
+        or_dash(gateway.link_usage.map(link_per_month)),
         or_dash(health.and_then(|health| health.certificate_expiry_s).map(date)),
         or_dash(gateway.clock_offset_ms.map(clock_offset)),
         or_dash(health.map(|health| health.restarts)),
         ago(gateway.heartbeat_at.as_deref()),
     ]
+}
+
+/// Formats the bytes per month, with the measurement from which they follow.
+fn link_per_month(usage: LinkUsageView) -> String {
+    let month = usage.bytes_per_month.map_or_else(|| "too early".to_owned(), size);
+    format!("{month} ({} in {})", size(usage.bytes), rough_duration(usage.observed_s))
 }
 
 /// Formats an offset in tenths of a second. One that rounds to zero has no minus sign.

@@ -202,21 +202,23 @@ export function gateway(view, [name]) {
   return { look };
 }
 
+/** @param {Gateway["link_usage"]} usage */
+function linkUsage(usage) {
+  if (!usage) return figure("Link usage", "unknown");
+  const time = duration(usage.observed_s);
+  if (usage.bytes_per_month === null) return figure("Link usage", bytes(usage.bytes), `in its first ${time}`);
+  return figure("Link usage", bytes(usage.bytes_per_month), `a month, from ${bytes(usage.bytes)} in ${time}`);
+}
+
 /** @param {Gateway} gateway */
-function figures({ health, uptime_s, lanes, clock_offset_ms: offset }) {
+function figures({ health, link_usage, uptime_s, lanes, clock_offset_ms: offset }) {
   /** @param {"events" | "bytes"} key */
   const sum = (key) => lanes.reduce((all, lane) => all + lane[key], 0);
   return h(
     "dl",
     { class: "numbers" },
     figure("Events waiting", number(sum("events")), `${bytes(sum("bytes"))} on its disk`),
-    figure(
-      "Link usage",
-      bytes(health.link_bytes),
-      uptime_s >= 3600
-        ? `since its start; ${bytes((health.link_bytes / uptime_s) * 30 * 86400)} a month`
-        : "since its start",
-    ),
+    linkUsage(link_usage),
     figure(
       "Free disk",
       bytes(health.free_bytes),

@@ -100,6 +100,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
         lanes: reported.map(|reported| reported.lanes.clone()).unwrap_or_default(),
         problems: problems(state, name, now_ms, present_ms),
         health: reported.and_then(health_view),
+        link_usage: reported.and_then(|reported| reported.link_usage.view()),
         clock_offset_ms: reported.and_then(|reported| reported.clock_offset_ms),
         parts: state.parts(name).states(),
         lacks_trust_bundle: reported.is_some_and(|reported| reported.lacks_bundle(state.documents.trust())),

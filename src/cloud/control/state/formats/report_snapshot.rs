@@ -63,6 +63,8 @@ pub struct ReportedState {
     pub processes: Vec<Process>,
     pub lanes: Vec<LaneBacklog>,
     pub health: Option<Box<Health>>,
+    #[serde(default)]
+    pub link_usage: LinkUsage,
     #[serde(default, skip_serializing_if = "Stamps::is_empty")]
     pub parts: Stamps,
     pub alerts: Option<ReportedAlerts>,
@@ -83,6 +85,20 @@ pub struct Process {
     pub id: u64,
     pub ends_ms: u64,
     pub is_concurrent: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct LinkUsage {
+    pub process: u64,
+    pub of_process: Period,
+    pub current: Period,
+    pub previous: Period,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct Period {
+    pub bytes: u64,
+    pub seconds: u64,
 }
 
 #[derive(Serialize, Deserialize)]

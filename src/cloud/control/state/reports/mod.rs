@@ -5,6 +5,7 @@
 
 pub mod answers;
 pub mod keys;
+pub mod link_usage;
 pub mod processes;
 pub mod rejection;
 mod snapshot;
@@ -13,6 +14,7 @@ mod verdicts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use crate::state::reports::link_usage::{LinkUsage, Period};
 use crate::state::reports::processes::Processes;
 use crate::state::reports::rejection::ReportRejection;
 use crate::state::rollout::{self, GatewayName, Verdict};
@@ -89,6 +91,7 @@ pub struct ReportedState {
     pub lanes: Vec<LaneBacklog>,
     /// The health in the latest heartbeat, without its `parts` and `alerts`.
     pub health: Option<Box<Health>>,
+    pub link_usage: LinkUsage,
     pub parts: Stamps,
     /// From the latest heartbeat of this incarnation that had a status of the alerts.
     pub alerts: Option<ReportedAlerts>,
@@ -395,6 +398,7 @@ impl ReportedState {
                 self.present_ms = received_ms;
                 self.models = models.into_iter().take(MODELS_MAX).collect();
                 self.uptime_s = uptime_s;
+                self.record_link_usage(&report.process);
                 let sanitized = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
                 self.lanes = lanes.into_iter().take(LANES_MAX).map(sanitized).collect();
             }
@@ -432,6 +436,17 @@ impl ReportedState {
             // The gateway tries its assignment again, so the earlier result no longer applies.
             self.decided = None;
         }
+    }
+
+    /// Counts the link bytes in the heartbeat that `process` has just sent.
+    fn record_link_usage(&mut self, process: &str) {
+        let Some(health) = &self.health else { return };
+        let totals = Period { bytes: health.link_bytes, seconds: self.uptime_s };
+        // Clones report in turn, and each turn would count as a restart.
+        if self.has_duplicate_identity(self.present_ms) {
+            self.link_usage = LinkUsage::default();
+        }
+        self.link_usage.record(process, totals);
     }
 
     /// Keeps the local rules that `status` leaves out, if they are still the same.

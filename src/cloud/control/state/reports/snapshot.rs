@@ -1,6 +1,7 @@
 //! Converts what a gateway has reported to the format of its snapshot, and back. `[pure]`
 
 use super::keys::KeyConflict;
+use super::link_usage::{LinkUsage, Period};
 use super::processes::{Process, Processes};
 use super::{AssignmentResult, RejectedMessage, ReportedAlerts, ReportedModel, ReportedState};
 use crate::state::formats::report_snapshot as format;
@@ -22,6 +23,7 @@ impl From<ReportedState> for format::ReportedState {
             processes: state.processes.0.into_iter().map(Into::into).collect(),
             lanes: state.lanes,
             health: state.health,
+            link_usage: state.link_usage.into(),
             parts: state.parts,
             alerts: state.alerts.map(Into::into),
             clock_offset_ms: state.clock_offset_ms,
@@ -55,6 +57,7 @@ impl From<format::ReportedState> for ReportedState {
             processes: Processes(saved.processes.into_iter().map(Into::into).collect()),
             lanes: saved.lanes,
             health: saved.health,
+            link_usage: saved.link_usage.into(),
             parts: saved.parts,
             alerts: saved.alerts.map(Into::into),
             clock_offset_ms: saved.clock_offset_ms,
@@ -169,5 +172,29 @@ impl From<KeyConflict> for format::KeyConflict {
 impl From<format::KeyConflict> for KeyConflict {
     fn from(saved: format::KeyConflict) -> Self {
         Self { key: saved.key, reports: saved.reports, last_seen_ms: saved.last_seen_ms }
+    }
+}
+
+impl From<LinkUsage> for format::LinkUsage {
+    fn from(usage: LinkUsage) -> Self {
+        Self { process: usage.process, of_process: usage.of_process.into(), current: usage.current.into(), previous: usage.previous.into() }
+    }
+}
+
+impl From<format::LinkUsage> for LinkUsage {
+    fn from(saved: format::LinkUsage) -> Self {
+        Self { process: saved.process, of_process: saved.of_process.into(), current: saved.current.into(), previous: saved.previous.into() }
+    }
+}
+
+impl From<Period> for format::Period {
+    fn from(period: Period) -> Self {
+        Self { bytes: period.bytes, seconds: period.seconds }
+    }
+}
+
+impl From<format::Period> for Period {
+    fn from(saved: format::Period) -> Self {
+        Self { bytes: saved.bytes, seconds: saved.seconds }
     }
 }
