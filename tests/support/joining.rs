@@ -204,7 +204,7 @@ fn serve(stream: &TcpStream, bundle: &str) -> io::Result<()> {
         is_clone: false,
         shard: 0,
         retry_min_ms: 0,
-is_metered: false,
+        is_metered: false,
     };
     respond(stream, &json!(JoinReply::Granted(credentials)))
 }

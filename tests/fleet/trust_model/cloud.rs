@@ -106,7 +106,7 @@ impl Server {
                         is_clone,
                         shard: 0,
                         retry_min_ms: 0,
-is_metered: receipt.profile.is_metered,
+                        is_metered: receipt.profile.is_metered,
                     });
                 }
             }

@@ -134,7 +134,7 @@ impl Thief {
             is_clone: false,
             shard: u16::MAX,
             retry_min_ms: u64::MAX,
-is_metered: true,
+            is_metered: true,
         }))
     }
 

@@ -297,8 +297,11 @@ impl Profile {
     /// Returns this profile after a [`Change::Described`].
     #[must_use]
     pub fn changed(&self, groups: Option<&[String]>, labels: &BTreeMap<String, String>) -> Self {
-        let mut changed =
-            Self { groups: groups.unwrap_or(&self.groups).to_vec(), labels: labels::changed(&self.labels, labels), is_metered: self.is_metered };
+        let mut changed = Self {
+            groups: groups.unwrap_or(&self.groups).to_vec(),
+            labels: labels::changed(&self.labels, labels),
+            is_metered: self.is_metered,
+        };
         changed.groups.sort();
         changed.groups.dedup();
         changed

@@ -177,13 +177,23 @@ impl From<format::KeyConflict> for KeyConflict {
 
 impl From<LinkUsage> for format::LinkUsage {
     fn from(usage: LinkUsage) -> Self {
-        Self { process: usage.process, of_process: usage.of_process.into(), current: usage.current.into(), previous: usage.previous.into() }
+        Self {
+            process: usage.process,
+            of_process: usage.of_process.into(),
+            current: usage.current.into(),
+            previous: usage.previous.into(),
+        }
     }
 }
 
 impl From<format::LinkUsage> for LinkUsage {
     fn from(saved: format::LinkUsage) -> Self {
-        Self { process: saved.process, of_process: saved.of_process.into(), current: saved.current.into(), previous: saved.previous.into() }
+        Self {
+            process: saved.process,
+            of_process: saved.of_process.into(),
+            current: saved.current.into(),
+            previous: saved.previous.into(),
+        }
     }
 }
 
