@@ -42,6 +42,7 @@ pub fn run(lane: &Arc<OutboxLane>, window: LaneWindow) {
     while let Some(group) = lane.queue.take(gather) {
         let piece = work.start();
         let appends = group.len();
+        let senders = group.iter().filter(|append| !append.is_deferred).count();
         let start = Instant::now();
         let replies = catch_unwind(AssertUnwindSafe(|| committer.commit(group))).unwrap_or_else(|panic| {
             committer.segments.abandon_commit(panic.as_ref());
@@ -50,7 +51,7 @@ pub fn run(lane: &Arc<OutboxLane>, window: LaneWindow) {
         });
         // Include the senders that arrived during the commit, or two halves would take turns forever. Count before
         // replying, or a fast sender would count twice.
-        gather = Gather::after(appends + lane.queue.waiting(), start.elapsed());
+        gather = Gather::after(senders + lane.queue.waiting(), start.elapsed());
         raw::reply(replies.into_iter().map(|PlannedReply { append, receipt }| (append, receipt)));
         drop(piece);
         if appends > 0 {

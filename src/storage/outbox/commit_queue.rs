@@ -1,9 +1,11 @@
 //! The bounded queue in which appends wait for their lane's commit thread, which takes them out in groups.
+//!
+//! An append for which no sender waits is *deferred*: it shares a commit with those that follow it within a second.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use smallvec::SmallVec;
@@ -28,6 +30,9 @@ const GROUP_BYTES_MAX: usize = 1 << 20;
 /// then costs more than syncing.
 const GATHER_BYTES_MAX: usize = 128 << 10;
 
+/// Minimum time between two commits for deferred appends. A kill or a power cut loses the appends of that time.
+const DEFER_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Interval at which a lane that rejects events checks whether it can accept them again.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
@@ -47,6 +52,8 @@ pub struct AppendRequest {
     pub sender: Option<Arc<str>>,
     /// The append's position in a pipelined series, if any. Rejecting one append also rejects the rest of the series.
     pub position: Option<PipelinePosition>,
+    /// Whether the commit may wait for up to a second, because no sender waits for it.
+    pub is_deferred: bool,
     pub split: Split,
     pub reply: oneshot::Sender<Result<AppendReceipt, AppendError>>,
 }
@@ -108,12 +115,18 @@ struct QueueState {
     wake_at: (usize, usize),
     /// Whether the queued appends should be committed without waiting for more.
     flush_requested: bool,
+    /// Whether somebody waits for one of the queued appends.
+    is_awaited: bool,
+    /// Whether the commit thread sleeps because nobody does.
+    is_deferring: bool,
+    /// Time before which deferred appends get no commit of their own.
+    defer_until: Option<Instant>,
 }
 
 impl QueueState {
     fn has_enough(&self) -> bool {
         let (appends, bytes) = self.wake_at;
-        self.waiting.len() >= appends || self.bytes >= bytes
+        self.waiting.len() >= appends || self.bytes >= bytes || self.is_deferring && self.is_awaited
     }
 }
 
@@ -148,6 +161,7 @@ impl Queue {
         }
         let had_enough = state.has_enough();
         state.bytes += bytes;
+        state.is_awaited |= !append.is_deferred;
         state.waiting.push_back(append);
         let wakes = !had_enough && state.has_enough();
         drop(state);
@@ -165,6 +179,8 @@ impl Queue {
         }
         state.bytes += appends.iter().map(|append| append.records.len()).sum::<usize>();
         state.waiting.extend(appends);
+        // Deferred appends have already waited in their ordinary lane.
+        state.is_awaited = true;
         drop(state);
         self.changed.notify_one();
         Vec::new()
@@ -175,8 +191,19 @@ impl Queue {
         !state.closed && state.waiting.len() < QUEUE_APPENDS_MAX && state.bytes < QUEUE_BYTES_MAX
     }
 
+    /// Treats the queued appends as if their senders waited for them.
+    pub fn expedite(&self) {
+        let mut state = self.lock();
+        state.is_awaited = !state.waiting.is_empty();
+        if state.is_deferring {
+            drop(state);
+            self.changed.notify_one();
+        }
+    }
+
     /// Commits the queued appends without waiting for more.
     pub fn flush(&self) {
+        self.expedite();
         if !self.wait.is_zero() {
             let mut state = self.lock();
             state.flush_requested = !state.waiting.is_empty();
@@ -210,6 +237,7 @@ impl Queue {
         if !self.wait.is_zero() && !state.waiting.is_empty() {
             state = self.wait(state, (QUEUE_APPENDS_MAX, GROUP_BYTES_MAX), self.wait);
         }
+        state = self.defer(state);
         if state.waiting.is_empty() && state.closed {
             return None;
         }
@@ -223,7 +251,24 @@ impl Queue {
         }
         state.bytes -= bytes;
         state.flush_requested &= !state.waiting.is_empty();
+        state.is_awaited &= !state.waiting.is_empty();
+        if group.iter().any(|append| append.is_deferred) {
+            state.defer_until = Some(Instant::now() + DEFER_INTERVAL);
+        }
         Some(group)
+    }
+
+    /// Waits while the queue holds only deferred appends, which are neither due nor many.
+    fn defer<'a>(&self, mut state: MutexGuard<'a, QueueState>) -> MutexGuard<'a, QueueState> {
+        if !state.is_awaited
+            && !state.waiting.is_empty()
+            && let Some(left) = state.defer_until.and_then(|until| until.checked_duration_since(Instant::now()))
+        {
+            state.is_deferring = true;
+            state = self.wait(state, (QUEUE_APPENDS_MAX / 2, GATHER_BYTES_MAX), left);
+            state.is_deferring = false;
+        }
+        state
     }
 
     /// Sleeps until an append is queued or the queue is closed.
@@ -255,8 +300,6 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
 
     fn push(queue: &Queue, bytes: usize) -> Result<(), QueueError> {
@@ -270,9 +313,63 @@ mod tests {
             fingerprints: [None].into(),
             sender: None,
             position: None,
+            is_deferred: false,
             split: Split::Whole,
             reply: oneshot::channel().0,
         }
+    }
+
+    fn push_deferred(queue: &Queue, bytes: usize) {
+        queue.push(AppendRequest { is_deferred: true, ..append(bytes) }).unwrap();
+    }
+
+    fn take_sizes(queue: &Queue) -> Vec<usize> {
+        queue.take(None).unwrap().iter().map(|append| append.records.len()).collect()
+    }
+
+    /// Returns the sizes in the commit that `action` causes, while one byte is deferred for two minutes.
+    fn commit_after(action: impl FnOnce(&Queue)) -> Vec<usize> {
+        let queue = Queue::default();
+        let until = Instant::now() + Duration::from_secs(120);
+        queue.lock().defer_until = Some(until);
+        push_deferred(&queue, 1);
+        let sizes = std::thread::scope(|scope| {
+            let committer = scope.spawn(|| take_sizes(&queue));
+            while !queue.lock().is_deferring {
+                assert!(!committer.is_finished(), "the append was not deferred");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            action(&queue);
+            committer.join().unwrap()
+        });
+        assert!(Instant::now() < until, "the commit waited for its timeout");
+        sizes
+    }
+
+    #[test]
+    fn deferred_appends_wait_only_for_a_second_after_earlier_ones() {
+        let queue = Queue::default();
+        push(&queue, 1).unwrap();
+        assert_eq!(take_sizes(&queue), [1]);
+        let begun = Instant::now();
+        push_deferred(&queue, 2);
+        assert_eq!(queue.lock().defer_until, None);
+        assert_eq!(take_sizes(&queue), [2]);
+        let until = queue.lock().defer_until;
+        push_deferred(&queue, 3);
+        push_deferred(&queue, 4);
+        assert_eq!(queue.lock().defer_until, until, "later appends must not postpone the commit");
+        assert_eq!(take_sizes(&queue), [3, 4]);
+        assert!(begun.elapsed() >= DEFER_INTERVAL);
+    }
+
+    #[test]
+    fn deferred_appends_are_committed_for_a_waiting_sender_a_flood_or_shutdown() {
+        assert_eq!(commit_after(|queue| push(queue, 2).unwrap()), [1, 2]);
+        assert_eq!(commit_after(|queue| push_deferred(queue, GATHER_BYTES_MAX)), [1, GATHER_BYTES_MAX]);
+        assert_eq!(commit_after(Queue::expedite), [1]);
+        assert_eq!(commit_after(Queue::flush), [1]);
+        assert_eq!(commit_after(Queue::close), [1]);
     }
 
     #[test]

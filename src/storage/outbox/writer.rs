@@ -72,12 +72,23 @@ impl OutboxWriter {
     }
 
     pub fn batch(&self) -> Batch {
-        Batch { writer: self.clone(), records: Vec::new(), ends: PerEvent::new(), fingerprints: PerEvent::new() }
+        Batch {
+            writer: self.clone(),
+            records: Vec::new(),
+            ends: PerEvent::new(),
+            fingerprints: PerEvent::new(),
+            is_deferred: false,
+        }
     }
 
     /// Commits the queued appends now, without waiting out `outbox.commit_wait`.
     pub fn flush(&self) {
         self.lane.queue.flush();
+    }
+
+    /// Ends the wait of the lane's deferred appends. See [`Batch::set_deferred`].
+    pub fn expedite(&self) {
+        self.lane.queue.expedite();
     }
 
     /// Returns the maximum size of an encoded event, in bytes.
@@ -92,6 +103,7 @@ pub struct Batch {
     records: Vec<u8>,
     ends: PerEvent<usize>,
     fingerprints: PerEvent<Option<Fingerprint>>,
+    is_deferred: bool,
 }
 
 impl std::fmt::Debug for Batch {
@@ -146,6 +158,12 @@ impl Batch {
         }
     }
 
+    /// Lets the commit wait for up to a second, because no sender waits for these events. Without syncs, waiting would
+    /// save nothing.
+    pub fn set_deferred(&mut self, is_deferred: bool) {
+        self.is_deferred = is_deferred && self.writer.lane.settings.durable;
+    }
+
     /// Returns a new, empty batch for the same lane and sender.
     pub fn emptied(&self) -> Self {
         self.writer.batch()
@@ -180,6 +198,10 @@ impl Batch {
         self.writer.flush();
     }
 
+    pub fn expedite(&self) {
+        self.writer.expedite();
+    }
+
     fn enqueue(&mut self, position: Option<PipelinePosition>) -> Result<PendingAppend, AppendError> {
         let (reply, answered) = oneshot::channel();
         let records = take(&mut self.records);
@@ -193,6 +215,7 @@ impl Batch {
             fingerprints,
             sender,
             position,
+            is_deferred: self.is_deferred,
             split: Split::Whole,
             reply,
         }) {

@@ -91,6 +91,8 @@ async fn publishes_are_stored_when_client_closes_without_reading_acknowledgments
         client.write(&all).await;
         drop(client);
         eventually("the connection has ended", PATIENCE, || server.hub.is_empty(), |is_empty| *is_empty).await;
+        let sent = (round * 2 * MESSAGES) as u64;
+        eventually("all is stored", PATIENCE, || server.last("telemetry"), |last| *last >= sent).await;
         assert_eq!(server.stored("telemetry").await.len(), round * 2 * MESSAGES);
     }
 }

@@ -2,6 +2,7 @@
 
 mod acknowledgments;
 mod connections;
+mod deferred;
 mod disconnects;
 pub mod harness;
 mod journal;

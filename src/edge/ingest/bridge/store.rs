@@ -33,7 +33,7 @@ const ROUND_MAX: usize = 1024;
 /// Decoding can make a message hundreds of times larger, so the limit on unstored messages does not bound this memory.
 const ROUND_BYTES_MAX: usize = 8 << 20;
 
-/// Number of pending messages that triggers an immediate disk commit, without waiting for `outbox.commit_wait`.
+/// Number of unacknowledged messages that triggers an immediate disk commit, without waiting for `outbox.commit_wait`.
 ///
 /// The remote broker may send nothing more until it gets acknowledgments. mosquitto allows 20 messages in flight
 /// (`max_inflight_messages`).
@@ -203,6 +203,7 @@ impl BridgeWriter {
         let mut lanes: Vec<LaneBatch> = Vec::new();
         // Count messages that are not forwarded too, because they are acknowledged in order behind the stored ones.
         in_flight.waiting += jobs.len();
+        in_flight.unacknowledged += jobs.iter().filter(|job| job.message.qos != QoS::AtMostOnce).count();
         let rules = self.upstream.rules();
         let mut cost_since_yield = 0_usize;
         for mut job in jobs.drain(..) {
@@ -228,7 +229,9 @@ impl BridgeWriter {
         }
         self.finish(&done).await;
         lanes.into_iter().filter(|lane| !lane.batch.is_empty()).for_each(|lane| in_flight.submit(lane));
-        if !more || !in_flight.postponed.is_empty() || in_flight.waiting >= self.in_flight.min(WAITING_MAX) {
+        // The other half of `bridge.in_flight` takes the messages that arrive during the commit.
+        let has_enough = in_flight.unacknowledged >= WAITING_MAX || in_flight.waiting >= self.in_flight.div_ceil(2);
+        if !more || !in_flight.postponed.is_empty() || has_enough {
             in_flight.flush();
         }
     }
@@ -276,6 +279,8 @@ struct InFlightStores {
     lanes: HashMap<String, (OutboxWriter, PipelinePosition)>,
     /// Number of messages submitted since the last flush, which may still be waiting for a group commit.
     waiting: usize,
+    /// Number of those messages that need an acknowledgment.
+    unacknowledged: usize,
     rejected: Vec<StoreJob>,
     /// Messages postponed because the current write reached [`ROUND_BYTES_MAX`].
     ///
@@ -288,12 +293,18 @@ impl InFlightStores {
     fn submit(&mut self, mut lane: LaneBatch) {
         let new = || (lane.writer.clone(), PipelinePosition::default());
         let (_, position) = self.lanes.entry(lane.writer.lane().to_owned()).or_insert_with(new);
+        let is_deferred = lane.jobs.iter().all(|job| job.message.qos == QoS::AtMostOnce);
+        lane.batch.set_deferred(is_deferred);
         match lane.batch.submit_in(position) {
             Ok(receipt) => {
                 *position = position.next();
                 self.sent.push_back((receipt, lane.jobs));
             }
             Err(e) => self.reject(lane.jobs, e),
+        }
+        if !is_deferred {
+            // Results are taken in order, so this one also waits for the other lanes.
+            self.expedite();
         }
     }
 
@@ -305,6 +316,8 @@ impl InFlightStores {
     }
 
     fn reject(&mut self, jobs: Vec<StoreJob>, error: AppendError) {
+        // New messages now wait for all pending appends.
+        self.expedite();
         self.rejected.extend(jobs);
         // Appends behind a rejected one fail with `Busy`, so keep the more specific error.
         if matches!(self.failed, None | Some(AppendError::Busy { .. })) {
@@ -312,9 +325,14 @@ impl InFlightStores {
         }
     }
 
+    fn expedite(&self) {
+        self.lanes.values().for_each(|(writer, _)| writer.expedite());
+    }
+
     fn flush(&mut self) {
         self.lanes.values().for_each(|(writer, _)| writer.flush());
         self.waiting = 0;
+        self.unacknowledged = 0;
     }
 }
 

@@ -433,6 +433,7 @@ async fn outbox_accepts_appends_again_after_a_panic_during_commit() {
         fingerprints: [None].into(),
         sender: None,
         position: None,
+        is_deferred: false,
         reply,
     };
     writer.lane.queue.push(unfit).unwrap();

@@ -15,7 +15,7 @@ use tidegate_mqtt::packet::{Packet, PacketError, ReasonCode};
 
 /// Maximum time for a closing connection to finish in-flight appends and send their acknowledgments. A commit takes
 /// milliseconds.
-const FINISH_MAX: Duration = Duration::from_secs(5);
+pub const FINISH_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum time to read and discard input before closing the socket.
 ///
@@ -39,11 +39,13 @@ pub struct ClosingState {
     not_before: Option<Instant>,
     /// The last packet to send, or `None` if it has been sent or none is needed.
     final_packet: Option<Packet>,
+    /// Whether the client has sent a DISCONNECT.
+    pub is_by_disconnect: bool,
 }
 
 impl ClosingState {
     pub fn new(final_packet: Option<Packet>) -> Self {
-        Self { until: Instant::now() + FINISH_MAX, not_before: None, final_packet }
+        Self { until: Instant::now() + FINISH_MAX, not_before: None, final_packet, is_by_disconnect: false }
     }
 
     /// Returns when the connection must look at this state again.
@@ -82,7 +84,10 @@ pub fn report_violation(fault: &PacketError, size: Limit, client: impl std::fmt:
 /// Unregisters the connection from the broker, which publishes its will if it has one, and closes the socket.
 #[allow(clippy::boxed_local)] // the caller already has it in a box
 pub async fn close(connection: Box<Connection>) {
-    let Connection { shared, handle, mut stream, appends, write_closed, .. } = *connection;
+    let Connection { shared, handle, mut stream, mut appends, identity, write_closed, .. } = *connection;
+    if !appends.is_empty() && appends.has_only_deferred() {
+        late_appends::count_deferred(&shared, identity, std::mem::take(&mut appends), handle.journal().clone());
+    }
     late_appends::leave(handle, appends, &shared.tasks);
     if !write_closed {
         let _ = tokio::time::timeout(LINGER_MAX, Box::pin(linger(&mut stream))).await;

@@ -1,9 +1,16 @@
 //! Handles outbox appends that are still in flight when a connection closes.
 
+use std::sync::Arc;
+
 use super::appends::InFlightAppends;
+use super::closing::FINISH_MAX;
+use super::replies::count_outcome;
+use crate::mqtt::MqttServerState;
 use crate::mqtt::shared_broker::ConnectionHandle;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_identity::Identity;
 use tidegate_mqtt::packet::PacketId;
+use tidegate_storage::journal::Journal;
 use tidegate_storage::outbox::PendingAppend;
 
 /// Detaches a closed connection from the broker, and tracks its unfinished QoS 2 writes in the background.
@@ -24,6 +31,20 @@ pub fn leave(handle: ConnectionHandle, appends: InFlightAppends, tasks: &Tasks) 
             () = stopping.cancelled() => {}
             () = report(handle, unanswered) => {}
         }
+    });
+}
+
+/// Counts the outcomes of a closed connection's QoS 0 messages in the background. A shutdown waits for them.
+pub fn count_deferred(shared: &Arc<MqttServerState>, client: Identity, mut appends: InFlightAppends, journal: Journal) {
+    let server = shared.clone();
+    let count = async move {
+        while !appends.is_empty() {
+            let outcome = std::future::poll_fn(|cx| appends.poll(cx, &journal)).await;
+            count_outcome(&server, &client, &outcome);
+        }
+    };
+    shared.tasks.spawn_contained("mqtt deferred appends", async move {
+        let _ = tokio::time::timeout(FINISH_MAX, count).await;
     });
 }
 

@@ -360,6 +360,9 @@ impl Connection {
             tracing::debug!(reason = reason.0, why, "closing the MQTT connection");
         }
         self.start_closing(disconnect);
+        if let Some(end) = &mut self.closing {
+            end.is_by_disconnect |= reason == ReasonCode::SUCCESS;
+        }
     }
 
     /// Starts closing the connection because of a protocol violation by the client.
@@ -437,7 +440,11 @@ impl Connection {
     fn is_closed(&mut self) -> bool {
         let Some(end) = &mut self.closing else { return false };
         let late = end.is_overdue();
-        let finished = self.appends.is_empty()
+        // A device may connect for each QoS 0 message, so its DISCONNECT forces no commit.
+        if !end.is_by_disconnect {
+            self.appends.expedite();
+        }
+        let finished = self.appends.has_only_deferred()
             && self.results.is_empty()
             && (self.write_closed || self.output.waits_for().is_none());
         let is_delayed = !self.write_closed && end.is_delayed();

@@ -3,6 +3,7 @@
 use super::Connection;
 use super::appends::AppendOutcome;
 use super::command_results::CommandResultStored;
+use crate::mqtt::MqttServerState;
 use crate::mqtt::event_forwarder::{ForwardError as Refusal, ForwardErrorKind};
 use crate::mqtt::metrics::MessageOutcome;
 use crate::mqtt::shared_broker::ConnectionEffects;
@@ -33,6 +34,22 @@ pub(super) fn audit_denied(authenticator: &Authenticator, identity: &Identity, d
 /// and repeat the mistake.
 pub(super) fn audit_closed(authenticator: &Authenticator, identity: &Identity, client: &str, why: &str) {
     authenticator.record_denied_action(identity, &DeniedAction::Connection(&format!("client {client:?}: {why}")));
+}
+
+/// Counts the messages of a finished append, and reports a limit that has rejected them.
+pub(super) fn count_outcome(shared: &MqttServerState, client: &Identity, append: &AppendOutcome) {
+    let outcome = match &append.result {
+        Ok(()) => MessageOutcome::Forwarded,
+        Err(refused) => {
+            refused.report(client, append.counts.iter().sum());
+            MessageOutcome::Rejected(refused.kind)
+        }
+    };
+    for (qos, n) in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce].into_iter().zip(append.counts) {
+        if n > 0 {
+            shared.counters.count_outcome(qos, outcome, n);
+        }
+    }
 }
 
 impl Connection {
@@ -125,19 +142,8 @@ impl Connection {
 
     /// Acknowledges or rejects a batch of MQTT messages after the attempt to write them to the outbox has finished.
     pub(super) fn handle_append_outcome(&mut self, append: AppendOutcome) {
-        let AppendOutcome { counts, ids, received_at, result } = append;
-        let outcome = match &result {
-            Ok(()) => MessageOutcome::Forwarded,
-            Err(refused) => {
-                refused.report(&self.identity, counts.iter().sum());
-                MessageOutcome::Rejected(refused.kind)
-            }
-        };
-        for (qos, n) in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce].into_iter().zip(counts) {
-            if n > 0 {
-                self.shared.counters.count_outcome(qos, outcome, n);
-            }
-        }
+        count_outcome(&self.shared, &self.identity, &append);
+        let AppendOutcome { ids, received_at, result, .. } = append;
         if ids.is_empty() {
             return;
         }

@@ -3,6 +3,8 @@
 //! Appends are submitted and completed in that order, which acknowledgments must follow anyway (MQTT 5.0 §4.6). If one
 //! fails, all later ones for the same lane fail too. Otherwise they would be stored ahead of the message that the
 //! client resends.
+//!
+//! Appends with only QoS 0 messages are deferred, until an acknowledgment waits behind them or they fill half of a limit.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -18,10 +20,13 @@ use tidegate_storage::journal::{Journal, JournalError, Position};
 use tidegate_storage::outbox::busy_retry::BUSY_RETRY;
 use tidegate_storage::outbox::{AppendError, Batch, PendingAppend, PipelinePosition};
 
-/// Maximum number of unfinished outbox writes per connection. At this limit, reading from the socket pauses.
+/// Maximum number of unacknowledged outbox writes per connection. At this limit, reading from the socket pauses.
 ///
 /// Each write holds the messages from one socket read.
 const APPENDS_MAX: usize = 32;
+
+/// The same limit, including the writes that need no acknowledgment. Those gather for up to a second.
+const ALL_APPENDS_MAX: usize = 256;
 
 /// In-flight bytes per connection at which reading pauses. Allows hundreds of MB/s on a disk with 1 ms latency.
 const BYTES_MAX: usize = 256 << 10;
@@ -84,6 +89,10 @@ pub struct InFlightAppends {
     queue: VecDeque<InFlightAppend>,
     /// Number of writes at the front of the queue that have already been passed to the outbox or rejected.
     sent: usize,
+    /// Number of deferred writes, which are the last of the `sent` ones.
+    deferred: usize,
+    /// Number of writes that need an acknowledgment.
+    awaited: usize,
     bytes: usize,
     journal_sync: Option<JournalSyncFuture>,
     /// Times of the first failed attempt and the next retry, set while the outbox's write queue is full.
@@ -119,7 +128,25 @@ impl InFlightAppends {
     /// all messages queued behind that write would be rejected too.
     pub fn has_capacity(&self) -> bool {
         let refusing = self.queue.iter().any(|flight| flight.position.is_refused());
-        self.queue.len() < APPENDS_MAX && self.bytes < BYTES_MAX && self.busy.is_none() && !refusing
+        let has_room = self.awaited < APPENDS_MAX && self.queue.len() < ALL_APPENDS_MAX && self.bytes < BYTES_MAX;
+        has_room && self.busy.is_none() && !refusing
+    }
+
+    /// Returns `true` if nothing is left but deferred writes, and the outbox has them.
+    pub fn has_only_deferred(&self) -> bool {
+        self.deferred == self.queue.len()
+    }
+
+    /// Ends the wait of the deferred writes.
+    pub fn expedite(&mut self) {
+        let first = self.sent - std::mem::take(&mut self.deferred);
+        let mut lanes = Vec::new();
+        for InFlightAppend { batch, .. } in self.queue.range(first..self.sent) {
+            if !lanes.contains(&batch.lane()) {
+                lanes.push(batch.lane());
+                batch.expedite();
+            }
+        }
     }
 
     /// Returns the time of the next retry, at which [`InFlightAppends::poll`] must be called even without a wake-up.
@@ -135,6 +162,7 @@ impl InFlightAppends {
         let position = before.map_or_else(PipelinePosition::default, |flight| flight.position.next());
         let state = AppendState::Waiting(after);
         self.bytes += bytes;
+        self.awaited += usize::from(!ids.is_empty());
         self.queue.push_back(InFlightAppend {
             state,
             batch,
@@ -181,12 +209,26 @@ impl InFlightAppends {
         };
         self.sent -= 1;
         self.bytes -= bytes;
+        self.awaited -= usize::from(!ids.is_empty());
+        self.deferred = self.deferred.min(self.sent);
+        if self.queue.is_empty() {
+            self.queue.shrink_to(APPENDS_MAX);
+        }
         Poll::Ready(AppendOutcome { counts, ids, received_at, result })
     }
 
     fn submit_ready(&mut self, cx: &mut Context<'_>, journal: &Journal) {
+        // The other half takes the messages that arrive during the commit.
+        let is_half_full = self.queue.len() >= ALL_APPENDS_MAX / 2 || self.bytes >= BYTES_MAX / 2;
         while let Some(append) = self.queue.get_mut(self.sent) {
+            let may_defer = append.ids.is_empty() && !is_half_full;
             let AppendState::Waiting(after) = &mut append.state else {
+                if may_defer && matches!(append.state, AppendState::Sent(_)) {
+                    self.deferred += 1;
+                } else {
+                    // Outcomes are reported in order, so this one also waits for the other lanes.
+                    self.expedite();
+                }
                 self.sent += 1;
                 continue;
             };
@@ -215,6 +257,7 @@ impl InFlightAppends {
             if self.busy.is_some_and(|(_, again)| now < again) {
                 return;
             }
+            append.batch.set_deferred(may_defer);
             match append.batch.submit_in(&append.position) {
                 Ok(receipt) => (append.state, self.busy) = (AppendState::Sent(receipt), None),
                 Err(AppendError::Busy { .. }) if self.busy.is_none_or(|(since, _)| now < since + BUSY_MAX) => {

@@ -51,6 +51,12 @@ impl World {
         self.flights.push(load, Instant::now(), lease);
     }
 
+    /// Submits a write with one QoS 0 message.
+    fn submit_qos_0(&mut self, bytes: usize) {
+        self.push(AppendBatch { counts: [1, 0, 0], ids: Vec::new(), ..self.load(1..2, bytes) });
+        assert!(self.poll().is_pending());
+    }
+
     fn poll(&mut self) -> Poll<AppendOutcome> {
         let waker = noop_waker();
         self.flights.poll(&mut Context::from_waker(&waker), &self.journal)
@@ -92,6 +98,33 @@ async fn mqtt_connection_stops_reading_when_pending_outbox_writes_reach_limit() 
     let mut world = World::new();
     world.push(world.load(1..2, BYTES_MAX));
     assert!(!world.flights.has_capacity());
+}
+
+#[tokio::test]
+async fn qos_0_writes_are_deferred_until_an_acknowledgment_waits_behind_them() {
+    let mut world = World::new();
+    world.submit_qos_0(10);
+    assert!(world.flights.has_only_deferred());
+    world.push(world.load(1..2, 10));
+    assert!(world.poll().is_pending());
+    assert_eq!(world.flights.deferred, 0);
+    world.submit_qos_0(10);
+    assert!(!world.flights.has_only_deferred());
+    assert_eq!(world.hung.complete_appends(), [1, 1, 1]);
+    assert_eq!([world.landed().counts, world.landed().counts], [[1, 0, 0], [0, 1, 0]]);
+    assert!(world.flights.has_only_deferred());
+}
+
+#[tokio::test]
+async fn deferred_qos_0_writes_never_pause_reading() {
+    for bytes in [10, BYTES_MAX / 10, BYTES_MAX] {
+        let mut world = World::new();
+        while world.flights.has_capacity() {
+            assert!(world.flights.queue.len() < ALL_APPENDS_MAX);
+            world.submit_qos_0(bytes);
+        }
+        assert_eq!(world.flights.deferred, 0);
+    }
 }
 
 #[tokio::test]
