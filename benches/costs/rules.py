@@ -1,8 +1,10 @@
 """Measures what alert rules cost a gateway, and how soon an episode reaches a local MQTT client.
 
-    sudo TIDEGATE=PROGRAM [BEFORE=EARLIER_PROGRAM] python3 -B rules.py cost | latency
+    sudo TIDEGATE=PROGRAM [BEFORE=EARLIER_PROGRAM] python3 -B rules.py cost | wear | latency
 
 `cost` runs gateways with and without rules side by side, for DURATION seconds (660, which includes one save).
+`wear` sends one event per second for as long, with and without an alert that starts or ends every 15 s. It compares
+the bytes at the block device with those that the gateway reports.
 `latency` runs without a link, on this machine's disk and on a simulated slow card (slow_sync.c).
 """
 
@@ -15,7 +17,8 @@ import sys
 import time
 
 from flash import Card
-from rig import TIDEGATE, Cloud, Gateway, Host, Http, mqtt_packet, mqtt_text, ports, run, sandbox, table, usage
+from rig import DEVICES, TIDEGATE, Cloud, Gateway, Host, Http
+from rig import mqtt_packet, mqtt_text, ports, run, sandbox, table, usage
 
 SECONDS = int(os.environ.get("DURATION", 660))
 BEFORE = os.environ.get("BEFORE") and os.path.abspath(os.environ["BEFORE"])
@@ -23,6 +26,7 @@ SLOW_SYNC = os.path.join(os.path.dirname(os.path.abspath(__file__)), "slow_sync.
 EVENTS_PER_SECOND = 10
 SERIES = 1000
 TRANSITIONS = 1000
+DOOR_SECONDS = 15
 
 
 def rules():
@@ -77,6 +81,48 @@ async def cost(host, cloud):
     table(["Devices", "Gateway", "CPU µs/event", "Flash bytes", "Link bytes", "CPU ratio", "Flash", "Link"], rows)
 
 
+async def measure_wear(host, gateway, card, is_busy):
+    """Returns the bytes that reach the device, those that the gateway reports, and the number of transitions."""
+
+    async def counters():
+        written = (await card.counters())[0]
+        status = await gateway.status()
+        transitions = sum(lane["last_seq"] for lane in status["lanes"] if lane["name"] == "episodes")
+        return written, status["wear"]["written_bytes"], transitions
+
+    sender = Http(host, gateway.http)
+    await sender.open()
+    for device in range(DEVICES):
+        await sender.send(device)
+    for is_open in is_busy, False:  # the first episode creates its lane
+        await post(sender, "door", {"open": is_open})
+        await asyncio.sleep(4)
+    before, begin = await counters(), time.monotonic()
+    for n in range(SECONDS):
+        if n % DOOR_SECONDS:
+            await sender.send(n % DEVICES)
+        else:
+            await post(sender, "door", {"open": is_busy and n % (2 * DOOR_SECONDS) == 0})
+        await asyncio.sleep(begin + n + 1 - time.monotonic())
+    return [after - earlier for after, earlier in zip(await counters(), before)]
+
+
+async def wear(host, cloud):
+    alert = [{"name": "door", "series": "open", "equals": "true", "topic": "siren"}]
+    programs = [("now", TIDEGATE)] + [("before", BEFORE)] * bool(BEFORE)
+    names, work = [], []
+    for (name, program), is_busy in itertools.product(programs, (False, True)):
+        card = Card()
+        gateway = Gateway(card.name, host, f"{card.name}/data", cloud, None, program, alert=alert)
+        names.append(name)
+        work.append(measure_wear(host, gateway, card, is_busy))
+    rows, quiet = [], {}
+    for name, (written, reported, transitions) in zip(names, await asyncio.gather(*work)):
+        ratios = [f"{written / quiet.setdefault(name, written):.2f}", f"{reported / written:.2f}"]
+        rows.append([name, transitions, round(written / SECONDS * 86400 / 1e6), *ratios])
+    table(["Program", "Transitions", "MB/day", "Times without (target 1.3)", "Reported/measured"], rows)
+
+
 async def read_packet(reader):
     await reader.readexactly(1)
     size = 0
@@ -125,6 +171,6 @@ async def main(measure):
 
 
 if __name__ == "__main__":
-    chosen = {"cost": cost, "latency": latency}.get(sys.argv[-1]) or sys.exit(__doc__)
-    with sandbox(in_memory=chosen is cost):
+    chosen = {"cost": cost, "wear": wear, "latency": latency}.get(sys.argv[-1]) or sys.exit(__doc__)
+    with sandbox(in_memory=chosen is not latency):
         asyncio.run(main(chosen))

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -203,6 +203,33 @@ fn episode_takes_the_room_of_old_telemetry_in_a_full_outbox() {
     }
     let last_seq = |status: &Value| status["lanes"][1]["last_seq"].as_u64();
     gateway.wait_status("to store all episodes", |status| last_seq(status) == Some(2000));
+}
+
+/// Replacing a file wears the flash as much as ten events do.
+#[tokio::test]
+async fn busy_door_does_not_replace_the_state_file_and_survives_a_kill() {
+    let builder = Gateway::builder().mqtt("");
+    let key_file = builder.dir().join("outbox.key");
+    tidegate_storage::outbox::add_key(&key_file).unwrap();
+    let rule = "[[alert]]\nname = \"door\"\nseries = \"open\"\nequals = \"true\"\ntopic = \"siren\"\n";
+    let mut gateway = builder.sections(&format!("[outbox]\nkey_file = {key_file:?}\n{rule}")).start();
+    let path = gateway.data_dir().join("alerts-local");
+    let mut change = |number: u64| {
+        post(&gateway, "door", &json!({"open": number % 2 == 1}));
+        let has_it = |lane: &Value| lane["name"] == "episodes" && lane["last_seq"] == number;
+        gateway.wait_status("to store the transition", |status| status["lanes"].as_array().unwrap().iter().any(has_it));
+    };
+    (1..=2).for_each(&mut change);
+    let file = fs::File::open(&path).unwrap();
+    (3..=7).for_each(&mut change);
+    assert_eq!(file.metadata().unwrap().nlink(), 1, "the file was replaced");
+    let zstd_magic = 0xFD2F_B528_u32.to_le_bytes();
+    assert!(!fs::read(&path).unwrap().windows(4).any(|bytes| bytes == zstd_magic));
+
+    let before = wait_firing(&mut gateway, 1);
+    gateway.kill_and_restart();
+    assert_eq!(wait_firing(&mut gateway, 1), before);
+    assert_eq!(subscribe(&gateway, "siren").await.next().await.payload(), b"ON");
 }
 
 #[test]

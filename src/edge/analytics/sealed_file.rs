@@ -10,7 +10,7 @@ use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::{files, quarantine};
 use tidegate_storage::outbox::{Codec, UnsealError};
 
-const ZSTD_LEVEL: i32 = 1;
+pub const ZSTD_LEVEL: i32 = 1;
 
 /// Cheap to clone. The methods block on disk I/O.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub struct SealedFile {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum LoadError {
+pub enum LoadError {
     #[error(transparent)]
     Format(#[from] FormatError),
     #[error(transparent)]

@@ -12,6 +12,7 @@
 //! - A transition is in the state file before it is in the lane, unless the file cannot be written. After a crash, the
 //!   watcher reads the events after the saved positions again, and derives the same episodes with the same IDs.
 
+mod patched_file;
 mod site;
 mod state;
 mod store;

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
+use super::patched_file::PatchedFile;
 use super::state::State;
 use super::{Context, Source};
-use crate::sealed_file::SealedFile;
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::state_file::StateFormat;
@@ -13,19 +14,19 @@ use tidegate_config::EPISODES_LANE;
 use tidegate_readings::rules::{EVENT_TYPE, Episode};
 use tidegate_storage::outbox::{AppendError, OpenError, OutboxWriter};
 
-const FORMAT: StateFormat = StateFormat::new("alerts", 2, 64 << 20);
+pub const FORMAT: StateFormat = StateFormat::new("alerts", 2, 64 << 20);
 /// Maximum number of transitions in one append.
 const APPEND_EVENTS_MAX: usize = 256;
 
 /// Cheap to clone.
 #[derive(Clone)]
 pub struct Store {
-    file: SealedFile,
+    file: Arc<PatchedFile>,
     context: Context,
 }
 
 pub struct StoreOutcome {
-    /// The size of the file, or `None` if it was not to be written.
+    /// The compressed size of the state, or `None` if it was not to be written.
     pub file: Option<Result<usize, BlockingError<io::Error>>>,
     /// The number of transitions that are in the lane now. They are the first ones.
     pub appended: usize,
@@ -43,12 +44,17 @@ pub enum LaneError {
 impl Store {
     pub fn new(source: Source, data_dir: &Path, context: Context) -> Self {
         let path = data_dir.join(format!("alerts-{}", source.name()));
-        Self { file: SealedFile::new(path, FORMAT, context.parts.outbox.codec()), context }
+        Self { file: Arc::new(PatchedFile::new(path, FORMAT, context.parts.outbox.codec())), context }
     }
 
-    /// Returns `None` if there is no file, or if it had to be quarantined. Blocks on disk I/O.
+    /// Returns `None` if there is no file, or if nothing in it can be used. Blocks on disk I/O.
     pub fn load(&self) -> Option<State> {
         self.file.load()
+    }
+
+    /// Announces the last save before a stop. No other save may be in flight.
+    pub fn end_patches(&self) {
+        self.file.end_patches();
     }
 
     /// Writes `state`, which is JSON. Then appends `transitions` even if that has failed, because they matter more.

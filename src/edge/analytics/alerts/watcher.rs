@@ -183,6 +183,7 @@ impl Watcher {
         if self.follower.is_some() || self.next_store_at().is_some() {
             self.judge_new_events().await;
             self.schedule.save_by(Instant::now());
+            self.store.end_patches();
             let job = self.begin_store();
             self.complete(job).await;
         }
