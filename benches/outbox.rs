@@ -191,7 +191,7 @@ async fn churn(dir: &Path) {
          a byte of events by this process, {:?} by all programs and the file system",
         start.elapsed().as_secs_f64(),
         wear.amplification,
-        wear.disk_written_bytes.map(|bytes| (bytes * 100 / wear.events_bytes) as f64 / 100.0)
+        wear.written_bytes.map(|bytes| (bytes * 100 / wear.events_bytes) as f64 / 100.0)
     );
     println!("resident: {} KB", resident_kb());
     outbox.close().await;
@@ -346,7 +346,7 @@ async fn wear(dir: &Path) {
         println!(
             "commit_wait {wait_ms} ms, compressed {compress}: {} events, {syncs} syncs, {:?} bytes written, {:?} times the events'",
             outbox.status()[0].last,
-            wear.written_bytes,
+            wear.own_written_bytes,
             wear.amplification
         );
         outbox.close().await;

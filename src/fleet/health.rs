@@ -80,7 +80,7 @@ pub struct Health {
     /// Free space on the file system of the data directory, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub free_bytes: Option<u64>,
-    /// Bytes that the process writes to flash per day, at its average rate so far.
+    /// Bytes that reach the gateway's flash per day, at the average rate since its start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flash_bytes_per_day: Option<u64>,
     /// IP bytes sent and received on the link since the process started.

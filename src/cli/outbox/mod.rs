@@ -223,10 +223,8 @@ fn lane_lines(gateway: &GatewayStatus, lane: &Lane) -> String {
 fn wear_line(wear: &Wear) -> Option<String> {
     let megabytes = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
     let daily = megabytes(wear.written_bytes_per_day?);
-    let times = wear.amplification?;
-    let disk = wear.disk_written_bytes_per_day.map(|bytes| format!("; whole disk: {}", megabytes(bytes)));
-    Some(format!(
-        "written per day since the last start: {daily}, {times} times the size of the events{}\n",
-        disk.unwrap_or_default()
-    ))
+    let share = wear.own_written_bytes_per_day.zip(wear.amplification).map(|(bytes, times)| {
+        format!("; to the gateway's files: {}, {times} times the size of the events", megabytes(bytes))
+    });
+    Some(format!("written to the disk per day since the last start: {daily}{}\n", share.unwrap_or_default()))
 }

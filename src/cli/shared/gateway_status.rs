@@ -122,8 +122,8 @@ impl LinkState {
 #[serde(default)]
 pub struct Wear {
     pub written_bytes_per_day: Option<u64>,
-    pub disk_written_bytes_per_day: Option<u64>,
-    /// Written bytes per byte of events.
+    pub own_written_bytes_per_day: Option<u64>,
+    /// The gateway's own written bytes per byte of events.
     pub amplification: Option<f64>,
 }
 

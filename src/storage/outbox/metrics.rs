@@ -52,9 +52,10 @@ tidegate_common::metrics! {
             "Fraction left for new events of the tightest limit: outbox.max_bytes, the disk or a lane's max_bytes";
         pub dead_letters_dropped: Counter = "outbox_dead_letters_dropped",
             "Dead letters deleted to make space for newer ones";
-        pub written_bytes: Counter = "written_bytes", "Bytes that the gateway wrote to all its files, in whole pages";
-        pub disk_written_bytes: Counter = "disk_written_bytes",
-            "Bytes written by all programs to the outbox's disk since the gateway started";
+        pub own_written_bytes: Counter = "own_written_bytes",
+            "Bytes that the gateway wrote to all its files, in whole pages";
+        pub written_bytes: Counter = "written_bytes",
+            "Bytes written by all programs and the file system to the outbox's disk since the gateway started";
         pub fsyncs: Counter = "outbox_fsyncs", "Syncs of stored events, across all lanes";
     }
 }

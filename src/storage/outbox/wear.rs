@@ -1,4 +1,7 @@
-//! Measures how much the gateway writes to its disk, because writes wear out flash storage.
+//! Measures how much is written to the gateway's disk, because writes wear out flash storage.
+//!
+//! The count is that of the block device. Linux charges the file system's journal to no process, and the journal can
+//! be most of what a gateway causes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,21 +42,21 @@ pub struct Wear {
     pub seconds: u64,
     /// Bytes of the events that were stored in this period.
     pub events_bytes: u64,
-    /// Bytes that the gateway's process wrote to all its files, in whole pages, or `None` if the system does not report
-    /// it. The file system's own journal is not included.
+    /// Bytes that reached the outbox's block device, also from the file system's journal and from other programs. If
+    /// the system does not report them, this is `own_written_bytes`.
     pub written_bytes: Option<u64>,
-    /// Write amplification: `written_bytes` divided by `events_bytes`.
+    /// Write amplification: `own_written_bytes` divided by `events_bytes`.
     pub amplification: Option<f64>,
     /// `written_bytes`, extrapolated to one day.
     pub written_bytes_per_day: Option<u64>,
-    /// Bytes that all programs wrote to the disk, or `None` if the system does not report it.
-    pub disk_written_bytes: Option<u64>,
-    /// `disk_written_bytes`, extrapolated to one day.
-    pub disk_written_bytes_per_day: Option<u64>,
+    /// Bytes that the gateway wrote to its files, in whole pages, or `None` if the system does not report it.
+    pub own_written_bytes: Option<u64>,
+    /// `own_written_bytes`, extrapolated to one day.
+    pub own_written_bytes_per_day: Option<u64>,
 }
 
 impl Wear {
-    fn new(seconds: u64, events_bytes: u64, written_bytes: Option<u64>, disk_written_bytes: Option<u64>) -> Self {
+    fn new(seconds: u64, events_bytes: u64, written_bytes: Option<u64>, own_written_bytes: Option<u64>) -> Self {
         let daily = |bytes: u64| {
             let bytes = u128::from(bytes) * 86_400 / u128::from(seconds.max(1));
             u64::try_from(bytes).ok().filter(|_| seconds >= SECONDS_MIN)
@@ -64,10 +67,10 @@ impl Wear {
             seconds,
             events_bytes,
             written_bytes,
-            amplification: written_bytes.filter(|_| events_bytes > 0).map(ratio),
+            amplification: own_written_bytes.filter(|_| events_bytes > 0).map(ratio),
             written_bytes_per_day: written_bytes.and_then(daily),
-            disk_written_bytes,
-            disk_written_bytes_per_day: disk_written_bytes.and_then(daily),
+            own_written_bytes,
+            own_written_bytes_per_day: own_written_bytes.and_then(daily),
         }
     }
 
@@ -123,10 +126,14 @@ impl WearTracker {
 
     pub fn read(&self, lanes: &[Arc<OutboxLane>]) -> Wear {
         let events = lanes.iter().map(|lane| lane.metrics.committed_bytes.get()).sum();
-        Wear::new(self.started.elapsed().as_secs(), events, self.written(), self.disk_written())
+        Wear::new(self.started.elapsed().as_secs(), events, self.written(), self.own_written())
     }
 
     fn written(&self) -> Option<u64> {
+        self.disk_written().or_else(|| self.own_written())
+    }
+
+    fn own_written(&self) -> Option<u64> {
         Some(machine::process_written_bytes()?.saturating_sub(self.written_before))
     }
 
@@ -153,7 +160,7 @@ impl WearTracker {
         }
         schedule.sampled = Instant::now();
         for (metric, total) in
-            [(&metrics.written_bytes, self.written()), (&metrics.disk_written_bytes, self.disk_written())]
+            [(&metrics.written_bytes, self.written()), (&metrics.own_written_bytes, self.own_written())]
         {
             metric.inc_by(total.unwrap_or(0).saturating_sub(metric.get()));
         }
@@ -171,12 +178,12 @@ mod tests {
 
     #[test]
     fn daily_disk_wear_is_estimated_after_one_minute() {
-        let wear = Wear::new(3600, 1_000, Some(4_096), Some(10_000));
-        assert_eq!((wear.amplification, wear.written_bytes_per_day), (Some(4.1), Some(98_304)));
-        assert_eq!(wear.disk_written_bytes_per_day, Some(240_000));
+        let wear = Wear::new(3600, 1_000, Some(10_000), Some(4_096));
+        assert_eq!((wear.amplification, wear.written_bytes_per_day), (Some(4.1), Some(240_000)));
+        assert_eq!(wear.own_written_bytes_per_day, Some(98_304));
         let wear = Wear::new(59, 0, Some(0), None);
         assert_eq!(
-            (wear.amplification, wear.written_bytes_per_day, wear.disk_written_bytes_per_day),
+            (wear.amplification, wear.written_bytes_per_day, wear.own_written_bytes_per_day),
             (None, None, None)
         );
     }

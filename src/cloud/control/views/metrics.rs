@@ -133,7 +133,7 @@ const GATEWAY_GAUGES: [GatewayGauge; 7] = [
     },
     GatewayGauge {
         name: "cloud_gateway_flash_bytes_per_day",
-        help: "Bytes that a gateway writes to its flash per day",
+        help: "Bytes that reach a gateway's flash per day",
         value: |reported| reported.health.as_ref()?.flash_bytes_per_day?.try_into().ok(),
     },
     GatewayGauge {

@@ -343,19 +343,28 @@ async fn preallocation_stays_within_disk_budget_and_leaves_it_usable() {
 
 #[tokio::test]
 #[ignore = "needs root and mounts"]
-async fn wear_counts_files_outside_the_outbox() {
+async fn wear_counts_other_files_and_the_journal_of_the_file_system() {
     let mount = Mount::tmpfs(64 << 20);
     let (image, place) = (mount.path().join("image"), mount.path().join("fs"));
     fs::File::create(&image).unwrap().set_len(40 << 20).unwrap();
     assert!(Command::new("mke2fs").args(["-q", "-t", "ext4", "-b", "4096"]).arg(&image).status().unwrap().success());
     fs::create_dir(&place).unwrap();
     let _file_system = mounted("loop", &image, &place);
-    let (_dir, config) = config(&["a"]);
+    let (_dir, mut config) = config(&["a"]);
+    config.gateway.data_dir = place.join("data");
+    let at_device = || tidegate_common::sys::machine::disk_written_bytes(&place).unwrap();
+    let before_opening = at_device();
     let outbox = open(&config);
+    let after_opening = at_device();
     for _ in 0..100 {
         files::replace(&place.join("state"), b"x").unwrap();
     }
-    assert!(outbox.wear().written_bytes >= Some(100 * 4096), "{:?}", outbox.wear());
+    let least = at_device() - after_opening;
+    let wear = outbox.wear();
+    let most = at_device() - before_opening;
+    assert!((least..=most).contains(&wear.written_bytes.unwrap()), "{wear:?}, but measured {least} to {most}");
+    assert!(wear.own_written_bytes >= Some(100 * 4096), "{wear:?}");
+    outbox.close().await;
 }
 
 #[tokio::test]
