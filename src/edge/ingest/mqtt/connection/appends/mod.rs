@@ -198,6 +198,10 @@ impl InFlightAppends {
     /// Submits the appends that are ready, and polls for the outcome of the oldest one.
     pub fn poll(&mut self, cx: &mut Context<'_>, journal: &Journal) -> Poll<AppendOutcome> {
         self.submit_ready(cx, journal);
+        if self.deferred > 0 && !self.has_capacity() {
+            // A rejection pauses reading, and thus local delivery, until these writes have ended.
+            self.expedite();
+        }
         let Some(first) = self.queue.front_mut() else { return Poll::Pending };
         let result = match &mut first.state {
             AppendState::Waiting(..) => return Poll::Pending,

@@ -125,6 +125,11 @@ async fn deferred_qos_0_writes_never_pause_reading() {
         }
         assert_eq!(world.flights.deferred, 0);
     }
+    let mut world = World::new();
+    world.submit_qos_0(10);
+    world.flights.queue[0].position.refuse();
+    assert!(world.poll().is_pending());
+    assert_eq!(world.flights.deferred, 0);
 }
 
 #[tokio::test]
