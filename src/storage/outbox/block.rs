@@ -12,7 +12,7 @@
 //!
 //! An event that exceeds the value size is split into parts, one per block, with the same sequence number.
 //!
-//! A block of kind 2 holds the non-consecutive events that remain after a segment is thinned. Each is
+//! A block of kind 2 holds events of many commits, in a segment that was packed or thinned. Each is
 //! prefixed with its sequence number (u64) and acceptance time (i64).
 
 use bytes::Bytes;
@@ -66,7 +66,7 @@ pub struct BlockHeader {
     pub last: Seq,
     /// Number of events in the block. It is less than `last - first + 1` if the sequence numbers have gaps.
     pub events: u64,
-    /// Whether the block's sequence numbers can be non-consecutive, because eviction removed events between them.
+    /// Whether each event has its own sequence number and time, because the segment was packed or thinned.
     pub scattered: bool,
     /// For a large event that is split across blocks, this block's index and the total number of blocks; otherwise `(0,
     /// 1)`.
@@ -158,7 +158,7 @@ pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item =
     packer.out
 }
 
-/// Packs events with non-consecutive sequence numbers into storage blocks.
+/// Encodes events of many commits as blocks. Their sequence numbers may have gaps.
 pub fn scatter(tag: u64, run: RunId, sealer: Sealer<'_>, events: &[StoredEvent]) -> Vec<EncodedBlock> {
     let mut packer = Packer::new(&Group { tag, run, first: 0, len: 0, accepted_ms: 0 }, sealer, true);
     events.iter().for_each(|event| packer.push(event.seq, event.accepted_ms, &event.record));
@@ -190,7 +190,7 @@ struct OversizedBlock {
 impl<'a> Packer<'a> {
     fn new(group: &Group, sealer: Sealer<'a>, scattered: bool) -> Self {
         let sure = PAYLOAD_BYTES_MAX - sealer.added_bytes();
-        let capacity = if sealer.compresses() { COMPRESSED_VALUES * sure } else { sure };
+        let capacity = if sealer.has_large_blocks() { COMPRESSED_VALUES * sure } else { sure };
         let out = Vec::new();
         let open = Vec::new();
         Self { group: *group, sealer, scattered, capacity, out, open, count: 0, span: (0, 0), accepted_ms: 0 }

@@ -41,6 +41,8 @@ const LEVEL: i32 = 1;
 pub struct Codec {
     keys: Option<Arc<Keys>>,
     compress: bool,
+    /// Whether a block may hold more events than would fit without compression.
+    has_large_blocks: bool,
     compressor: LazyLock<Mutex<Compressor<'static>>>,
     decompressor: LazyLock<Mutex<Decompressor<'static>>>,
 }
@@ -48,7 +50,7 @@ pub struct Codec {
 impl Clone for Codec {
     /// Creates a codec with the same settings and its own zstd contexts.
     fn clone(&self) -> Self {
-        Self::of(self.keys.clone(), self.compress)
+        Self { has_large_blocks: self.has_large_blocks, ..Self::of(self.keys.clone(), self.compress) }
     }
 }
 
@@ -89,7 +91,18 @@ impl Codec {
     fn of(keys: Option<Arc<Keys>>, compress: bool) -> Self {
         // Cannot fail, because LEVEL is a valid zstd level.
         let compressor = || Mutex::new(Compressor::new(LEVEL).unwrap_or_default());
-        Self { keys, compress, compressor: LazyLock::new(compressor), decompressor: LazyLock::default() }
+        Self {
+            keys,
+            compress,
+            has_large_blocks: compress,
+            compressor: LazyLock::new(compressor),
+            decompressor: LazyLock::default(),
+        }
+    }
+
+    /// Returns a codec that always compresses, but puts no more events into a block than this one.
+    pub(super) fn for_packing(&self) -> Self {
+        Self { compress: true, ..self.clone() }
     }
 
     pub fn is_plain(&self) -> bool {
@@ -160,6 +173,10 @@ impl Codec {
     }
 }
 
+pub fn is_compressed(form: u8) -> bool {
+    form & COMPRESSED != 0
+}
+
 /// Returns the ID of the key that `stored` is encrypted with, if any.
 pub fn key_of(form: u8, stored: &[u8]) -> Option<KeyId> {
     let id = stored.first_chunk().filter(|_| form & ENCRYPTED != 0)?;
@@ -203,8 +220,8 @@ impl Sealer<'_> {
         if self.key.is_some() { ENCRYPTION_BYTES } else { 0 }
     }
 
-    pub fn compresses(&self) -> bool {
-        self.codec.compress
+    pub fn has_large_blocks(&self) -> bool {
+        self.codec.has_large_blocks
     }
 
     /// Compresses `payload`. Returns `None` if compression is off or would not make it smaller.

@@ -179,7 +179,8 @@ mod tests {
         let summary = SegmentSummary { last: 9, ..SegmentSummary::default() };
         let newest = Instant::now();
         let usage = Arc::default();
-        let segment = SegmentInfo { first: 1, summary, disk: 1, sealed: true, newest, delivered_ms: None, usage };
+        let segment =
+            SegmentInfo { first: 1, summary, disk: 1, sealed: true, version: 0, newest, delivered_ms: None, usage };
         let mut state = LaneState::new([segment].into(), 9, Cursor::default(), LossLog::default());
         state.cursor.raise(9, 9);
         assert!(pop_oldest(&lane, &mut state, Deletable::All).is_none(), "space is short, and yet");

@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 
 use super::block::{self, EncodedBlock};
 use super::block_index::{self, BlockIndex};
+use super::codec::{self, Codec};
 use super::cursor::SeqRange;
-use super::disk_budget::OutOfSpace;
+use super::disk_budget::{OutOfSpace, PAGE_BYTES};
 use super::eviction_policy::{self, EvictionCandidate, EvictionPolicy, EvictionStep, THIN_COUNT_MAX, Thinner};
 use super::lane::{OutboxLane, SegmentInfo};
 use super::loss_log::{Loss, LossReason};
@@ -28,9 +29,9 @@ use parking_lot::{Mutex, RwLock};
 use tidegate_common::event::record;
 use tidegate_common::sys::files;
 
-/// Maximum number of segment deletions or rewrites to make space for one append. A 16 MiB append displaces about
-/// sixteen small segments, each of which may be downsampled before it is deleted.
-const STEPS_MAX: usize = 256;
+/// Maximum number of segment deletions or rewrites to make space for one append. Each page of the append allows one
+/// more, because a packed segment frees little.
+const STEPS_MAX: u64 = 256;
 
 /// Maximum number of quick retries when deleting events frees no disk space.
 ///
@@ -109,6 +110,12 @@ impl Evictor {
         is_shared.then(|| lanes.iter().map(|lane| lane.usage.used_by(sender)).sum())
     }
 
+    /// Runs `work`, which may use the headroom. A commit that lacks space meanwhile waits, and then tries again.
+    pub fn exclude<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _no_eviction = self.futile.lock();
+        work()
+    }
+
     /// Reserves `bytes` of disk space for a commit to `lane`, evicting old events if necessary. `reserved` is the
     /// amount that the commit already holds.
     pub fn reserve(
@@ -134,7 +141,7 @@ impl Evictor {
         };
         lanes.retain(|lane| lane.policy().yields_to(&requester));
         let free = || files::free_bytes(&lane.settings.dir).unwrap_or(0);
-        for _ in 0..STEPS_MAX {
+        for _ in 0..STEPS_MAX + bytes / PAGE_BYTES {
             if short.file_system && futile.is_pausing() {
                 return Err(short);
             }
@@ -249,12 +256,6 @@ impl OutboxLane {
         self.state().segments.iter().find(|s| s.first == first && s.summary.absent > 0).cloned()
     }
 
-    /// Returns how many times the segment that starts at `first` was downsampled to free space, or 0 if there is no
-    /// such segment.
-    pub fn thin_count(&self, first: Seq) -> u8 {
-        self.state().segments.iter().find(|s| s.first == first).map_or(0, |s| s.summary.halvings)
-    }
-
     /// Records the events in `range` as lost if they are missing from a segment's file.
     ///
     /// `first` identifies the segment, and `index` lists its readable blocks.
@@ -324,8 +325,10 @@ impl OutboxLane {
     fn thin_segment(&self, segment: &SegmentInfo, step: EvictionStep) -> io::Result<()> {
         // A larger copy is not worthwhile or exceeds the headroom (see `Outbox::set_policies`). A full segment may be
         // slightly larger than the headroom assumes.
-        let full = segment.disk.min(self.settings.segment_bytes_max);
-        let disk_max = if step.thins() { full / 4 * 3 } else { full / 2 };
+        let share = |bytes: u64| if step.thins() { bytes / 4 * 3 } else { bytes / 2 };
+        // The overhead does not shrink, and can be most of a packed segment.
+        let file_max = share(segment.disk.saturating_sub(segment::OVERHEAD_BYTES));
+        let disk_max = (file_max + segment::OVERHEAD_BYTES).min(share(self.settings.segment_bytes_max));
         if self.budget.reserve_from_headroom(disk_max).is_err() {
             if !step.thins() {
                 return self.drop_segment(segment);
@@ -351,6 +354,7 @@ impl OutboxLane {
                     known.summary = seal;
                     known.disk = thinned.disk;
                     known.sealed = true;
+                    known.version += 1;
                     known.usage = held;
                 }
                 Ok(())
@@ -398,6 +402,8 @@ impl OutboxLane {
         let lane_usage = LaneUsage::default();
         let held = SegmentUsage::default();
         let mut sampler = Sampler::for_remainder(disk_max);
+        let is_compressed = index.headers().any(|head| codec::is_compressed(head.form));
+        let codec = if is_compressed { &self.settings.codec.for_packing() } else { &*self.settings.codec };
         for events in index.batches(first_left, &self.settings.codec) {
             let mut events = events?;
             {
@@ -416,7 +422,7 @@ impl OutboxLane {
             });
             kept += events.len() as u64;
             lost += before - events.len() as u64;
-            for block in self.blocks(&events) {
+            for block in self.blocks(&events, codec) {
                 bytes += block.bytes.len() as u64;
                 payload += block.payload.len() as u64;
                 out.write_all(&block.bytes)?;
@@ -426,13 +432,14 @@ impl OutboxLane {
             }
         }
         let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
-        let span = segment.summary.last + 1 - segment.first;
+        let absent = segment.summary.last + 1 - segment.first - kept;
         let halvings = segment.summary.halvings + u8::from(step.thins());
         let mut senders = segment.usage.summary().senders;
         // A device that sends its own events is also their sender, so remove that usage too.
         senders.retain(|(sender, _)| step.thins() || is_spared(sender));
         let holdings = UsageSummary { senders, ..held.summary() }.scaled_to(bytes);
-        let summary = SegmentSummary { payload, absent: span - kept, halvings, holdings, ..segment.summary.clone() };
+        let summary =
+            SegmentSummary { payload, absent, halvings, unpacked_commits: 0, holdings, ..segment.summary.clone() };
         summary.write(copy_dir, self.settings.codec.encrypts())?;
         if self.settings.durable {
             file.sync_all()?;
@@ -441,10 +448,10 @@ impl OutboxLane {
         Ok((lost > 0).then_some(ThinnedSegment { summary, disk: bytes, lost }))
     }
 
-    fn blocks(&self, events: &[StoredEvent]) -> Vec<EncodedBlock> {
+    fn blocks(&self, events: &[StoredEvent], codec: &Codec) -> Vec<EncodedBlock> {
         // A segment holds the events of one run.
         let run = events.first().and_then(|first| self.runs.at(first.seq)).unwrap_or(self.runs.current());
-        block::scatter(self.settings.tag, run.id, self.settings.codec.sealer(), events)
+        block::scatter(self.settings.tag, run.id, codec.sealer(), events)
     }
 
     /// Replaces a segment with a smaller copy that omits some events, after durably recording those events as lost.

@@ -66,7 +66,7 @@ struct SegmentIndex {
     blocks: BlockIndex,
     first: Seq,
     last: Seq,
-    thin_count: u8,
+    version: u32,
 }
 
 impl Followers {
@@ -249,16 +249,16 @@ impl FollowedLane {
     /// Returns events of the segment from `first` to `last`, and the last sequence number that was searched.
     async fn read_segment(&mut self, first: Seq, last: Seq) -> Result<(Vec<StoredEvent>, Seq), ReadError> {
         let from = self.next;
-        let thin_count = self.lane.thin_count(first);
-        let index = self.index.take().filter(|i| i.first == first && i.last >= from && i.thin_count == thin_count);
+        let index = self.index.take().filter(|i| i.first == first && i.last >= from);
         let lane = self.lane.clone();
         let work = move || -> io::Result<(SegmentIndex, Vec<StoredEvent>)> {
-            let mut index = match index {
+            let guard = lane.guard_segment(first, last);
+            let mut index = match index.filter(|index| index.version == guard.version) {
                 Some(index) => index,
                 None => {
                     let mut blocks = BlockIndex::salvage(&lane.segment_dir(first), lane.settings.tag)?;
-                    blocks.restrict(first..=last);
-                    SegmentIndex { blocks, first, last, thin_count }
+                    blocks.restrict(first..=guard.last);
+                    SegmentIndex { blocks, first, last: guard.last, version: guard.version }
                 }
             };
             let codec = &lane.settings.codec;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 
 use super::annotator::AnnotatorSlot;
@@ -114,6 +114,8 @@ pub struct OutboxLane {
     reserved: Mutex<Seq>,
     /// Ensures that only one thread at a time removes or replaces segments.
     pub removal_lock: Mutex<()>,
+    /// Readers of segment files share this lock. Packing takes it last, to replace a file.
+    pub segment_files: RwLock<()>,
     policy: Mutex<EvictionPolicy>,
     /// Full segments whose databases are still open. Closing one is too slow for the commit path.
     retired: Mutex<Vec<ActiveSegment>>,
@@ -167,6 +169,8 @@ pub struct SegmentInfo {
     pub disk: u64,
     /// Whether the segment's summary file has been written, which lets startup skip scanning the segment.
     pub sealed: bool,
+    /// How many times this process has replaced the segment's file, by packing or thinning.
+    pub version: u32,
     /// When the segment's last event was accepted, by the monotonic clock.
     pub newest: Instant,
     /// The running time at which this process found the segment full and confirmed.
@@ -222,6 +226,7 @@ impl OutboxLane {
             spare: Mutex::default(),
             reserved: Mutex::new(reserved),
             removal_lock: Mutex::default(),
+            segment_files: RwLock::default(),
             policy: Mutex::default(),
             retired: Mutex::default(),
             checkpoint: Mutex::new(mark),
@@ -560,6 +565,11 @@ impl LaneState {
             self.tail_bytes -= recent.payload.len();
         }
         Some(segment)
+    }
+
+    pub fn segment_mut(&mut self, first: Seq) -> Option<&mut SegmentInfo> {
+        let at = self.segments.binary_search_by_key(&first, |segment| segment.first).ok()?;
+        self.segments.get_mut(at)
     }
 
     pub fn remove(&mut self, first: Seq) -> Option<SegmentInfo> {

@@ -179,11 +179,13 @@ fn scan_segment(
     let whole = index.missing(first..=newest.last).is_empty();
     let payload = index.payload_bytes();
     let times = (oldest.accepted_ms, newest.accepted_ms);
+    let starts_commit = |head: &&BlockHeader| !head.scattered && head.first == head.group.0 && head.part.0 == 0;
     let seal = SegmentSummary {
         last: newest.last,
         payload,
         oldest_ms: times.0,
         newest_ms: times.1,
+        unpacked_commits: index.headers().filter(starts_commit).count() as u64,
         named: true,
         ..SegmentSummary::default()
     };

@@ -1,5 +1,5 @@
-//! Runs outbox maintenance off the commit path: prepares the next segments, syncs confirmed positions and removes
-//! drained segments.
+//! Runs outbox maintenance off the commit path: prepares the next segments, syncs confirmed positions, removes
+//! drained segments and packs closed ones.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::lane::{LaneState, OutboxLane, SegmentInfo};
 use super::metadata::SegmentSummary;
 use super::metrics::OutboxMetrics;
+use super::packing::PackingSchedule;
 use super::room::Room;
 use super::segment::{self, EVENTS_MAX, PreparedSegment, SPARE};
 use super::wear::WearTracker;
@@ -98,6 +99,7 @@ pub fn run(
 ) {
     let work = WatchedWork::new("outbox maintenance");
     let mut timers = Vec::<LaneTimers>::new();
+    let mut packing = Vec::<PackingSchedule>::new();
     let mut wear_schedule = wear_tracker.schedule();
     loop {
         let piece = work.start();
@@ -118,7 +120,12 @@ pub fn run(
         }
         if let Some(lane) = lanes.first() {
             delivered::yield_space(&lane.budget, &lanes);
-            metrics.room.set(Room::measure(&lane.budget, &lanes).ratio);
+            let room = Room::measure(&lane.budget, &lanes);
+            metrics.room.set(room.ratio);
+            packing.resize_with(lanes.len(), PackingSchedule::default);
+            for (lane, schedule) in lanes.iter().zip(&mut packing) {
+                is_busy |= schedule.run(lane, room);
+            }
         }
         wear_tracker.tick(&mut wear_schedule, &lanes, metrics);
         drop(piece);

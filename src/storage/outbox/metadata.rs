@@ -231,6 +231,9 @@ pub struct SegmentSummary {
     /// Number of events that were removed from the segment to free disk space.
     pub absent: u64,
     pub halvings: u8,
+    /// Number of commits in the segment, or 0 once it was packed, thinned or found unfit for packing.
+    #[serde(default)]
+    pub unpacked_commits: u64,
     /// Disk usage per sender and device. After loading, it is moved to `SegmentInfo::usage`, which leaves this field
     /// empty.
     #[serde(default, skip_serializing_if = "UsageSummary::is_empty")]

@@ -35,6 +35,7 @@ tidegate_common::metrics! {
             Histogram::new(exponential_buckets(1.0, 2.0, 12));
         pub refused: Counter = "outbox_refused_events", "Events that the outbox rejected";
         pub repeated: Counter = "outbox_repeated_events", "Duplicate events that were already stored";
+        pub packed_segments: Counter = "outbox_packed_segments", "Segments of small commits that were compressed";
         lost: Counter = "outbox_lost_events", "Events lost to disk corruption or a power cut";
         backlog_events: Gauge = "outbox_backlog_events", "Events not yet confirmed by the broker";
         backlog_bytes: Gauge = "outbox_backlog_bytes", "Bytes not yet confirmed by the broker";

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! outbox/identity, identity.copy      incarnation and format of this outbox
-//! outbox/<lane>/<first sequence>/     a segment: one small sled database, written once, removed whole
+//! outbox/<lane>/<first sequence>/     a segment: one small sled database, or its packed copy; removed whole
 //! outbox/<lane>/next/                 the segment prepared to follow the active one
 //! outbox/<lane>/mark                  checkpoint: last acknowledged and confirmed sequence number
 //! outbox/<lane>/reserve, ledger       sequence numbers never to reuse; the loss log
@@ -22,7 +22,7 @@
 //! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background, and
 //! [`delivered`] decides how long confirmed events stay. When the disk budget is exhausted, [`eviction`] removes the
 //! events that [`eviction_policy`] chooses, and [`loss_log`] records them. [`usage`] tracks disk usage per sender and
-//! device. [`lane_clock`] corrects the times that a wrong clock gave.
+//! device. [`lane_clock`] corrects the times that a wrong clock gave. [`packing`] compresses segments of small commits.
 //! `[pure]`: [`block`], [`cursor`], [`eviction_policy`], [`loss_log`], [`dedup_window`], [`runs`], [`clock_periods`],
 //! [`restamp`].
 //!
@@ -77,6 +77,7 @@ mod maintenance;
 mod metadata;
 mod metrics;
 mod offline;
+mod packing;
 mod range_scan;
 mod raw;
 mod reader;

@@ -137,10 +137,11 @@ impl Scan<'_> {
 
     fn read_with_index(&mut self, first: Seq, last: Seq) -> io::Result<()> {
         let lane = self.lane;
+        let guard = lane.guard_segment(first, last);
         let mut index = BlockIndex::build(&lane.segment_dir(first), lane.settings.tag)?;
-        index.restrict(first..=last);
+        index.restrict(first..=guard.last);
         index.remove_forged(&lane.settings.codec);
-        lane.report_damage(first, &index, self.next..=last)?;
+        lane.report_damage(first, &index, self.next..=guard.last)?;
         for events in index.batches(self.next, &lane.settings.codec) {
             self.pass(events?);
             if self.is_done() {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::block_index::{self, BlockIndex};
 use super::lane::{OutboxLane, ReadSource};
 use super::loss_log::{Loss, LossReason};
+use super::packing::SegmentGuard;
 use super::{ReadError, RoutesFile, Runs, Seq, StoredEvent};
 use super::{delivered, range_scan};
 
@@ -32,9 +33,8 @@ pub(super) struct IndexedSegment {
     segment: Seq,
     pub(super) through: Seq,
     pub(super) index: BlockIndex,
-    /// How many times the segment file had been rewritten to free space when it was indexed. Each rewrite invalidates
-    /// the index.
-    thin_count: u8,
+    /// The version of the segment's file that was indexed.
+    version: u32,
 }
 
 impl OutboxReader {
@@ -297,12 +297,13 @@ impl OutboxReader {
         from: Seq,
         bytes: usize,
     ) -> Result<(Vec<StoredEvent>, Seq), ReadError> {
-        let halvings = self.lane.thin_count(segment);
-        let known = self.index.take().filter(|k| k.segment == segment && k.through >= from && k.thin_count == halvings);
+        let known = self.index.take().filter(|k| k.segment == segment && k.through >= from);
         let lane = self.lane.clone();
         let work = move || -> io::Result<(Option<IndexedSegment>, Vec<StoredEvent>)> {
+            let guard = lane.guard_segment(segment, last);
+            let known = known.filter(|known| known.version == guard.version);
             let attempt = |known: Option<IndexedSegment>, doubt| -> io::Result<_> {
-                let known = known.map_or_else(|| index_segment(&lane, segment, last, from, doubt), Ok)?;
+                let known = known.map_or_else(|| index_segment(&lane, segment, &guard, from, doubt), Ok)?;
                 let events = known.index.read(from, bytes, &lane.settings.codec)?;
                 Ok((Some(known), events))
             };
@@ -340,16 +341,16 @@ impl OutboxReader {
 fn index_segment(
     lane: &OutboxLane,
     segment: Seq,
-    last: Seq,
+    guard: &SegmentGuard<'_>,
     from: Seq,
     verify_blocks: bool,
 ) -> io::Result<IndexedSegment> {
-    let thin_count = lane.thin_count(segment);
+    let last = guard.last;
     let mut index = BlockIndex::build(&lane.segment_dir(segment), lane.settings.tag)?;
     index.restrict(segment..=last);
     if verify_blocks {
         index.remove_forged(&lane.settings.codec);
     }
     lane.report_damage(segment, &index, from.max(segment)..=last)?;
-    Ok(IndexedSegment { segment, through: last, index, thin_count })
+    Ok(IndexedSegment { segment, through: last, index, version: guard.version })
 }

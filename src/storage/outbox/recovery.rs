@@ -23,7 +23,7 @@ use super::runs::{RunId, Runs};
 use super::segment;
 use super::segment::SPARE;
 use super::usage::{Sampler, SegmentUsage};
-use super::{OpenError, Seq};
+use super::{OpenError, Seq, packing};
 use tidegate_common::event::content::Content;
 use tidegate_common::event::record;
 use tidegate_common::sys::clock::Clock;
@@ -129,7 +129,7 @@ fn start_run(settings: &Settings, state: &mut LaneState) -> io::Result<Runs> {
     Ok(runs)
 }
 
-/// Removes the leftovers of segment removals and preparations that a crash interrupted.
+/// Removes the leftovers of segment removals, preparations and packing that a crash interrupted.
 fn remove_leftovers(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -140,6 +140,8 @@ fn remove_leftovers(dir: &Path) -> io::Result<()> {
         } else if name == SPARE && !segment::clear(&entry.path()) {
             // Move it out of the way, because the next prepared segment needs this name.
             segment::remove(&entry.path());
+        } else if segment::parse_dir_name(&name).is_some() {
+            packing::remove_unfinished_copy(&entry.path());
         }
     }
     Ok(())
@@ -215,6 +217,7 @@ fn build_state(found: &LaneScan) -> LaneState {
         first: s.first,
         disk: s.disk,
         sealed: s.sealed,
+        version: 0,
         newest: Instant::now(),
         delivered_ms: None,
         summary,

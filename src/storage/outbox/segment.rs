@@ -11,6 +11,7 @@ use std::fs::{self, File};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use super::Seq;
 use super::block::EncodedBlock;
@@ -35,6 +36,13 @@ const TREES_MAX: usize = 128;
 /// The range starts at the number in the directory name. The limit rarely applies: 65,536 events of 128 bytes already
 /// fill a segment by size.
 pub const EVENTS_MAX: u64 = 65_536;
+
+/// Size at which a segment is full once it has been active for [`SMALL_AFTER`].
+///
+/// sled 0.34.7 keeps every value of an open segment in memory, whatever the size of its cache. So only a lane under
+/// load, which would create segments all the time, gets large ones.
+const SMALL_BYTES: u64 = 1 << 20;
+const SMALL_AFTER: Duration = Duration::from_secs(30);
 
 /// Size of sled's page cache per database, in bytes. Small, because we never read through sled.
 const CACHE_BYTES: u64 = 1 << 20;
@@ -100,6 +108,7 @@ pub struct ActiveSegment {
     trees: usize,
     bytes: u64,
     first: Seq,
+    activated: Instant,
     file: File,
     /// Length of `file` after the last flush.
     file_bytes: u64,
@@ -151,6 +160,7 @@ impl PreparedSegment {
             trees: 0,
             bytes: 0,
             first,
+            activated: Instant::now(),
             file,
             file_bytes: 0,
             flushed_bytes: 0,
@@ -179,12 +189,19 @@ impl ActiveSegment {
         let starts = block.head.part.0 == 0;
         let by_trees = tree_full && self.trees >= TREES_MAX;
         let by_count = block.head.last + 1 - self.first > EVENTS_MAX;
-        starts && self.bytes > 0 && (self.bytes + block.bytes.len() as u64 > bytes_max || by_trees || by_count)
+        let by_size = self.bytes + block.bytes.len() as u64 > bytes_max;
+        let by_age = self.bytes >= SMALL_BYTES && self.stays_small();
+        starts && self.bytes > 0 && (by_size || by_age || by_trees || by_count)
+    }
+
+    fn stays_small(&self) -> bool {
+        self.activated.elapsed() >= SMALL_AFTER
     }
 
     /// Returns whether more than half of the capacity is used, so that the next segment should be prepared.
     pub fn is_half_full(&self, bytes_max: u64) -> bool {
-        self.bytes > bytes_max / 2 || self.trees > TREES_MAX / 2
+        let by_age = self.bytes > SMALL_BYTES / 2 && self.activated.elapsed() > SMALL_AFTER / 2;
+        by_age || self.bytes > bytes_max / 2 || self.trees > TREES_MAX / 2
     }
 
     /// Inserts a block into sled. It is durable only after [`ActiveSegment::flush`] and [`ActiveSegment::sync`].
@@ -215,6 +232,7 @@ impl ActiveSegment {
         // A segment holds a limited number of commits. Zeros beyond the last one would be wasted.
         let values = (self.trees.saturating_sub(1) * TREE_VALUES_MAX + self.in_tree).max(1) as u64;
         let values_left = ((TREES_MAX * TREE_VALUES_MAX) as u64).saturating_sub(values);
+        let bytes_max = if self.stays_small() { bytes_max.min(SMALL_BYTES) } else { bytes_max };
         let remaining = (values_left * self.file_bytes / values + PAGE_BYTES).min(bytes_max.saturating_sub(self.bytes));
         Ok(preallocation::bytes_ahead(self.file_bytes, appended, remaining))
     }
@@ -289,5 +307,32 @@ fn io_error(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(e) => e,
         other => io::Error::other(other.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::block::{self, Group};
+    use super::super::{Codec, RunId};
+    use super::*;
+
+    #[test]
+    fn segment_that_fills_slowly_stays_small() {
+        const BYTES_MAX: u64 = 8 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let prepared = PreparedSegment::create(&dir.path().join(SPARE), false).unwrap();
+        let mut segment = prepared.activate(dir.path(), 1, false).unwrap();
+        let group = Group { tag: 1, run: RunId(1), first: 1, len: 1, accepted_ms: 0 };
+        let block = block::pack(&group, Codec::default().sealer(), std::iter::once(&[0; 100][..])).remove(0);
+        for (bytes, age, is_full) in [
+            (SMALL_BYTES, Duration::ZERO, false),
+            (SMALL_BYTES - 1, SMALL_AFTER, false),
+            (SMALL_BYTES, SMALL_AFTER, true),
+        ] {
+            segment.bytes = bytes;
+            segment.activated = Instant::now().checked_sub(age).unwrap();
+            assert_eq!(segment.is_full_for(&block, BYTES_MAX), is_full, "{bytes} bytes after {age:?}");
+        }
+        assert!(segment.is_half_full(BYTES_MAX));
     }
 }

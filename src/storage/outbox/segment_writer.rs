@@ -229,6 +229,7 @@ impl SegmentWriter {
                     summary,
                     disk: counted,
                     sealed: false,
+                    version: 0,
                     newest,
                     usage,
                 });
@@ -236,6 +237,7 @@ impl SegmentWriter {
             if let Some(segment) = state.segments.back_mut() {
                 segment.summary.last = entry.last;
                 segment.summary.payload += entry.payload;
+                segment.summary.unpacked_commits += 1;
                 segment.summary.newest_ms = accepted_ms;
                 segment.summary.named |= named;
                 segment.newest = Instant::now();

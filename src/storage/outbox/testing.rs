@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // test support code
 
+use std::path::Path;
 use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
@@ -13,9 +14,10 @@ use super::dedup_window::Fingerprints;
 use super::disk_budget::DiskBudget;
 use super::lane::{self, Settings};
 use super::metrics::OutboxMetrics;
-use super::{AppendReceipt, Outbox, OutboxWriter, recovery};
+use super::{AppendReceipt, Outbox, OutboxWriter, block_index, maintenance, recovery};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{Durability, Lane};
 
@@ -31,6 +33,19 @@ pub fn config(lanes: &[&str]) -> (TempDir, EdgeConfig) {
 
 pub fn open(config: &EdgeConfig) -> Outbox {
     Outbox::open(config, &Clock::system(), &Metrics::default()).unwrap()
+}
+
+/// Packs at once all segments that maintenance would pack soon, as far as there is room for their copies.
+pub fn pack(outbox: &Outbox) {
+    for lane in outbox.0.lanes() {
+        maintenance::seal(&lane);
+        while lane.next_to_pack().is_some_and(|segment| lane.pack(&segment).is_ok()) {}
+    }
+}
+
+/// Returns whether the segment at `dir` was packed or thinned. Its file then starts with a block.
+pub fn is_packed(dir: &Path) -> bool {
+    files::read_prefix(&dir.join(block_index::FILE), 3).is_ok_and(|start| start == b"TGB")
 }
 
 /// A lane that simulates a hung disk. Appends complete only when the test calls [`HungLane::complete_appends`].

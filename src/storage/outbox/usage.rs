@@ -137,6 +137,15 @@ impl UsageSummary {
         self.senders.is_empty() && self.devices.is_empty()
     }
 
+    /// Multiplies the byte counts by `part / whole`.
+    #[must_use]
+    pub fn scaled_by(mut self, part: u64, whole: u64) -> Self {
+        for (_, bytes) in self.senders.iter_mut().chain(&mut self.devices) {
+            *bytes = bytes.saturating_mul(part) / whole.max(1);
+        }
+        self
+    }
+
     /// Scales the byte counts proportionally to a segment size of `disk` bytes.
     #[must_use]
     pub fn scaled_to(self, disk: u64) -> Self {

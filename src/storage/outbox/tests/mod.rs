@@ -12,6 +12,7 @@ mod faults;
 mod following;
 mod formats;
 mod kill;
+mod packed_segments;
 mod power_cuts;
 mod stale_checkpoint;
 mod virtual_machine;
