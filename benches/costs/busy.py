@@ -1,0 +1,165 @@
+"""Measures the memory and the processor time of a busy gateway that has joined, and delivers over TLS.
+
+    sudo TIDEGATE=PROGRAM BEFORE=EARLIER_PROGRAM DATA=FOLDER python3 -B busy.py PART
+
+    memory [SECONDS]         peak anonymous memory in 1,200 s at 100 events per second, with rules and summaries
+    http [EVENTS [ROUNDS]]   processor time per delivered event: 9 rounds of 64,000, from 64 connections
+    mqtt [EVENTS [ROUNDS]]   the same with QoS 1: 9 rounds of 200,000, from 50 connections with 20 in flight each
+
+See sensors.py for DATA. The server is SERVER, or else TIDEGATE. This script can limit the rate; benches/compare
+measures the highest one.
+"""
+
+import json
+import os
+import selectors
+import socket
+import sys
+import time
+
+import rig
+from joined import Server, cpu, memory
+from sensors import Device
+
+PROGRAMS = {"before": os.path.abspath(os.environ["BEFORE"]), "now": rig.TIDEGATE}
+SERVER = os.path.abspath(os.environ.get("SERVER", rig.TIDEGATE))
+RATE = 100
+ANALYTICS = {
+    "alert": [{"name": "warm", "series": "temperature", "above": 80}, {"name": "stuffy", "series": "co2", "above": 1000}],
+    "summary": [{"device": "pump-*", "every": "1min"}],
+}
+
+
+class HttpDevice:
+    in_flight = 1
+
+    def __init__(self, gateway, number):
+        self.device, self.port = Device(number), gateway.http
+
+    def connect(self):
+        self.link = socket.create_connection(("127.0.0.1", self.port))
+
+    def request(self):
+        return rig.http_post(self.device.name, self.device.next())
+
+    def wait(self):
+        response = rig.http_response(self.link)
+        assert response.startswith(b"HTTP/1.1 202"), response
+
+
+class MqttDevice:
+    def __init__(self, gateway, number, in_flight=20):
+        self.device, self.port, self.in_flight = Device(number), gateway.mqtt, in_flight
+
+    def connect(self):
+        self.link = socket.create_connection(("127.0.0.1", self.port))
+        self.link.sendall(rig.mqtt_packet(0x10, rig.mqtt_text("MQTT") + bytes([4, 2, 0, 0]) + rig.mqtt_text(self.device.name)))
+        assert self.link.recv(4, socket.MSG_WAITALL)[3] == 0
+
+    def request(self):
+        topic = rig.mqtt_text(f"devices/{self.device.name}/telemetry")
+        bodies = (topic + bytes([0, n + 1]) + self.device.next().encode() for n in range(self.in_flight))
+        return b"".join(rig.mqtt_packet(0x32, body) for body in bodies)
+
+    def wait(self):
+        acknowledgments = self.link.recv(4 * self.in_flight, socket.MSG_WAITALL)
+        assert acknowledgments[::4] == b"\x40" * self.in_flight, acknowledgments
+
+
+def join(server, **settings):
+    gateways = {name: server.join(name, program, **settings) for name, program in PROGRAMS.items()}
+    for gateway in gateways.values():
+        rig.wait(gateway.http, "/v1/status", lambda status: status["lanes"][0]["link"]["state"] == "up")
+    return gateways
+
+
+def peak_memory(server, seconds=1200):
+    """Both gateways get the same events at the same time. One device in five uses MQTT."""
+    gateways = join(server, CONFIG=rig.write("edge.toml", rig.toml(ANALYTICS)))
+    pairs = [[HttpDevice(gateway, n) if n % 5 else MqttDevice(gateway, n, 1) for gateway in gateways.values()] for n in range(40)]
+    for pair in pairs:
+        for device in pair:
+            device.connect()
+    samples, begin = {name: [] for name in gateways}, time.monotonic()
+    for n in range(RATE * seconds):
+        time.sleep(max(0, begin + n / RATE - time.monotonic()))
+        for device in pairs[n % len(pairs)]:
+            device.link.sendall(device.request())
+        for device in pairs[n % len(pairs)]:
+            device.wait()
+        # Linux records no peak of anonymous memory, and packing is brief.
+        for name, gateway in gateways.items():
+            samples[name].append(memory(gateway)[0])
+    print(f"{RATE * seconds / (time.monotonic() - begin):.0f} events per second")
+    for name, gateway in gateways.items():
+        lanes = json.loads(rig.request(gateway.http, "/v1/status"))["lanes"]
+        print(f"{name}, events by lane:", {lane["name"]: lane["last_seq"] for lane in lanes})
+    results = {name: [(max(values), sum(values) / len(values))] for name, values in samples.items()}
+    rig.compare([("Anonymous MB, peak", "at most 0.6"), ("Anonymous MB, mean", "")], **results)
+
+
+def saturate(gateway, devices, events):
+    """Returns the processor µs per event until all are delivered, and the acknowledged events per second."""
+    in_flight = sum(device.in_flight for device in devices)
+    turns = max(1, events // in_flight)
+    requests = {device: iter([device.request() for _ in range(turns)]) for device in devices}
+    selector = selectors.DefaultSelector()
+    for device in devices:
+        device.connect()
+        selector.register(device.link, selectors.EVENT_READ, device)
+    used, begin = cpu(gateway), time.monotonic()
+    for device in devices:
+        device.link.sendall(next(requests[device]))
+    while selector.get_map():
+        ready = selector.select(60)
+        assert ready, "the gateway does not answer"
+        for key, _ in ready:
+            device = key.data
+            device.wait()
+            if request := next(requests[device], None):
+                device.link.sendall(request)
+            else:
+                selector.unregister(device.link)
+                device.link.close()
+    seconds = time.monotonic() - begin
+    rig.wait(gateway.http, "/v1/status", lambda status: not any(lane["backlog_events"] for lane in status["lanes"]))
+    wait_until_idle(gateway)
+    return 1e6 * (cpu(gateway) - used) / (turns * in_flight), turns * in_flight / seconds
+
+
+def wait_until_idle(process):
+    """Waits for work that the process has put off, such as packing."""
+    for _ in range(120):
+        used = cpu(process)
+        time.sleep(1)
+        if cpu(process) - used < 0.05:
+            return
+    raise TimeoutError("the process stays busy")
+
+
+def processor_time(server, kind, connections, events, rounds):
+    gateways = join(server)
+    devices = {name: [kind(gateway, n) for n in range(connections)] for name, gateway in gateways.items()}
+    results = {name: [] for name in gateways}
+    for number, name in rig.turns(gateways, 1 + rounds):
+        wait_until_idle(server.process)
+        result = saturate(gateways[name], devices[name], events)
+        if number > 0:  # the first round is a warm-up
+            results[name].append(result)
+    rig.compare([("Processor µs per event", "at most 0.75"), ("Events per second", "")], **results)
+
+
+def http(server, events=64_000, rounds=9):
+    processor_time(server, HttpDevice, 64, events, rounds)
+
+
+def mqtt(server, events=200_000, rounds=9):
+    processor_time(server, MqttDevice, 50, events, rounds)
+
+
+if __name__ == "__main__":
+    parts = {"memory": peak_memory, "http": http, "mqtt": mqtt}
+    if len(sys.argv) < 2 or sys.argv[1] not in parts:
+        sys.exit(__doc__)
+    with rig.sandbox(in_memory=False):
+        parts[sys.argv[1]](Server(program=SERVER), *map(int, sys.argv[2:]))
