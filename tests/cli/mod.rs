@@ -4,6 +4,7 @@ mod config;
 mod doctor;
 mod doctor_pulsar;
 mod man_pages;
+mod outage_estimate;
 mod outbox;
 mod quarantine;
 mod reload;

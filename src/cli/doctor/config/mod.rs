@@ -1,5 +1,6 @@
 //! `tidegate doctor config`: validates a configuration and prints its errors or its effective settings.
 
+mod outage;
 mod traffic;
 
 use std::fmt::Write as _;
@@ -119,6 +120,7 @@ fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> 
             lines.extend(config.effective());
             lines.push(on_disk(&config));
             lines.push(in_memory(&config));
+            lines.push(outage::describe(&config));
             lines.extend((!config.uplink.pulsar.is_empty()).then(|| traffic::describe(&config)));
             let mut report = accept(name, &edge_summary(&config), &lines, &warnings);
             report.err.extend(more.iter().map(|warning| format!("warning: {warning}\n")));
@@ -250,6 +252,8 @@ mod tests {
         assert!(ok);
         let (out, estimate) = out.split_once("  on the link per month, about: ").unwrap();
         assert!(estimate.contains(" MB idle; ") && estimate.lines().count() == 1, "{estimate}");
+        let (out, room) = out.split_once("  in an outage, room for about ").unwrap();
+        assert_eq!(room.lines().count(), 1, "{room}");
         assert_eq!(
             out,
             "a.toml: ok (edge): 2 lanes, uplink to pulsar://127.0.0.1:6650\n  gateway.id = \"press-7\"\n  \
