@@ -6,7 +6,7 @@
 readonly TEST_PARTS=(
   'virtual-machines 2 kind(lib) & test(/::virtual_machine::/)'
   'power-cuts 2 kind(lib) & test(/power_cut/)'
-  'outbox 3 package(tidegate-storage) & test(/^outbox::tests::(damage|faults|kill)/)'
+  'outbox 3 package(tidegate-storage) & test(/^outbox::tests::(damage|faults|kill|packing_faults)/)'
   'storage 3 package(tidegate-storage)'
   'brokers 2 package(/-(broker|mqtt|pulsar)$/)'
   'cloud-crates 2 kind(lib) & rdeps(tidegate-topics)'

@@ -82,7 +82,18 @@ pub mod faults {
         inode != 0 && has_inode(fd, inode)
     }
 
+    type Observer = Box<dyn Fn(&str) + Send + Sync>;
+    static OBSERVER: OnceLock<Observer> = OnceLock::new();
+
+    /// Runs `observer` before each call that can be made to fail, with the call's name. It must not write files.
+    pub fn observe(observer: impl Fn(&str) + Send + Sync + 'static) {
+        assert!(OBSERVER.set(Box::new(observer)).is_ok(), "a process has only one observer");
+    }
+
     fn fails(call: &'static str) -> bool {
+        if let Some(observer) = OBSERVER.get() {
+            observer(call);
+        }
         let left = LEFT.fetch_update(Ordering::AcqRel, Ordering::Acquire, |left| left.checked_sub(1));
         if left != Ok(1) {
             return false;

@@ -34,6 +34,25 @@ fn events_survive_an_outage_and_kills_once_and_in_order() {
 }
 
 #[test]
+fn lone_events_are_packed_in_an_outage_and_survive_a_kill() {
+    // An outbox of this size closes a segment after 2 MiB at the latest.
+    let mut plant = Plant::with("[outbox]\nmax_bytes = '16MiB'");
+    plant.server.kill9();
+    let note = "running ".repeat(440);
+    for number in 0..600 {
+        plant.post("sensor-1", json!({ "n": number, "note": note }));
+    }
+    let lane = || plant.gateway.status()["lanes"][0].clone();
+    wait(lane, |lane| lane["disk_bytes"].as_u64().unwrap() < lane["backlog_bytes"].as_u64().unwrap());
+
+    plant.gateway.kill_and_restart();
+    plant.server.restart();
+    plant.assert_stored(0..600);
+    assert!(plant.events("sensor-1").iter().all(|event| event["data"]["note"] == note));
+    plant.wait_output("audit", "press-7 telemetry 600 600 0 0 0 0");
+}
+
+#[test]
 #[ignore = "needs Pulsar"]
 fn events_arrive_through_apache_pulsar() {
     let pulsar = SecuredPulsar::start();

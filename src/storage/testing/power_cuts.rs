@@ -5,6 +5,7 @@
 //! the others are complete, partial or missing.
 
 use std::fs::{self, File, OpenOptions};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -80,11 +81,22 @@ impl Recording {
 
     /// Simulates `cuts` power failures at different moments. Call it only once.
     pub fn cuts(&self, cuts: u64) -> impl Iterator<Item = Cut> {
+        self.cuts_with_focus(cuts, None)
+    }
+
+    /// Like [`Self::cuts`], with half as many more between the two moments of `focus`.
+    pub fn cuts_with_focus(&self, cuts: u64, focus: Option<RangeInclusive<u64>>) -> impl Iterator<Item = Cut> {
         let path = self.dir.path();
         let flushed = OpenOptions::new().write(true).open(path.join("blank")).unwrap();
         let entries = &self.log.entries;
         let mut random = Seeded(self.seed);
         let mut requests: Vec<u64> = (0..cuts).map(|_| random.below(entries.len() as u64)).collect();
+        if let Some(focus) = focus {
+            let request_at = |moment: u64| entries.partition_point(|entry| entry.end <= moment) as u64;
+            let first = request_at(*focus.start());
+            let count = request_at(*focus.end()) + 1 - first;
+            requests.extend((0..cuts / 2).map(|_| first + random.below(count)));
+        }
         requests.sort_unstable();
         let mut done = 0;
         requests.into_iter().map(move |request| {

@@ -96,7 +96,7 @@ async fn flipped_outbox_byte_loses_at_most_one_block() {
 }
 
 /// A copy of the outbox of `config`.
-fn copied(config: &EdgeConfig) -> (tempfile::TempDir, EdgeConfig) {
+pub(super) fn copied(config: &EdgeConfig) -> (tempfile::TempDir, EdgeConfig) {
     let dir = tempfile::tempdir().unwrap();
     let mut copy = config.clone();
     copy.gateway.data_dir = dir.path().join("data");

@@ -1,4 +1,4 @@
-//! Kills an appending process with SIGKILL at random moments.
+//! Kills an appending process with SIGKILL at random moments. In every second round, it also packs a segment.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -6,11 +6,14 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use super::packing_faults::{LONE_BYTES, LONE_EVENTS, key_in};
 use super::*;
 use crate::native::faults;
 use tidegate_common::sys::BoxError;
 
 const WRITERS: u64 = 8;
+/// One more writer, which fills a segment for packing before the others start.
+const LONE_WRITER: u64 = WRITERS;
 
 fn child_config(dir: &Path) -> EdgeConfig {
     let mut config = EdgeConfig::default();
@@ -18,6 +21,7 @@ fn child_config(dir: &Path) -> EdgeConfig {
     config.lanes[0].name = "a".to_owned();
     // Small segments make kills hit segment rollovers. No memory limit is approached.
     config.outbox.max_bytes = 1 << 30;
+    config.outbox.key_file = key_in(dir);
     config
 }
 
@@ -27,7 +31,7 @@ fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
     dice.below(2);
     let len = if dice.below(50) == 0 { 20_000 + dice.below(60_000) } else { dice.below(400) };
     let mut text = format!("{round} {writer} {count} {index} ");
-    let len = usize::try_from(len).unwrap();
+    let len = if writer == LONE_WRITER { LONE_BYTES } else { usize::try_from(len).unwrap() };
     text += &"abcdefghijklmnopqrstuvwxyz".repeat(len / 26 + 1)[..len];
     text.into()
 }
@@ -40,12 +44,23 @@ async fn appending_child_process() {
     let [dir, round, without] = text.split('#').collect::<Vec<_>>()[..] else { panic!("{text}") };
     faults::skip_syncs(without);
     let round: u64 = round.parse().unwrap();
-    let outbox = open(&child_config(Path::new(dir)));
+    let config = child_config(Path::new(dir));
     let say = |line: String| {
         std::io::stdout().lock().write_all(line.as_bytes()).unwrap();
         // Drains the serial line's buffer, which a power failure would lose.
         let _ = rustix::termios::tcdrain(std::io::stdout());
     };
+    let mut lone_segment = None;
+    if round % 2 == 1 {
+        let outbox = open(&config);
+        for count in 0..LONE_EVENTS {
+            let event = ours(content(round, LONE_WRITER, count, 0));
+            let durable = outbox.writer("a").unwrap().append(vec![event]).await.unwrap();
+            say(format!("\nA {LONE_WRITER} {count} 1 {}\n", durable.first));
+        }
+        lone_segment = stores(&config, "a").pop();
+    }
+    let outbox = open(&config);
     let tasks = tasks::Tasks::new();
     for w in 0..WRITERS {
         let writer = outbox.writer("a").unwrap();
@@ -60,6 +75,12 @@ async fn appending_child_process() {
             Ok::<_, AppendError>(())
         });
     }
+    if let Some(segment) = lone_segment {
+        say("\npacking\n".to_owned());
+        testing::pack(&outbox);
+        assert!(testing::is_packed(&segment));
+        say("\npacked\n".to_owned());
+    }
     let mut reader = outbox.reader("a").unwrap();
     let mut next = reader.first_unconfirmed();
     loop {
@@ -73,16 +94,20 @@ async fn appending_child_process() {
     }
 }
 
-/// Runs the child for about `life`, kills it and returns its output.
-fn run_child(dir: &Path, round: u64, life: Duration) -> Vec<String> {
+/// Runs the child until it prints the line `awaited`, and for about `life` more. Then kills it and returns its output.
+fn run_child(dir: &Path, round: u64, awaited: Option<&str>, life: Duration) -> Vec<String> {
     let mut child =
         child_process("outbox::tests::kill::appending_child_process", &format!("{}#{round}#nothing", dir.display()))
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-    let out = BufReader::new(child.stdout.take().unwrap());
-    let lines = tasks::thread("child-output", move || out.lines().map_while(Result::ok).collect()).unwrap();
+    let mut out = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let mut early: Vec<String> = Vec::new();
+    while early.last().map(String::as_str) != awaited {
+        early.push(out.next().expect("the child has ended without packing"));
+    }
+    let lines = tasks::thread("child-output", move || early.into_iter().chain(out).collect()).unwrap();
     std::thread::sleep(life);
     child.kill().unwrap(); // SIGKILL
     child.wait().unwrap();
@@ -177,8 +202,16 @@ async fn killed_outbox_loses_no_events_and_leaves_no_gap() {
     let mut round = 0;
     // On a slow disk the children write less, so it takes more rounds to fill the outbox.
     while round < rounds || !account.is_filled() && round < rounds + 200 {
-        let life = Duration::from_millis(60 + dice.below(350));
-        account.hear(round, run_child(dir.path(), round, life).iter().map(String::as_str)).unwrap();
+        if round == rounds / 2 {
+            add_key(&dir.path().join("outbox.key")).unwrap();
+        }
+        let (awaited, life_ms) = match round % 4 {
+            1 => (Some("packing"), dice.below(40)),
+            3 => (Some("packed"), dice.below(350)),
+            _ => (None, 60 + dice.below(350)),
+        };
+        let lines = run_child(dir.path(), round, awaited, Duration::from_millis(life_ms));
+        account.hear(round, lines.iter().map(String::as_str)).unwrap();
         // In some rounds the next child has to recover from the kill itself.
         if round % 3 == 2 || round + 1 >= rounds {
             account.judge(dir.path()).await.unwrap();

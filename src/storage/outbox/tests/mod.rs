@@ -13,6 +13,7 @@ mod following;
 mod formats;
 mod kill;
 mod packed_segments;
+mod packing_faults;
 mod power_cuts;
 mod stale_checkpoint;
 mod virtual_machine;

@@ -3,10 +3,12 @@
 use std::collections::HashMap;
 use std::fs::OpenOptions;
 use std::io::Write as _;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::faults::{event, number};
+use super::packing_faults::{LONE_EVENTS, key_in, lone_data};
 use super::*;
 use crate::native::faults;
 use crate::testing::power_cuts::{self, Disk, Recording};
@@ -21,12 +23,18 @@ struct AckHistory {
     /// Write log length, sequence number and event number.
     acknowledged: Vec<(u64, Seq, u64)>,
     confirmed: Vec<(u64, Seq)>,
+    /// The lengths of the write log before and after a segment was packed.
+    packing: Option<RangeInclusive<u64>>,
 }
 
 impl AckHistory {
     fn read(path: &Path) -> Self {
         let mut account = Self::default();
         for line in fs::read_to_string(path).unwrap().lines() {
+            if let Some((start, end)) = line.split_once(" packing ") {
+                account.packing = Some(start.parse().unwrap()..=end.parse().unwrap());
+                continue;
+            }
             let numbers: Vec<u64> = line.split(' ').map(|n| n.parse().unwrap()).collect();
             match numbers[..] {
                 [at, first, number, events] => {
@@ -47,7 +55,27 @@ fn settings(dir: &Path, seed: u64) -> EdgeConfig {
     config.outbox.durability = Durability::Disk;
     config.outbox.max_bytes = 16 << 20; // segments of 2 MiB
     config.outbox.compress = seed.is_multiple_of(2);
+    config.outbox.key_file = key_in(dir.parent().unwrap());
     config
+}
+
+/// Fills a segment with lone events, and packs it.
+async fn pack_a_segment(disk: Disk<'_>, mut config: EdgeConfig, numbers: &AtomicU64) {
+    // Packing would gain too little on events that are compressed already.
+    config.outbox.compress = false;
+    let mut account = fs::File::create(disk.0.join("account")).unwrap();
+    let outbox = open(&config);
+    for _ in 0..LONE_EVENTS {
+        let number = numbers.fetch_add(1, Ordering::Relaxed);
+        let durable = outbox.writer("a").unwrap().append(vec![ours(lone_data(number))]).await.unwrap();
+        writeln!(account, "{} {} {number} 1", disk.moment(), durable.first).unwrap();
+    }
+    drop(outbox);
+    let outbox = open(&config);
+    let start = disk.moment();
+    testing::pack(&outbox);
+    assert!(testing::is_packed(&stores(&config, "a")[0]));
+    writeln!(account, "{start} packing {}", disk.moment()).unwrap();
 }
 
 /// Entry point of the child process; not a test itself.
@@ -61,6 +89,9 @@ async fn recorded_child_process() {
     let (config, numbers) = (settings(&Disk(dir).root(), seed), AtomicU64::new(1));
     let logged = || Disk(dir).moment();
     let mut random = Seeded(seed);
+    if without == "nothing" {
+        pack_a_segment(Disk(dir), config.clone(), &numbers).await;
+    }
     // Every second run has only short events, whose commits go into preallocated space.
     for is_short in [true, false].into_iter().cycle().take_while(|_| logged() < LOG_BYTES) {
         let event = |n| if is_short { ours(format!("{n} {:300}", "")) } else { event(n) };
@@ -97,6 +128,9 @@ async fn recorded_child_process() {
 /// Runs the child on a new disk. Prints the reason and returns `None` if that is not possible here.
 fn record(seed: u64, without: &str) -> (Recording, AckHistory) {
     Recording::of(seed, |Disk(dir)| {
+        if seed % 2 == 1 {
+            add_key(&dir.join("outbox.key")).unwrap();
+        }
         let run = child_process(
             "outbox::tests::power_cuts::recorded_child_process",
             &format!("{} {seed} {without}", dir.display()),
@@ -110,7 +144,7 @@ fn record(seed: u64, without: &str) -> (Recording, AckHistory) {
 
 /// Simulates `cuts` power failures at different moments and returns the first problem found.
 async fn cut(recording: &Recording, account: &AckHistory, cuts: u64) -> Result<(), BoxError> {
-    for cut in recording.cuts(cuts) {
+    for cut in recording.cuts_with_focus(cuts, account.packing.clone()) {
         judge(account, &cut.root, recording.seed, cut.moment).await.map_err(|e| format!("{}: {e}", cut.name))?;
     }
     Ok(())
