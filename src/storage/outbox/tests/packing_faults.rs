@@ -121,10 +121,12 @@ async fn kill_or_failure_at_any_step_of_packing_loses_nothing() {
         write_lone_events(&original).await;
         let mut unfinished_copies = 0;
         let mut finished_copies = 0;
-        for (call, fault) in (0..PACKING_CALLS).flat_map(|call| [(call, "kill".to_owned()), (call, errno.to_string())]) {
+        for (call, fault) in (0..PACKING_CALLS).flat_map(|call| [(call, "kill".to_owned()), (call, errno.to_string())])
+        {
             let (_dir, config) = copied(&original);
             let what = format!("{}#{call}#{fault}", config.gateway.data_dir.display());
-            let run = child_process("outbox::tests::packing_faults::interrupted_child_process", &what).output().unwrap();
+            let run =
+                child_process("outbox::tests::packing_faults::interrupted_child_process", &what).output().unwrap();
             if fault == "kill" {
                 assert_eq!(run.status.signal(), Some(libc::SIGKILL), "{what}: {run:?}");
                 unfinished_copies += u32::from(copy_path(&config).exists());
