@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::block_index::{self, BlockIndex};
 use super::clock_periods::Acceptance;
 use super::lane::{OutboxLane, ReadSource};
+use super::packing::SegmentGuard;
 use super::{Outbox, ReadError, Seq, StoredEvent, inspect};
 
 /// The bytes of one lane that are read at a time.
@@ -252,7 +253,7 @@ impl FollowedLane {
         let index = self.index.take().filter(|i| i.first == first && i.last >= from);
         let lane = self.lane.clone();
         let work = move || -> io::Result<(SegmentIndex, Vec<StoredEvent>)> {
-            let guard = lane.guard_segment(first, last);
+            let guard = SegmentGuard::new(&lane, first, last);
             let mut index = match index.filter(|index| index.version == guard.version) {
                 Some(index) => index,
                 None => {

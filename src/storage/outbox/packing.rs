@@ -69,12 +69,12 @@ impl PackingSchedule {
         if self.postponed_at.is_some_and(|at| at.elapsed() < RETRY_PAUSE) {
             return false;
         }
-        let Some(segment) = lane.next_to_pack() else { return false };
+        let Some(segment) = next_to_pack(lane) else { return false };
         let is_urgent = room.ratio < URGENT_ROOM_RATIO && segment.first > lane.state().cursor.confirmed();
         if !is_urgent && is_under_load(&lane.state()) {
             return true;
         }
-        if let Err(error) = lane.pack(&segment) {
+        if let Err(error) = pack(lane, &segment) {
             tracing::debug!(lane = lane.name, %error, "cannot pack a segment now; retrying later");
             self.postponed_at = Some(Instant::now());
         } else if is_urgent {
@@ -86,124 +86,124 @@ impl PackingSchedule {
     }
 }
 
-impl OutboxLane {
+impl<'l> SegmentGuard<'l> {
     /// Guards the segment that held the events from `first` to `last` a moment ago. May block during a rename.
-    pub fn guard_segment(&self, first: Seq, last: Seq) -> SegmentGuard<'_> {
-        let files = self.segment_files.read();
-        let (version, last) = self.state().segment_mut(first).map_or((0, last), |it| (it.version, it.summary.last));
-        SegmentGuard { version, last, _files: files }
+    pub fn new(lane: &'l OutboxLane, first: Seq, last: Seq) -> Self {
+        let files = lane.segment_files.read();
+        let (version, last) = lane.state().segment_mut(first).map_or((0, last), |it| (it.version, it.summary.last));
+        Self { version, last, _files: files }
     }
+}
 
-    /// Returns the newest segment that is worth packing, because that one stays the longest.
-    pub(super) fn next_to_pack(&self) -> Option<SegmentInfo> {
-        let state = self.state();
-        let confirmed = state.cursor.confirmed();
-        let keeps_delivered = !self.settings.keep_delivered.is_zero();
-        // In a partly confirmed segment, a block's header tells the age of the backlog.
-        let stays = |it: &SegmentInfo| it.first > confirmed || (keeps_delivered && it.summary.last <= confirmed);
-        state.segments.iter().rfind(|it| it.sealed && has_small_commits(&it.summary) && stays(it)).cloned()
-    }
+/// Returns the newest segment that is worth packing, because that one stays the longest.
+pub fn next_to_pack(lane: &OutboxLane) -> Option<SegmentInfo> {
+    let state = lane.state();
+    let confirmed = state.cursor.confirmed();
+    let keeps_delivered = !lane.settings.keep_delivered.is_zero();
+    // In a partly confirmed segment, a block's header tells the age of the backlog.
+    let stays = |it: &SegmentInfo| it.first > confirmed || (keeps_delivered && it.summary.last <= confirmed);
+    state.segments.iter().rfind(|it| it.sealed && has_small_commits(&it.summary) && stays(it)).cloned()
+}
 
-    /// Packs `segment`, or leaves it as it is for good. Fails only if a later attempt may succeed.
-    pub(super) fn pack(&self, segment: &SegmentInfo) -> io::Result<()> {
-        let packed = segment::catch_panic(|| match self.packed_copy(segment)? {
-            Some(copy) => self.settings.evictor.exclude(|| self.replace_file(segment, &copy)),
-            None => Ok(()),
-        });
-        match packed {
-            Ok(()) => {}
-            Err(error) if files::is_full(&error) || error.kind() == io::ErrorKind::ResourceBusy => return Err(error),
-            Err(error) => {
-                if self.is_unchanged(segment) && self.log_throttle.should_log("cannot pack a segment") {
-                    tracing::warn!(lane = self.name, segment = segment.first, %error, "cannot pack a segment");
-                }
+/// Packs `segment`, or leaves it as it is for good. Fails only if a later attempt may succeed.
+pub fn pack(lane: &OutboxLane, segment: &SegmentInfo) -> io::Result<()> {
+    let packed = segment::catch_panic(|| match packed_copy(lane, segment)? {
+        Some(copy) => lane.settings.evictor.exclude(|| replace_file(lane, segment, &copy)),
+        None => Ok(()),
+    });
+    match packed {
+        Ok(()) => {}
+        Err(error) if files::is_full(&error) || error.kind() == io::ErrorKind::ResourceBusy => return Err(error),
+        Err(error) => {
+            if is_unchanged(lane, segment) && lane.log_throttle.should_log("cannot pack a segment") {
+                tracing::warn!(lane = lane.name, segment = segment.first, %error, "cannot pack a segment");
             }
         }
-        if let Some(known) = self.state().segment_mut(segment.first) {
-            known.summary.unpacked_commits = 0;
-            known.sealed = false;
-        }
-        maintenance::seal(self);
-        Ok(())
     }
+    if let Some(known) = lane.state().segment_mut(segment.first) {
+        known.summary.unpacked_commits = 0;
+        known.sealed = false;
+    }
+    maintenance::seal(lane);
+    Ok(())
+}
 
-    /// Returns the content of the packed file, or `None` if the segment is damaged or would shrink too little.
-    fn packed_copy(&self, segment: &SegmentInfo) -> io::Result<Option<Vec<u8>>> {
-        let range = segment.first..=segment.summary.last;
-        let mut index = BlockIndex::salvage(&self.segment_dir(segment.first), self.settings.tag)?;
-        index.restrict(range.clone());
-        let Some(run) = index.headers().next().map(|head| head.run) else { return Ok(None) };
-        if index.has_unreadable_pages() || index.headers().any(|head| head.scattered || head.run != run) {
+/// Returns the content of the packed file, or `None` if the segment is damaged or would shrink too little.
+fn packed_copy(lane: &OutboxLane, segment: &SegmentInfo) -> io::Result<Option<Vec<u8>>> {
+    let range = segment.first..=segment.summary.last;
+    let mut index = BlockIndex::salvage(&lane.segment_dir(segment.first), lane.settings.tag)?;
+    index.restrict(range.clone());
+    let Some(run) = index.headers().next().map(|head| head.run) else { return Ok(None) };
+    if index.has_unreadable_pages() || index.headers().any(|head| head.scattered || head.run != run) {
+        return Ok(None);
+    }
+    let codec = lane.settings.codec.for_packing();
+    let mut expected = range;
+    let mut copy = Vec::new();
+    for events in index.batches(segment.first, &codec) {
+        let events = events?;
+        if events.iter().any(|event| expected.next() != Some(event.seq)) {
             return Ok(None);
         }
-        let codec = self.settings.codec.for_packing();
-        let mut expected = range;
-        let mut copy = Vec::new();
-        for events in index.batches(segment.first, &codec) {
-            let events = events?;
-            if events.iter().any(|event| expected.next() != Some(event.seq)) {
-                return Ok(None);
-            }
-            // The last event gets its own block, whose header has the time that a lost summary is rebuilt from.
-            let (others, last) = events.split_at(events.len() - usize::from(expected.is_empty()));
-            for events in [others, last] {
-                for block in block::scatter(self.settings.tag, run, codec.sealer(), events) {
-                    copy.extend_from_slice(&block.bytes);
-                }
-            }
-            if disk_bytes(&copy) > segment.disk / GAIN_MIN {
-                return Ok(None);
+        // The last event gets its own block, whose header has the time that a lost summary is rebuilt from.
+        let (others, last) = events.split_at(events.len() - usize::from(expected.is_empty()));
+        for events in [others, last] {
+            for block in block::scatter(lane.settings.tag, run, codec.sealer(), events) {
+                copy.extend_from_slice(&block.bytes);
             }
         }
-        Ok(expected.is_empty().then_some(copy))
-    }
-
-    fn is_unchanged(&self, segment: &SegmentInfo) -> bool {
-        self.state().segment_mut(segment.first).is_some_and(|known| known.version == segment.version)
-    }
-
-    /// Replaces the segment's file with `copy`, unless the segment was removed or thinned meanwhile.
-    fn replace_file(&self, segment: &SegmentInfo, copy: &[u8]) -> io::Result<()> {
-        let _alone = self.removal_lock.lock();
-        if !self.is_unchanged(segment) {
-            return Ok(());
-        }
-        self.close(segment.first);
-        let disk = disk_bytes(copy);
-        let reserved = self.budget.reserve_from_headroom(disk);
-        reserved.map_err(|short| io::Error::new(io::ErrorKind::StorageFull, short.reason))?;
-        let dir = self.segment_dir(segment.first);
-        let path = dir.join(block_index::FILE);
-        // This syncs with any durability, because a power cut must not cost events that had reached the disk.
-        match files::stage(&path, copy).and_then(|()| self.swap_in(segment.first, &path, disk)) {
-            Ok(freed) => {
-                let synced = files::sync_dir(&dir);
-                self.budget.release(freed);
-                self.metrics.packed_segments.inc();
-                synced
-            }
-            Err(error) => {
-                if remove_unfinished_copy(&dir) {
-                    self.budget.release(disk);
-                }
-                Err(error)
-            }
+        if disk_bytes(&copy) > segment.disk / GAIN_MIN {
+            return Ok(None);
         }
     }
+    Ok(expected.is_empty().then_some(copy))
+}
 
-    /// Renames the synced copy to `path`, and returns the disk space that the original took.
-    fn swap_in(&self, first: Seq, path: &Path, disk: u64) -> io::Result<u64> {
-        let _no_readers = self.segment_files.try_write_for(READERS_WAIT_MAX).ok_or(io::ErrorKind::ResourceBusy)?;
-        fs::rename(files::staged(path), path)?;
-        let mut state = self.state();
-        let Some(segment) = state.segment_mut(first) else { return Ok(disk) };
-        // Senders and devices were charged for their events' size, or for their disk space if that was less.
-        let charged = segment.disk.min(segment.summary.payload);
-        let holdings = segment.usage.summary().scaled_by(disk.min(charged), charged);
-        segment.usage = Arc::new(SegmentUsage::restore(&self.usage, holdings));
-        segment.version += 1;
-        Ok(std::mem::replace(&mut segment.disk, disk))
+fn is_unchanged(lane: &OutboxLane, segment: &SegmentInfo) -> bool {
+    lane.state().segment_mut(segment.first).is_some_and(|known| known.version == segment.version)
+}
+
+/// Replaces the segment's file with `copy`, unless the segment was removed or thinned meanwhile.
+fn replace_file(lane: &OutboxLane, segment: &SegmentInfo, copy: &[u8]) -> io::Result<()> {
+    let _alone = lane.removal_lock.lock();
+    if !is_unchanged(lane, segment) {
+        return Ok(());
     }
+    lane.close(segment.first);
+    let disk = disk_bytes(copy);
+    let reserved = lane.budget.reserve_from_headroom(disk);
+    reserved.map_err(|short| io::Error::new(io::ErrorKind::StorageFull, short.reason))?;
+    let dir = lane.segment_dir(segment.first);
+    let path = dir.join(block_index::FILE);
+    // This syncs with any durability, because a power cut must not cost events that had reached the disk.
+    match files::stage(&path, copy).and_then(|()| swap_in(lane, segment.first, &path, disk)) {
+        Ok(freed) => {
+            let synced = files::sync_dir(&dir);
+            lane.budget.release(freed);
+            lane.metrics.packed_segments.inc();
+            synced
+        }
+        Err(error) => {
+            if remove_unfinished_copy(&dir) {
+                lane.budget.release(disk);
+            }
+            Err(error)
+        }
+    }
+}
+
+/// Renames the synced copy to `path`, and returns the disk space that the original took.
+fn swap_in(lane: &OutboxLane, first: Seq, path: &Path, disk: u64) -> io::Result<u64> {
+    let _no_readers = lane.segment_files.try_write_for(READERS_WAIT_MAX).ok_or(io::ErrorKind::ResourceBusy)?;
+    fs::rename(files::staged(path), path)?;
+    let mut state = lane.state();
+    let Some(segment) = state.segment_mut(first) else { return Ok(disk) };
+    // Senders and devices were charged for their events' size, or for their disk space if that was less.
+    let charged = segment.disk.min(segment.summary.payload);
+    let holdings = segment.usage.summary().scaled_by(disk.min(charged), charged);
+    segment.usage = Arc::new(SegmentUsage::restore(&lane.usage, holdings));
+    segment.version += 1;
+    Ok(std::mem::replace(&mut segment.disk, disk))
 }
 
 /// Removes a copy that has not replaced the file of the segment at `dir`. Returns `false` if one is left.

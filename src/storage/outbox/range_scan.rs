@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::block::{self, BlockHeader, BlockSearch};
 use super::block_index::{self, BlockIndex};
 use super::lane::{OutboxLane, ReadSource};
+use super::packing::SegmentGuard;
 use super::{Seq, StoredEvent};
 
 /// The size of the first read at a new place. Each further one is twice as large, up to [`READ_BYTES_MAX`].
@@ -137,7 +138,7 @@ impl Scan<'_> {
 
     fn read_with_index(&mut self, first: Seq, last: Seq) -> io::Result<()> {
         let lane = self.lane;
-        let guard = lane.guard_segment(first, last);
+        let guard = SegmentGuard::new(lane, first, last);
         let mut index = BlockIndex::build(&lane.segment_dir(first), lane.settings.tag)?;
         index.restrict(first..=guard.last);
         index.remove_forged(&lane.settings.codec);

@@ -300,7 +300,7 @@ impl OutboxReader {
         let known = self.index.take().filter(|k| k.segment == segment && k.through >= from);
         let lane = self.lane.clone();
         let work = move || -> io::Result<(Option<IndexedSegment>, Vec<StoredEvent>)> {
-            let guard = lane.guard_segment(segment, last);
+            let guard = SegmentGuard::new(&lane, segment, last);
             let known = known.filter(|known| known.version == guard.version);
             let attempt = |known: Option<IndexedSegment>, doubt| -> io::Result<_> {
                 let known = known.map_or_else(|| index_segment(&lane, segment, &guard, from, doubt), Ok)?;

@@ -14,7 +14,7 @@ use super::dedup_window::Fingerprints;
 use super::disk_budget::DiskBudget;
 use super::lane::{self, Settings};
 use super::metrics::OutboxMetrics;
-use super::{AppendReceipt, Outbox, OutboxWriter, block_index, maintenance, recovery};
+use super::{AppendReceipt, Outbox, OutboxWriter, block_index, maintenance, packing, recovery};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -39,7 +39,7 @@ pub fn open(config: &EdgeConfig) -> Outbox {
 pub fn pack(outbox: &Outbox) {
     for lane in outbox.0.lanes() {
         maintenance::seal(&lane);
-        while lane.next_to_pack().is_some_and(|segment| lane.pack(&segment).is_ok()) {}
+        while packing::next_to_pack(&lane).is_some_and(|segment| packing::pack(&lane, &segment).is_ok()) {}
     }
 }
 

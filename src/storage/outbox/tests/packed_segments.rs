@@ -8,6 +8,7 @@ use super::encoded_events::{Sealing, sealed};
 use super::*;
 use crate::outbox::block_index::BlockIndex;
 use crate::outbox::metadata::SegmentSummary;
+use crate::outbox::packing::SegmentGuard;
 use crate::outbox::testing::{is_packed, pack};
 
 /// Enough lone events for their segment to be packed after a restart.
@@ -141,7 +142,7 @@ async fn readers_go_on_in_a_segment_that_was_packed_meanwhile() {
     let mut followed = follower.read().await.unwrap().len();
     pack(&outbox);
     assert!(is_packed(&stores(&config, "a")[0]));
-    assert_eq!(reader.lane.guard_segment(1, 7).last, SEGMENT_EVENTS, "for a reader that saw the segment grow");
+    assert_eq!(SegmentGuard::new(&reader.lane, 1, 7).last, SEGMENT_EVENTS, "for a reader that saw the segment grow");
 
     assert_eq!(reader.read(1100, 1).await.unwrap()[0].seq, 1100);
     while !follower.is_caught_up() {
@@ -165,7 +166,7 @@ async fn packing_waits_for_room_and_for_readers() {
     pack(&outbox);
     outbox.set_budget(config.outbox.max_bytes);
     {
-        let _reading = lane.guard_segment(1, SEGMENT_EVENTS);
+        let _reading = SegmentGuard::new(&lane, 1, SEGMENT_EVENTS);
         pack(&outbox);
     }
     assert!(!is_packed(&segment) && !segment.join("db.new").exists());
