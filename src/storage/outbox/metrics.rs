@@ -35,6 +35,7 @@ tidegate_common::metrics! {
             Histogram::new(exponential_buckets(1.0, 2.0, 12));
         pub refused: Counter = "outbox_refused_events", "Events that the outbox rejected";
         pub repeated: Counter = "outbox_repeated_events", "Duplicate events that were already stored";
+        pub packed_segments: Counter = "outbox_packed_segments", "Segments of small commits that were compressed";
         lost: Counter = "outbox_lost_events", "Events lost to disk corruption or a power cut";
         backlog_events: Gauge = "outbox_backlog_events", "Events not yet confirmed by the broker";
         backlog_bytes: Gauge = "outbox_backlog_bytes", "Bytes not yet confirmed by the broker";
@@ -52,9 +53,10 @@ tidegate_common::metrics! {
             "Fraction left for new events of the tightest limit: outbox.max_bytes, the disk or a lane's max_bytes";
         pub dead_letters_dropped: Counter = "outbox_dead_letters_dropped",
             "Dead letters deleted to make space for newer ones";
-        pub written_bytes: Counter = "written_bytes", "Bytes that the gateway wrote to all its files, in whole pages";
-        pub disk_written_bytes: Counter = "disk_written_bytes",
-            "Bytes written by all programs to the outbox's disk since the gateway started";
+        pub own_written_bytes: Counter = "own_written_bytes",
+            "Bytes that the gateway wrote to all its files, in whole pages";
+        pub written_bytes: Counter = "written_bytes",
+            "Bytes written by all programs and the file system to the outbox's disk since the gateway started";
         pub fsyncs: Counter = "outbox_fsyncs", "Syncs of stored events, across all lanes";
     }
 }

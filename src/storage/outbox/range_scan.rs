@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::block::{self, BlockHeader, BlockSearch};
 use super::block_index::{self, BlockIndex};
 use super::lane::{OutboxLane, ReadSource};
+use super::packing::SegmentGuard;
 use super::{Seq, StoredEvent};
 
 /// The size of the first read at a new place. Each further one is twice as large, up to [`READ_BYTES_MAX`].
@@ -137,10 +138,11 @@ impl Scan<'_> {
 
     fn read_with_index(&mut self, first: Seq, last: Seq) -> io::Result<()> {
         let lane = self.lane;
+        let guard = SegmentGuard::new(lane, first, last);
         let mut index = BlockIndex::build(&lane.segment_dir(first), lane.settings.tag)?;
-        index.restrict(first..=last);
+        index.restrict(first..=guard.last);
         index.remove_forged(&lane.settings.codec);
-        lane.report_damage(first, &index, self.next..=last)?;
+        lane.report_damage(first, &index, self.next..=guard.last)?;
         for events in index.batches(self.next, &lane.settings.codec) {
             self.pass(events?);
             if self.is_done() {

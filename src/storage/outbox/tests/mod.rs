@@ -12,6 +12,8 @@ mod faults;
 mod following;
 mod formats;
 mod kill;
+mod packed_segments;
+mod packing_faults;
 mod power_cuts;
 mod stale_checkpoint;
 mod virtual_machine;
@@ -433,6 +435,7 @@ async fn outbox_accepts_appends_again_after_a_panic_during_commit() {
         fingerprints: [None].into(),
         sender: None,
         position: None,
+        is_deferred: false,
         reply,
     };
     writer.lane.queue.push(unfit).unwrap();
