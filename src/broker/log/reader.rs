@@ -83,7 +83,8 @@ impl<'s> Records<'s> {
         Ok(None)
     }
 
-    /// Returns the head at the position. After a crash, one file may have a marker where the other has an entry.
+    /// Returns the head of the record at the reader's position. After a crash, one copy of the segment may have a
+    /// marker where the other has an entry.
     fn head(&mut self) -> io::Result<Option<Head>> {
         let mut marker = None;
         for file in &mut self.files {

@@ -144,7 +144,7 @@ impl BackupMonitor {
 }
 
 impl RepositoryGuard<'_> {
-    /// Returns `None` until a round has opened it.
+    /// Returns the repository, or `None` until a round has opened it.
     pub fn repository(&self) -> Option<&Repository> {
         self.0.repository()
     }
