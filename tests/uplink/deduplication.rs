@@ -74,7 +74,8 @@ impl Raw {
     /// Sends events `lowest..=highest` as one batch and returns the receipt's ledger and entry IDs.
     async fn batch(&mut self, lowest: u64, highest: u64) -> (u64, u64) {
         let sender = Sender { producer_id: 0, name: &self.name, publish_time_ms: 1 };
-        let (mut entries, mut out) = (BytesMut::new(), BytesMut::new());
+        let mut entries = Vec::new();
+        let mut out = BytesMut::new();
         for seq in lowest..=highest {
             let mut stored = Vec::new();
             record::encode(&event(seq, 3, 50), &mut stored);

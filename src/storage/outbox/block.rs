@@ -394,7 +394,8 @@ pub fn open(block: &Bytes, head: &BlockHeader, codec: &Codec) -> Result<Bytes, U
 
 /// Splits a decoded payload into events without copying. Returns `None` if the payload does not match the header.
 pub fn events(head: &BlockHeader, payload: &Bytes) -> Option<Vec<StoredEvent>> {
-    let mut out = Vec::new();
+    // The count is not verified yet, so the payload limits it.
+    let mut out = Vec::with_capacity(payload.len().min(head.events as usize));
     let mut at = 0;
     let mut next = (head.first, head.accepted_ms);
     while at < payload.len() {

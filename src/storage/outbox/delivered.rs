@@ -68,14 +68,15 @@ pub fn reclaim_one<'l>(lanes: impl Iterator<Item = &'l Arc<OutboxLane>> + Clone)
 }
 
 /// Returns the start of the newest segment with a confirmed event, or of those that were filled within `span` before it.
-/// Together they have at most [`RECENT_BYTES_MAX`].
+/// Together they have at most [`RECENT_BYTES_MAX`], also without compression, because their events are sent again.
 pub fn recent_start(state: &LaneState, span: Duration) -> Seq {
     let mut confirmed = state.segments.iter().rev().skip_while(|segment| segment.first > state.cursor.confirmed());
     let Some(newest) = confirmed.next() else { return state.oldest() };
     let mut start = newest.first;
-    let mut bytes = newest.disk;
+    let size = |segment: &SegmentInfo| segment.disk.max(segment.summary.payload);
+    let mut bytes = size(newest);
     for segment in confirmed {
-        bytes += segment.disk;
+        bytes += size(segment);
         let age_ms = newest.summary.newest_ms.saturating_sub(segment.summary.newest_ms);
         if bytes > RECENT_BYTES_MAX || age_ms >= signed_millis(span) {
             break;
@@ -171,6 +172,25 @@ mod tests {
     use super::super::metadata::SegmentSummary;
     use super::super::testing::HungLane;
     use super::*;
+
+    #[test]
+    fn packing_does_not_increase_the_events_that_a_failover_resends() {
+        let payload = RECENT_BYTES_MAX / 8;
+        for disk in [payload, payload / 5] {
+            let segments = (1..=50).map(|seq| SegmentInfo {
+                first: seq,
+                summary: SegmentSummary { last: seq, payload, ..SegmentSummary::default() },
+                disk,
+                sealed: true,
+                version: 0,
+                newest: Instant::now(),
+                delivered_ms: None,
+                usage: Arc::default(),
+            });
+            let state = LaneState::new(segments.collect(), 50, Cursor::at(50), LossLog::default());
+            assert_eq!(recent_start(&state, Duration::MAX), 43, "segments of {disk} bytes");
+        }
+    }
 
     /// After a power failure only the cursor on disk counts, and missing events after it would be reported as lost.
     #[test]

@@ -174,6 +174,7 @@ fn replace_file(lane: &OutboxLane, segment: &SegmentInfo, copy: &[u8]) -> io::Re
     let reserved = lane.budget.reserve_from_headroom(disk);
     reserved.map_err(|short| io::Error::new(io::ErrorKind::StorageFull, short.reason))?;
     let dir = lane.segment_dir(segment.first);
+    segment::remove_unused_files(&dir);
     let path = dir.join(block_index::FILE);
     // This syncs with any durability, because a power cut must not cost events that had reached the disk.
     match files::stage(&path, copy).and_then(|()| swap_in(lane, segment.first, &path, disk)) {

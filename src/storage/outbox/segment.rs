@@ -50,7 +50,7 @@ const CACHE_BYTES: u64 = 1 << 20;
 /// Fixed disk overhead of a segment, in addition to its events.
 ///
 /// It covers the segment's directory, sled's `blobs` directory, the files `conf` and `seal`, and the rest of the last
-/// page. A downsampled segment has a second `seal` instead of `blobs` and `conf`.
+/// page. A downsampled segment has a second `seal` instead of `blobs` and `conf`. A packed one has neither.
 pub const OVERHEAD_BYTES: u64 = 5 * PAGE_BYTES;
 
 /// A wrapper around a sled database that does not panic when dropped.
@@ -255,6 +255,12 @@ impl ActiveSegment {
 /// Returns the disk space of the segment at `dir` in bytes, including its overhead.
 pub fn disk_bytes(dir: &Path) -> u64 {
     fs::metadata(dir.join(block_index::FILE)).map_or(0, |m| m.len()) + OVERHEAD_BYTES
+}
+
+/// Frees the two inodes of the closed segment at `dir` that only sled needs. After a failure, they go with the segment.
+pub fn remove_unused_files(dir: &Path) {
+    let _ = fs::remove_file(dir.join("conf"));
+    let _ = fs::remove_dir(dir.join("blobs"));
 }
 
 /// Name prefix of a directory that is being removed. The next startup deletes any that a crash leaves behind.

@@ -144,7 +144,7 @@ pub struct DeliverySession<'a> {
     topic: String,
     run: RunLabel,
     /// Encoded events of the batch that is being filled.
-    entries: BytesMut,
+    entries: Vec<u8>,
     /// Send time and size in bytes of each batch in flight.
     sent: VecDeque<(Instant, u64)>,
     /// Time from which the wait for the next Pulsar send receipt is measured, to detect a timeout.
@@ -156,7 +156,7 @@ pub struct DeliverySession<'a> {
     broker_messages: mpsc::Receiver<BrokerMessage>,
     queue: Queue,
     effects: Vec<Effect>,
-    entry: BytesMut,
+    entry: Vec<u8>,
     confirmed: &'a watch::Sender<Seq>,
     /// Sequence number of the newest event in the outbox when the connection was established. Events up to this one are
     /// treated as backlog.
@@ -219,7 +219,7 @@ impl<'a> DeliverySession<'a> {
             connection,
             topic,
             run: RunLabel::default(),
-            entries: BytesMut::new(),
+            entries: Vec::new(),
             sent: VecDeque::new(),
             progress: now,
             suspect: None,
@@ -228,7 +228,7 @@ impl<'a> DeliverySession<'a> {
             broker_messages,
             queue: Queue::default(),
             effects: Vec::new(),
-            entry: BytesMut::new(),
+            entry: Vec::new(),
             confirmed,
             backlog_end,
             message_max,

@@ -10,9 +10,9 @@
 
 use std::cell::RefCell;
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 use prost::Message as _;
-use prost::encoding::{encode_varint, encoded_len_varint};
+use prost::encoding::encoded_len_varint;
 use pulsar::message::proto::{CommandSend, CompressionType, KeyValue};
 use zstd::bulk::Compressor;
 
@@ -47,10 +47,10 @@ pub struct OutgoingEvent<'a> {
 }
 
 /// Appends one event to `out` in the format of a batch entry.
-pub fn batch_entry(out: &mut BytesMut, outgoing: &OutgoingEvent<'_>) {
+pub fn batch_entry(out: &mut Vec<u8>, outgoing: &OutgoingEvent<'_>) {
     let start = out.len();
     out.reserve(outgoing.event.data.len() + 512);
-    out.put_u32(0);
+    out.extend_from_slice(&[0; 4]);
     attributes(out, outgoing);
     varint_field(out, PAYLOAD_SIZE, outgoing.event.data.len() as u64);
     varint_field(out, SEQUENCE_ID, outgoing.seq);
@@ -125,7 +125,7 @@ const PAYLOAD_SIZE: u8 = 3;
 const EVENT_TIME: u8 = 5;
 const SEQUENCE_ID: u8 = 8;
 
-fn attributes(out: &mut BytesMut, o: &OutgoingEvent<'_>) {
+fn attributes(out: &mut Vec<u8>, o: &OutgoingEvent<'_>) {
     let e = &o.event;
     let mut put = |key: &str, value: &[u8]| property(out, "", key, value);
     put(names::STREAM, o.stream.as_bytes());
@@ -163,28 +163,38 @@ fn attributes(out: &mut BytesMut, o: &OutgoingEvent<'_>) {
 }
 
 /// Appends a protobuf `KeyValue { 1: key, 2: value }` as a property, with `prefix` before the key.
-fn property(out: &mut BytesMut, prefix: &str, key: &str, value: &[u8]) {
+fn property(out: &mut Vec<u8>, prefix: &str, key: &str, value: &[u8]) {
     let key_len = prefix.len() + key.len();
     let field_len = |len: usize| 1 + encoded_len_varint(len as u64) + len;
     let size = field_len(key_len) + field_len(value.len());
-    out.put_u8(PROPERTIES << 3 | 2);
-    encode_varint(size as u64, out);
-    out.put_u8(1 << 3 | 2);
-    encode_varint(key_len as u64, out);
+    out.push(PROPERTIES << 3 | 2);
+    varint(out, size as u64);
+    out.push(1 << 3 | 2);
+    varint(out, key_len as u64);
     out.extend_from_slice(prefix.as_bytes());
     out.extend_from_slice(key.as_bytes());
     bytes_field(out, 2, value);
 }
 
-fn bytes_field(out: &mut BytesMut, number: u8, value: &[u8]) {
-    out.put_u8(number << 3 | 2);
-    encode_varint(value.len() as u64, out);
+fn bytes_field(out: &mut Vec<u8>, number: u8, value: &[u8]) {
+    out.push(number << 3 | 2);
+    varint(out, value.len() as u64);
     out.extend_from_slice(value);
 }
 
-fn varint_field(out: &mut BytesMut, number: u8, value: u64) {
-    out.put_u8(number << 3);
-    encode_varint(value, out);
+fn varint_field(out: &mut Vec<u8>, number: u8, value: u64) {
+    out.push(number << 3);
+    varint(out, value);
+}
+
+/// Appends a protobuf varint. prost's encoder copies each byte as a slice, and an event has about thirty varints.
+#[inline]
+fn varint(out: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ fn read(mut frame: BytesMut) -> Message {
 const SENDER: Sender<'static> = Sender { producer_id: 3, name: "n.i.l@c", publish_time_ms: 5 };
 
 fn write_batch(events: &[(Event, bool)], compression: Compression) -> Message {
-    let mut entries = BytesMut::new();
+    let mut entries = Vec::new();
     for (i, (event, late)) in events.iter().enumerate() {
         let mut stored = Vec::new();
         record::encode(event, &mut stored);
@@ -141,7 +141,7 @@ fn uplink_message_carries_trace_context_with_and_without_prefix() {
     let mut stored = Vec::new();
     record::encode(&event, &mut stored);
     let (event, _) = record::decode(&stored).unwrap();
-    let mut out = BytesMut::new();
+    let mut out = Vec::new();
     batch_entry(&mut out, &OutgoingEvent { seq: 1, late: false, stream: "n.i.l", run_start: None, event });
     let size = u32::from_be_bytes(out[..4].try_into().unwrap()) as usize;
     let properties = pairs(&SingleMessageMetadata::decode(&out[4..4 + size]).unwrap().properties);
@@ -178,7 +178,7 @@ fn batch_with_every_property_keeps_its_format() {
     let stream = names::Stream { gateway: "press-7".into(), run: "00ff".into(), lane: "alarms".into() }.to_string();
     let (event, _) = record::decode(&stored).unwrap();
     let outgoing = OutgoingEvent { seq: 7, late: true, stream: &stream, run_start: Some(&run_start), event };
-    let mut entries = BytesMut::new();
+    let mut entries = Vec::new();
     batch_entry(&mut entries, &outgoing);
     let mut frame = BytesMut::new();
     batch(&mut frame, &SENDER, "press-7", (7, 7, 1), &entries, Compression::None, Some(&SharedSecret::new([7; 32])));

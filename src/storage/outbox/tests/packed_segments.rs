@@ -97,6 +97,8 @@ async fn closed_segment_of_lone_events_shrinks_to_a_quarter_by_itself() {
     outbox.close().await;
     let after = segment::disk_bytes(&segment);
     assert!(after < before / 4, "{after} of {before} bytes");
+    let files: Vec<_> = listing(&segment).into_iter().map(|(path, _)| path).collect();
+    assert_eq!(files, [segment.join("db"), segment.join("seal")]);
     let on_disk: u64 = stores(&config, "a").iter().map(|dir| segment::disk_bytes(dir)).sum();
     assert!(lane.budget.used().abs_diff(on_disk + metadata::OUTBOX_BYTES + metadata::LANE_BYTES) < 1000);
     assert!(lane.usage.used_by("dev-1").abs_diff(after) < after / 4, "the sender's share shrinks too");
