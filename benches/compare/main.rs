@@ -2,7 +2,7 @@
 //! load and broker. `benches/compare/run.sh` builds and runs this benchmark, and adds the MQTT and drain benchmarks.
 //!
 //! Progress goes to standard error, the table to standard output. `--quick` shortens the runs, and part names such as
-//! `rates latencies` select parts.
+//! `rates latencies` select parts. `--at-once` leaves out the Gin server that waits for the broker's receipt.
 
 #![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 #![allow(clippy::disallowed_methods)] // devices have a clock of their own
@@ -42,7 +42,7 @@ fn main() {
     let broker = Broker::pulsar();
     servers::provision(dir.path(), &broker);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (seconds, rounds, kills) = if quick { (2, 1, 1) } else { (4, 5, 5) };
+    let (seconds, rounds, kills) = if quick { (2, 1, 1) } else { (4, 9, 5) };
     let bench = Bench { dir, broker, runtime, time: Duration::from_secs(seconds), rounds, kills };
     table::header();
     let named: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with("--")).collect();

@@ -4,9 +4,9 @@ set -euo pipefail
 
 usage() {
   cat <<'HELP'
-usage: benches/compare/run.sh [--before PROGRAM] [--quick] [--debug]
+usage: benches/compare/run.sh [--before PROGRAM] [--rate] [--quick] [--debug]
 
-Measures the servers in turns on one real Pulsar broker, five rounds each, and prints tables of medians and ratios:
+Measures the servers in turns on one real Pulsar broker, in five to nine rounds, and prints tables of medians and ratios:
 
   HTTP    against a Gin server with Pulsar's official Go client, which answers before or after the broker has the event:
           acknowledged events lost by kill -9, rates, latencies, CPU, MB/s, 10,000 connections, idle memory,
@@ -16,7 +16,8 @@ Measures the servers in turns on one real Pulsar broker, five rounds each, and p
   outbox  against a bare write and fdatasync
 
   --before PROGRAM   also measure an earlier build: the result of `cargo build --profile dist` in another checkout
-  --quick            one short round, for a first look; a full run takes about twenty minutes
+  --rate             only the HTTP rate, against the Gin server that answers from memory; also for --edge programs
+  --quick            one short round, for a first look; a full run takes about half an hour
   --debug            with a debug build, to try this script; its figures mean nothing
 
 The first call builds Tidegate and its benchmarks with the dist profile, which adds to that time.
@@ -25,13 +26,14 @@ TIDEGATE_BIN names another program to measure, such as a static one from scripts
 HELP
 }
 
-quick='' profile=bench
+quick='' rate='' profile=bench
 while [ $# -gt 0 ]; do
   case $1 in
     --before)
       [ -f "${2:-}" ] && [ -x "$2" ] || { echo "run.sh: --before needs the path of a tidegate program" >&2 && exit 64; }
       TIDEGATE_BENCH_BEFORE=$(realpath "$2") && export TIDEGATE_BENCH_BEFORE && shift
       ;;
+    --rate) rate=yes ;;
     --quick) quick=--quick ;;
     --debug) profile=dev ;;
     -h | --help) usage && exit 0 ;;
@@ -45,7 +47,6 @@ cd "$(dirname "$0")/../.."
 
 need_rust
 need protoc=protobuf-compiler cc=build-essential java=openjdk-17-jre-headless mvn=maven curl=curl go=golang-go
-need_mosquitto
 readonly NATS=v2.15.3
 out=$PWD/.work/compare
 mkdir -p "$out"
@@ -57,12 +58,17 @@ ulimit -n "$(ulimit -Hn)"
 say() { printf '== %s (%s)\n' "$*" "$(date +%H:%M:%S)" >&2; }
 
 say 'building'
-[ -x "$out/bin/nats-server" ] || GOBIN="$out/bin" go install "github.com/nats-io/nats-server/v2@$NATS"
 # Without MessagePack, of which Gin has 20 MB of source.
 (cd benches/compare/gin && go build -tags nomsgpack -o "$out/bin/compare-gin" .)
-(cd benches/official-client && go build -o "$out/bin/official-client" .)
+benches=(--bench compare)
+if [ -z "$rate" ]; then
+  need_mosquitto
+  [ -x "$out/bin/nats-server" ] || GOBIN="$out/bin" go install "github.com/nats-io/nats-server/v2@$NATS"
+  (cd benches/official-client && go build -o "$out/bin/official-client" .)
+  benches+=(--bench mqtt --bench drain --bench outbox)
+fi
 export TIDEGATE_BENCH_GIN="$out/bin/compare-gin" TIDEGATE_BENCH_CLIENT="$out/bin/official-client"
-cargo bench --profile $profile --no-run --bench compare --bench mqtt --bench drain --bench outbox
+cargo bench --profile $profile --no-run "${benches[@]}"
 bash deploy/pulsar/pulsar.sh fetch
 
 # What is left when a part was cut off: it is in a process group of its own, but for the broker.
@@ -91,12 +97,18 @@ run() {
   wait "$part" || { failed+=" $name" && say "$name failed or took longer than $seconds s"; }
   part=''
 }
+if [ -n "$rate" ]; then
+  run 600 rate compare rates --at-once ${quick:+"$quick"}
+  cat "$out/rate.txt"
+  [ -z "$failed" ] || exit 1
+  exit 0
+fi
 if [ -n "$quick" ]; then
   run 400 http compare --quick
   run 60 mqtt mqtt publish 1 1
   run 120 drain drain --events 200000 --pairs 1
 else
-  run 1500 http compare
+  run 2700 http compare
   run 240 mqtt mqtt publish 3 5
   run 60 mqtt-connections mqtt connections 10000
   run 500 drain drain --pairs 5

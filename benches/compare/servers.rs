@@ -34,7 +34,12 @@ pub enum Kind {
 
 impl Kind {
     pub fn all() -> Vec<Self> {
-        [Self::builds(), vec![Self::AtOnce, Self::AfterReceipt]].concat()
+        let mut kinds = Self::builds();
+        kinds.push(Self::AtOnce);
+        if !std::env::args().any(|argument| argument == "--at-once") {
+            kinds.push(Self::AfterReceipt);
+        }
+        kinds
     }
 
     /// Returns Tidegate, and its earlier build if there is one.
@@ -71,7 +76,9 @@ impl Kind {
 
 /// Makes the topics: same namespace, same policies, one partition each.
 pub fn provision(dir: &Path, broker: &Broker) {
-    setup::provision_lanes(&builds::current(), dir, broker, &["telemetry", "gin"], 1);
+    // The measured program may lack the server's commands.
+    let full_program = Path::new(env!("CARGO_BIN_EXE_tidegate"));
+    setup::provision_lanes(full_program, dir, broker, &["telemetry", "gin"], 1);
 }
 
 pub struct Server {

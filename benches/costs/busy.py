@@ -6,7 +6,7 @@
     http [EVENTS [ROUNDS]]   processor time per delivered event: 9 rounds of 64,000, from 64 connections
     mqtt [EVENTS [ROUNDS]]   the same with QoS 1: 9 rounds of 200,000, from 50 connections with 20 in flight each
 
-See sensors.py for DATA. The server is SERVER, or else TIDEGATE. This script can limit the rate; benches/compare
+See sensors.py for DATA, and rig.py for SERVER. This script can limit the rate; benches/compare
 measures the highest one.
 """
 
@@ -22,7 +22,6 @@ from joined import Server, cpu, memory
 from sensors import Device
 
 PROGRAMS = {"before": os.path.abspath(os.environ["BEFORE"]), "now": rig.TIDEGATE}
-SERVER = os.path.abspath(os.environ.get("SERVER", rig.TIDEGATE))
 RATE = 100
 ANALYTICS = {
     "alert": [{"name": "warm", "series": "temperature", "above": 80}, {"name": "stuffy", "series": "co2", "above": 1000}],
@@ -68,9 +67,13 @@ class MqttDevice:
 
 def join(server, **settings):
     gateways = {name: server.join(name, program, **settings) for name, program in PROGRAMS.items()}
+    wait_for_links(gateways)
+    return gateways
+
+
+def wait_for_links(gateways):
     for gateway in gateways.values():
         rig.wait(gateway.http, "/v1/status", lambda status: status["lanes"][0]["link"]["state"] == "up")
-    return gateways
 
 
 def peak_memory(server, seconds=1200):
@@ -128,25 +131,30 @@ def saturate(gateway, devices, events):
 
 
 def wait_until_idle(process):
-    """Waits for work that the process has put off, such as packing."""
-    for _ in range(120):
+    """Waits for work that the process has put off, such as packing, which starts after a quiet second."""
+    time.sleep(1)
+    for _ in range(300):
         used = cpu(process)
-        time.sleep(1)
-        if cpu(process) - used < 0.05:
+        time.sleep(0.4)
+        if cpu(process) - used < 0.005:
             return
     raise TimeoutError("the process stays busy")
 
 
 def processor_time(server, kind, connections, events, rounds):
     gateways = join(server)
+    server.leave_only_broker()
+    wait_for_links(gateways)
     devices = {name: [kind(gateway, n) for n in range(connections)] for name, gateway in gateways.items()}
     results = {name: [] for name in gateways}
     for number, name in rig.turns(gateways, 1 + rounds):
-        wait_until_idle(server.process)
-        result = saturate(gateways[name], devices[name], events)
+        used = cpu(server.process)
+        result = (*saturate(gateways[name], devices[name], events), 1e6 * (cpu(server.process) - used) / events)
+        print(f"round {number}, {name}: {result[0]:.1f} µs, {result[1]:.0f} per second", file=sys.stderr)
         if number > 0:  # the first round is a warm-up
             results[name].append(result)
-    rig.compare([("Processor µs per event", "at most 0.75"), ("Events per second", "")], **results)
+    figures = [("Processor µs per event", "at most 0.75"), ("Events per second", ""), ("The broker's µs per event", "")]
+    rig.compare(figures, **results)
 
 
 def http(server, events=64_000, rounds=9):
@@ -162,4 +170,4 @@ if __name__ == "__main__":
     if len(sys.argv) < 2 or sys.argv[1] not in parts:
         sys.exit(__doc__)
     with rig.sandbox(in_memory=False):
-        parts[sys.argv[1]](Server(program=SERVER), *map(int, sys.argv[2:]))
+        parts[sys.argv[1]](Server(), *map(int, sys.argv[2:]))

@@ -9,7 +9,6 @@ import subprocess
 import time
 
 import rig
-from rig import TIDEGATE
 
 API = 8900
 
@@ -55,7 +54,7 @@ def until(condition, seconds=300):
 class Server:
     """Only one server can run at a time, because the ports are the defaults."""
 
-    def __init__(self, folder="server", name="127.0.0.1", program=TIDEGATE):
+    def __init__(self, folder="server", name="127.0.0.1", program=rig.SERVER):
         self.folder, self.config, self.program = folder, f"{folder}/cloud.toml", program
         if not os.path.exists(self.config):
             rig.run(program, "init", "--name", name, "--dir", folder, stderr=subprocess.DEVNULL)
@@ -72,6 +71,11 @@ class Server:
     def stop(self):
         self.process.terminate()
         self.process.wait()
+
+    def leave_only_broker(self):
+        """Stops the sinks and history, which would compete with the gateways for the processor."""
+        self.stop()
+        self.process = rig.start("broker", self.program, "broker", "run", "--config", self.config)
 
     def cli(self, *words):
         return rig.run(self.program, *words, "--config", self.config, stderr=subprocess.DEVNULL)

@@ -4,12 +4,14 @@
 
     capacity [MEBIBYTES]      events until an outbox of 64 MiB is full, beside the estimate of `tidegate doctor config`
     flash [EVENTS]            bytes that reach a loop device with ext4, for 100,000 events
-    drain [EVENTS [ROUNDS]]   events per second until the broker has a backlog of 200,000, in 5 rounds
+    drain [EVENTS [ROUNDS]]   events per second until the broker has a backlog of 200,000, in 9 rounds
 
-See sensors.py for DATA. Each event is sent as soon as the previous one is acknowledged, so each has its own commit.
+See sensors.py for DATA, and rig.py for SERVER. Each event is sent as soon as the previous one is acknowledged, so
+each has its own commit.
 """
 
 import asyncio
+import concurrent.futures
 import itertools
 import json
 import os
@@ -73,16 +75,18 @@ class Outage:
         self.gateway.process.wait()
 
     def end(self, cloud):
-        """Starts the stopped gateway with a link. Returns events per second, and processor µs per event."""
+        """Starts the stopped gateway with a link. Returns events per second, and its and the broker's µs per event."""
         rig.write(self.config, rig.read(self.config).replace(CLOSED_URL, cloud.url))
+        broker_used = cpu(cloud.broker)
         begin = time.monotonic()
         self.gateway.process = rig.start(self.gateway.name, self.program, "edge", "--config", self.config)
         is_drained = lambda status: status["lanes"][0]["confirmed_seq"] >= self.events
         seconds = rig.wait(self.gateway.http, "/v1/status", is_drained, pause=0.01) - begin
         processor_seconds = cpu(self.gateway.process)
+        broker_seconds = cpu(cloud.broker) - broker_used
         assert not any(self.lane()["lost"].values())
         self.stop()
-        return self.events / seconds, 1e6 * processor_seconds / self.events
+        return self.events / seconds, 1e6 * processor_seconds / self.events, 1e6 * broker_seconds / self.events
 
 
 def capacity(cloud, mebibytes=64):
@@ -122,20 +126,35 @@ def flash(cloud, events=100_000):
     print(f"written bytes: {rows[1][1] / rows[0][1]:.3f} times, target at most 1.05")
 
 
-def drain(cloud, events=200_000, rounds=5):
-    outages = []
-    for number, name in rig.turns(PROGRAMS, rounds):
-        outage = Outage(f"{name}-{number}", PROGRAMS[name], cloud)
+def drain(cloud, events=200_000, rounds=9):
+    def fill(outage):
         assert outage.send(events) == events
         outage.settle()
         outage.stop()
-        outages.append((name, outage))
+
+    def stop_broker():
+        cloud.broker.terminate()
+        cloud.broker.wait()
+
+    outages = {name: Outage(name, program, cloud) for name, program in PROGRAMS.items()}
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        list(threads.map(fill, outages.values()))
     # The sinks would compete for the processor.
     cloud.leave_only_broker()
-    results = {name: [] for name in PROGRAMS}
-    for name, outage in outages:
-        results[name].append(outage.end(cloud))
-    rig.compare([("Events per second", "at least 0.9"), ("Processor µs per event", "")], **results)
+    stop_broker()
+    # Each turn starts from the same backlog, and from a broker that has not seen it.
+    folders = [name for name in os.listdir() if os.path.isdir(name)]
+    os.mkdir("saved")
+    rig.run("cp", "-a", *folders, "saved")
+    results = {name: [] for name in outages}
+    for _, name in rig.turns(outages, rounds):
+        rig.run("rm", "-r", *folders)
+        rig.run("cp", "-a", "saved/.", ".")
+        cloud.start_broker()
+        results[name].append(outages[name].end(cloud))
+        stop_broker()
+    figures = [("Events per second", "at least 0.9"), ("Processor µs per event", ""), ("The broker's µs per event", "")]
+    rig.compare(figures, **results)
 
 
 if __name__ == "__main__":

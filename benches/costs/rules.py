@@ -1,6 +1,6 @@
 """Measures what alert rules cost a gateway, and how soon an episode reaches a local MQTT client.
 
-    sudo TIDEGATE=PROGRAM [BEFORE=EARLIER_PROGRAM] python3 -B rules.py cost | wear | latency
+    sudo TIDEGATE=PROGRAM [BEFORE=EARLIER_PROGRAM] [SERVER=FULL_PROGRAM] python3 -B rules.py cost | wear | latency
 
 `cost` runs gateways with and without rules side by side, for DURATION seconds (660, which includes one save).
 `wear` sends one event per second for as long, with and without an alert that starts or ends every 15 s. It compares
