@@ -32,6 +32,15 @@ pub fn tune_allocator() {
     }
 }
 
+/// Returns the unused pages of glibc's heaps to the kernel (malloc_trim(3)). Does nothing with musl.
+pub(super) fn release_free_memory() {
+    // SAFETY: the function is thread-safe, and changes no allocated memory.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 /// Sets the user and group with which the calling thread uses files, and returns the earlier ones (setfsuid(2)).
 pub(super) fn set_file_user(uid: u32, gid: u32) -> (u32, u32) {
     // SAFETY: both functions accept any number and access no memory.

@@ -43,6 +43,11 @@ use tidegate_config::edge::{Durability, OnFull};
 /// Maximum payload bytes of the newest events cached in memory, so that a reader that keeps up never reads from disk.
 pub const TAIL_BYTES_MAX: usize = 1 << 20;
 
+/// Maximum number of cached blocks, because that of a lone event takes about twice its payload in memory.
+///
+/// A reader that is further behind scans the segment, which has only about 1,152 blocks.
+pub const TAIL_BLOCKS_MAX: usize = 256;
+
 /// Number of extra lines allowed in the log of lost events before the file is compacted.
 ///
 /// Compaction starts at twice the number of entries plus this value. With 64 entries the file has at most 192 lines of
@@ -577,11 +582,11 @@ impl LaneState {
         self.segments.remove(at)
     }
 
-    /// Caches a newly committed block, and drops the oldest ones beyond [`TAIL_BYTES_MAX`].
+    /// Caches a newly committed block, and drops the oldest ones beyond [`TAIL_BYTES_MAX`] or [`TAIL_BLOCKS_MAX`].
     pub fn cache_block(&mut self, recent: CachedBlock) {
         self.tail_bytes += recent.payload.len();
         self.tail.push_back(recent);
-        while self.tail_bytes > TAIL_BYTES_MAX
+        while (self.tail_bytes > TAIL_BYTES_MAX || self.tail.len() > TAIL_BLOCKS_MAX)
             && let Some(oldest) = self.tail.pop_front()
         {
             self.tail_bytes -= oldest.payload.len();

@@ -23,6 +23,7 @@ use super::metadata::SegmentSummary;
 use super::room::Room;
 use super::usage::SegmentUsage;
 use super::{Seq, block, maintenance, segment};
+use crate::native;
 use tidegate_common::sys::files;
 
 /// Mean size of a segment's commits from which it is not packed. A smaller commit has cost a whole page of flash, so
@@ -80,6 +81,8 @@ impl PackingSchedule {
         } else if is_urgent {
             lane.settings.maintenance.wake();
         } else {
+            // The closed database and the copy leave megabytes unused in the middle of the heap.
+            native::release_free_memory();
             lane.settings.maintenance.schedule();
         }
         false

@@ -64,6 +64,9 @@ impl Db {
         catch_panic(|| {
             let db = Self(Some(config.open().map_err(io_error)?));
             db.flush()?;
+            // The flush leaves a reference to the write buffer in this thread's garbage, which sled 0.34.7 collects only
+            // after about ten more databases. Each closed segment would keep 512 KiB until then.
+            sled::pin().flush();
             sled_threads::park_surplus(db.get()?);
             Ok(db)
         })

@@ -44,6 +44,7 @@ pub struct PatchedFile {
 struct Save {
     /// The whole state, compressed.
     state: Vec<u8>,
+    json_bytes: usize,
     /// The offset of the next patch.
     offset: usize,
     file_bytes: usize,
@@ -79,7 +80,7 @@ impl PatchedFile {
         state.shrink_to_fit();
         let save = match last_save.take() {
             Some(previous) => self.write_after(&previous, json, state)?,
-            None => self.replace(state, 0)?,
+            None => self.replace(state, json.len(), 0)?,
         };
         Ok(last_save.insert(save).state.len())
     }
@@ -103,12 +104,12 @@ impl PatchedFile {
     }
 
     fn write_after(&self, previous: &Save, json: &[u8], state: Vec<u8>) -> io::Result<Save> {
-        let patch = self.seal(&make_patch(&zstd::decode_all(previous.state.as_slice())?, json)?);
+        let patch = self.seal(&make_patch(&zstd::bulk::decompress(&previous.state, previous.json_bytes)?, json)?);
         let end = previous.offset + patch.len();
         if end <= previous.file_bytes && self.overwrite(previous.offset, &patch).is_ok() {
-            return Ok(Save { state, offset: end, file_bytes: previous.file_bytes });
+            return Ok(Save { state, json_bytes: json.len(), offset: end, file_bytes: previous.file_bytes });
         }
-        self.replace(state, if patch.len() <= PATCH_BYTES_MAX { SPACE_BYTES } else { 0 })
+        self.replace(state, json.len(), if patch.len() <= PATCH_BYTES_MAX { SPACE_BYTES } else { 0 })
     }
 
     fn overwrite(&self, offset: usize, patch: &[u8]) -> io::Result<()> {
@@ -117,7 +118,7 @@ impl PatchedFile {
         file.sync_data()
     }
 
-    fn replace(&self, state: Vec<u8>, space_bytes: usize) -> io::Result<Save> {
+    fn replace(&self, state: Vec<u8>, json_bytes: usize, space_bytes: usize) -> io::Result<Save> {
         let mut content = self.seal(&state);
         let offset = content.len().next_multiple_of(PAGE_BYTES);
         if space_bytes > 0 {
@@ -133,7 +134,7 @@ impl PatchedFile {
         }
         file.sync_all()?;
         files::install(&self.path)?;
-        Ok(Save { state, offset, file_bytes: content.len() })
+        Ok(Save { state, json_bytes, offset, file_bytes: content.len() })
     }
 
     fn seal(&self, compressed: &[u8]) -> Vec<u8> {
@@ -141,13 +142,12 @@ impl PatchedFile {
     }
 }
 
+/// Compresses in one call, because a stream would copy `new` into a buffer of its own.
 fn make_patch(old: &[u8], new: &[u8]) -> io::Result<Vec<u8>> {
-    let mut encoder = zstd::Encoder::with_ref_prefix(Vec::new(), PATCH_ZSTD_LEVEL, old)?;
-    // Without the size, zstd allocates megabytes.
-    encoder.set_pledged_src_size(Some(new.len() as u64))?;
-    encoder.include_checksum(true)?;
-    encoder.write_all(new)?;
-    encoder.finish()
+    let mut compressor = zstd::bulk::Compressor::new(PATCH_ZSTD_LEVEL)?;
+    compressor.include_checksum(true)?;
+    compressor.context_mut().ref_prefix(old).map_err(|code| io::Error::other(zstd::zstd_safe::get_error_name(code)))?;
+    compressor.compress(new)
 }
 
 fn apply_patch(old: &[u8], patch: &[u8]) -> io::Result<Vec<u8>> {

@@ -12,6 +12,7 @@ mod faults;
 mod following;
 mod formats;
 mod kill;
+mod memory;
 mod packed_segments;
 mod packing_faults;
 mod power_cuts;
