@@ -7,7 +7,7 @@
 //! No clock is involved: a device counts for as long as the running configuration would admit it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ pub struct WorkingDevices {
 
 #[derive(Debug, Default)]
 struct DeviceTable {
-    devices: BTreeMap<String, Device>,
+    devices: HashMap<String, Device>,
     actions: u64,
     has_changed: bool,
 }
@@ -129,7 +129,7 @@ impl WorkingDevices {
         let new_state = reload::preview(&state, &new.identity, &authenticator.0.devices_file_guard)?;
         let before = Admission { config: running, state: &state };
         let after = Admission { config: new, state: &new_state };
-        let devices = self.table.lock().devices.clone();
+        let devices = self.table.lock().sorted();
         for (name, device) in devices {
             let is_intended = new.lock_out.iter().any(|pattern| matches(pattern, &name));
             if !is_intended
@@ -165,7 +165,7 @@ impl WorkingDevices {
         }
         table.has_changed = false;
         table.evict_if_full();
-        let devices = table.devices.clone();
+        let devices = table.sorted();
         drop(table);
         let was_quiet = now > schedule.next + SAVE_PAUSE_MAX;
         schedule.pause = if was_quiet { SAVE_PAUSE_MIN } else { SAVE_PAUSE_MAX.min(schedule.pause * 2) };
@@ -178,11 +178,17 @@ impl WorkingDevices {
 }
 
 impl DeviceTable {
+    fn sorted(&self) -> BTreeMap<String, Device> {
+        self.devices.clone().into_iter().collect()
+    }
+
     fn record(&mut self, identity: &Identity, address: SocketAddr, name: &str, action: AcceptedAction<&str>) {
-        if self.devices.len() < DEVICES_MAX && !self.devices.contains_key(name) {
-            self.devices.insert(name.to_owned(), Device::default());
-        }
-        let Some(device) = self.devices.get_mut(name) else { return };
+        let is_full = self.devices.len() >= DEVICES_MAX;
+        let device = match self.devices.get_mut(name) {
+            Some(device) => device,
+            None if is_full => return,
+            None => self.devices.entry(name.to_owned()).or_default(),
+        };
         self.actions += 1;
         device.last_action = self.actions;
         let client = identity.name();

@@ -1,13 +1,15 @@
 //! Copies the trace context of a request or MQTT message into its events.
 
-use hyper::header::HeaderMap;
+use hyper::header::{HeaderMap, HeaderName};
 
 use tidegate_common::event::Event;
 use tidegate_common::event::trace::{TRACEPARENT, TRACESTATE, TraceContext};
 
+static TRACEPARENT_HEADER: HeaderName = HeaderName::from_static(TRACEPARENT);
+
 /// Parses the trace context from HTTP headers (W3C Trace Context §3).
 pub fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
-    if !headers.contains_key(TRACEPARENT) {
+    if !headers.contains_key(&TRACEPARENT_HEADER) {
         return None;
     }
     let all = |name: &str| headers.get_all(name).into_iter().map(|value| value.to_str().unwrap_or_default());

@@ -15,11 +15,8 @@ use tidegate_common::event::Event;
 pub struct Attributes(PartialEvent);
 
 impl Attributes {
-    /// Reads the `ce-*` headers. Returns `None` if the request has none.
-    pub fn from_headers(headers: &HeaderMap, content_type: Option<&str>) -> Result<Option<Self>, Rejection> {
-        if !headers.keys().any(|name| name.as_str().starts_with("ce-")) {
-            return Ok(None);
-        }
+    /// Reads the `ce-*` headers.
+    pub fn from_headers(headers: &HeaderMap, content_type: Option<&str>) -> Result<Self, Rejection> {
         let mut draft = PartialEvent::default();
         for (name, value) in headers {
             let Some(attribute) = name.as_str().strip_prefix("ce-") else { continue };
@@ -29,7 +26,7 @@ impl Attributes {
         if let Some(content_type) = content_type {
             draft.datacontenttype = Some(content_type.to_owned());
         }
-        Ok(Some(Self(draft)))
+        Ok(Self(draft))
     }
 
     /// Reads attributes from the user properties of an MQTT 5.0 message (MQTT binding 1.0.2 §3.1.3).

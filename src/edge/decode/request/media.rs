@@ -42,6 +42,13 @@ impl Format {
                 )
             })?),
         };
+        let has_attributes = headers.keys().any(|name| name.as_str().starts_with("ce-"));
+        // Nearly all requests have this type, which needs no parsing.
+        if let Some(sent @ "application/json") = content_type
+            && !has_attributes
+        {
+            return Ok(Self::Plain(sent.to_owned()));
+        }
         let essence = content_type.map_or("", essence);
         let is = |name: &str| essence.eq_ignore_ascii_case(name);
         if is("application/cloudevents+json") {
@@ -54,7 +61,7 @@ impl Format {
             return Err(unsupported(essence));
         }
         if is("application/x-ndjson") || is("application/ndjson") {
-            if headers.keys().any(|name| name.as_str().starts_with("ce-")) {
+            if has_attributes {
                 return Err(Rejection::new(
                     RejectionKind::BadRequest,
                     "ce-* headers describe a single event, but an NDJSON body has many; put the attributes into each \
@@ -63,8 +70,8 @@ impl Format {
             }
             return utf8(content_type).map(|()| Self::Lines);
         }
-        if let Some(attributes) = Attributes::from_headers(headers, content_type)? {
-            return Ok(Self::Binary(Box::new(attributes)));
+        if has_attributes {
+            return Ok(Self::Binary(Box::new(Attributes::from_headers(headers, content_type)?)));
         }
         match content_type {
             Some(sent) if is_json(sent) => utf8(content_type).map(|()| Self::Plain(sent.to_owned())),

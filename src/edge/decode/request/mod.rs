@@ -271,22 +271,21 @@ pub fn decode(format: Format, context: &Context, body: &Bytes) -> Result<Decoded
             let events = structured::batch(context, body)?;
             return Ok(Decoded { events, positions: ItemPositions::Indexes });
         }
-        Format::Plain(datacontenttype) => plain(datacontenttype, context, &json::trim(body))?,
+        Format::Plain(datacontenttype) => plain(datacontenttype, context, json::trim(body))?,
         Format::Structured => structured::one(context, body)?,
         Format::Binary(attributes) => attributes.event(context, body)?,
     };
     Ok(Decoded { events: vec![event], positions: ItemPositions::Single })
 }
 
-fn plain(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Event, Rejection> {
-    if json::peek(body)?.has_specversion {
+fn plain(datacontenttype: String, context: &Context, data: Bytes) -> Result<Event, Rejection> {
+    if json::peek(&data)?.has_specversion {
         return Err(Rejection::new(
             RejectionKind::UnsupportedMediaType,
             "the body is a CloudEvent (it has \"specversion\"); send it with Content-Type: \
              application/cloudevents+json, or remove \"specversion\" if it is plain data",
         ));
     }
-    let data = body.clone();
     let draft = PartialEvent { datacontenttype: Some(datacontenttype), data, ..PartialEvent::default() };
     context.finish(draft, Some(TYPE_DEFAULT))
 }

@@ -36,7 +36,7 @@ where
     if let Some(result) = poll_immediate(&mut reading).await {
         return result;
     }
-    match tokio::time::timeout(bounds.timeout, reading).await {
+    match Box::pin(tokio::time::timeout(bounds.timeout, reading)).await {
         Ok(result) => result,
         Err(_) => Err(Rejection::new(
             RejectionKind::BodyTimeout,

@@ -24,6 +24,7 @@ use super::commands;
 use super::dapr;
 use super::events;
 use super::problem::{self, FullResponse, HttpResponse, ResponseBody};
+use super::repoll::repoll;
 use super::routes::{LastRoute, Route};
 use super::stall_guard::StallGuard;
 use super::timer::ConnectionTimer;
@@ -132,14 +133,17 @@ impl Server {
         // connection and lose the request (RFC 9112 §9.5).
         let timeout = self.shared.gateway.http.current().header_timeout;
         http.timer(timer).header_read_timeout(timeout + timeout / 4);
+        let service = service_fn(move |request: Request<Incoming>| {
+            let route = client.last_route.find(&client.shared.routes, request.method(), request.uri());
+            client.clone().respond(route, request)
+        });
         // Boxed, because the future below would otherwise hold two copies of it.
-        let mut connection =
-            Box::pin(http.serve_connection(io, service_fn(move |request| client.clone().respond(request))));
+        let mut connection = Box::pin(http.serve_connection(io, service));
         async move {
             let _open = open;
             let ended = tokio::select! {
                 biased;
-                ended = connection.as_mut() => ended,
+                ended = repoll(connection.as_mut()) => ended,
                 () = stopping.cancelled() => {
                     connection.as_mut().graceful_shutdown();
                     match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
@@ -176,8 +180,7 @@ struct Client {
 }
 
 impl Client {
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
-        let route = self.last_route.find(&self.shared.routes, request.method(), request.uri());
+    async fn respond(self: Arc<Self>, route: Route, request: Request<Incoming>) -> Result<HttpResponse, Infallible> {
         let (mut response, body_left) = match route {
             Route::Events(target) => {
                 let (response, body_left) =

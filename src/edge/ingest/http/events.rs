@@ -5,7 +5,9 @@ use std::num::NonZeroU64;
 use std::time::Instant;
 
 use bytes::Bytes;
+use http_body_util::Full;
 use hyper::body::{Body, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Request, StatusCode, Uri};
 use percent_encoding::percent_decode_str;
@@ -44,6 +46,9 @@ const LINE_COST: usize = 128;
 /// Memory overhead of one event beyond its encoded size, charged to the memory budget.
 const EVENT_BYTES: usize = size_of::<Event>();
 
+/// Capacity of the largest header map that a connection keeps between requests.
+const KEPT_HEADERS_MAX: usize = 12;
+
 /// The endpoint that events are posted to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
@@ -69,10 +74,12 @@ pub async fn post(
 ) -> (FullResponse, bool) {
     let started = Instant::now();
     let is_influx = target == Target::Influx;
-    let uri = tracing::enabled!(tracing::Level::DEBUG).then(|| request.uri().clone());
+    let (mut head, body) = request.into_parts();
     // Boxed, so that a request frees nearly all of its memory before it waits for the disk. The next request then finds
     // that memory in the CPU's cache.
-    let (submitted, body_left) = Box::pin(submit_request(shared, caller, target, request)).await;
+    let (submitted, body_left) = Box::pin(submit_request(shared, caller, target, &mut head, body)).await;
+    let uri = tracing::enabled!(tracing::Level::DEBUG).then_some(head.uri);
+    let headers = recycle(head.headers);
     let stored = match submitted {
         Ok(Some(submitted)) => submitted.stored(shared, timer).await.map(Some),
         Ok(None) => Ok(None),
@@ -80,7 +87,7 @@ pub async fn post(
     };
     let response = match stored {
         Ok(_) if is_influx => problem::empty_response(StatusCode::NO_CONTENT),
-        Ok(Some(receipt)) => accepted(&receipt),
+        Ok(Some(receipt)) => accepted(&receipt, headers),
         Ok(None) => problem::json_response(StatusCode::ACCEPTED, "{\"accepted\":0}\n".to_owned()),
         Err(rejection) => {
             shared.counters.count_rejection(&rejection, caller);
@@ -107,13 +114,13 @@ async fn submit_request(
     shared: &ServerState,
     caller: &ClientAuth,
     target: Target,
-    request: Request<Incoming>,
+    head: &mut Parts,
+    mut body: Incoming,
 ) -> (Result<Option<SubmittedEvents>, Rejection>, bool) {
-    let (mut head, mut body) = request.into_parts();
     if target == Target::Influx {
-        influx::take_credentials_from_query(&mut head);
+        influx::take_credentials_from_query(head);
     }
-    match read_request(shared, caller, &target, &head, &mut body).await {
+    match read_request(shared, caller, &target, head, &mut body).await {
         Ok(work) => (submit_body(shared, work).await, false),
         // `is_end_stream` is never true for a chunked body, so it only counts if reading has failed.
         Err(rejection) => (Err(rejection), !body.is_end_stream()),
@@ -127,7 +134,7 @@ async fn read_request(
     target: &Target,
     head: &Parts,
     body: &mut Incoming,
-) -> Result<DecodeJob, Rejection> {
+) -> Result<Box<DecodeJob>, Rejection> {
     let http = shared.gateway.http.current();
     let identity = caller.authenticate(&head.method, &head.headers).await?;
     let encoding = Encoding::from_headers(&head.headers)?;
@@ -141,11 +148,13 @@ async fn read_request(
     let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
     let raw = read_body(body, bounds, &mut lease).await?;
     let trace = trace::from_headers(&head.headers);
-    Ok(DecodeJob { raw, encoding, format, context, identity, lease, max_inflated: http.max_inflated(), trace })
+    let max_inflated = http.max_inflated();
+    // Boxed, because each future that the job passes through would hold copies of it.
+    Ok(Box::new(DecodeJob { raw, encoding, format, context, identity, lease, max_inflated, trace }))
 }
 
 /// Decodes the body and queues its events for the disk. Returns `None` for an empty batch.
-async fn submit_body(shared: &ServerState, mut work: DecodeJob) -> Result<Option<SubmittedEvents>, Rejection> {
+async fn submit_body(shared: &ServerState, mut work: Box<DecodeJob>) -> Result<Option<SubmittedEvents>, Rejection> {
     let identity = work.identity.clone();
     let request_trace = work.trace.take();
     work.inflate_if_small();
@@ -191,7 +200,7 @@ pub(super) async fn submit_events(
     let local = shared.gateway.local.as_ref().filter(|_| is_live);
     let messages = local.map_or_else(Vec::new, |local| local.messages(&events));
     if let Some(local) = local.filter(|_| !messages.is_empty()) {
-        local.wait_for_capacity().await;
+        Box::pin(local.wait_for_capacity()).await;
     }
     let append = writer.submit(events).map_err(|e| outbox_rejection(e, &positions))?;
     Ok(SubmittedEvents { append, writer, messages, data_bytes, _lease: lease })
@@ -448,11 +457,24 @@ pub struct Accepted<'a> {
     repeated: Option<NonZeroU64>,
 }
 
-fn accepted(receipt: &LaneReceipt) -> FullResponse {
+/// Empties the header map of a request for its response. hyper then parses the next request into the same map.
+fn recycle(mut headers: HeaderMap) -> HeaderMap {
+    if headers.capacity() > KEPT_HEADERS_MAX || headers.len() > KEPT_HEADERS_MAX {
+        return HeaderMap::new();
+    }
+    headers.clear();
+    headers
+}
+
+fn accepted(receipt: &LaneReceipt, mut headers: HeaderMap) -> FullResponse {
     let AppendReceipt { accepted, repeated, first, last, ref other_lane } = receipt.durable;
     let lane = other_lane.as_deref().unwrap_or(receipt.writer.lane());
     let repeated = NonZeroU64::new(repeated);
     let mut body = problem::to_json(&Accepted { accepted, lane, first, last, repeated });
     body.push(b'\n');
-    problem::json_response(StatusCode::ACCEPTED, body)
+    headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
+    let mut response = FullResponse::new(Full::from(body));
+    *response.status_mut() = StatusCode::ACCEPTED;
+    *response.headers_mut() = headers;
+    response
 }

@@ -28,6 +28,7 @@ mod metrics;
 #[cfg(test)]
 pub(crate) mod openapi;
 mod problem;
+mod repoll;
 mod routes;
 mod stall_guard;
 mod timer;
