@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use tidegate_common::event::topic::is_reserved;
+use tidegate_common::event::topic::{self, is_reserved};
 
 /// The placeholder for the device name in a pattern.
 const DEVICE: &str = "{device}";
@@ -120,8 +120,8 @@ fn hides_reserved(pattern: &str, topic: &str) -> bool {
 /// Returns `true` if `pattern`, with `{device}` replaced by `name`, matches the topic name `topic`.
 pub fn matches(pattern: &str, name: &str, topic: &str) -> bool {
     !hides_reserved(pattern, topic) && {
-        let mut levels = topic.split('/');
-        for pattern_level in pattern.split('/') {
+        let mut levels = topic::levels(topic);
+        for pattern_level in topic::levels(pattern) {
             match (pattern_level, levels.next()) {
                 // `#` also matches the parent level (MQTT 5.0 §4.7.1.2).
                 ("#", _) => return true,

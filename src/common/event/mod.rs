@@ -127,13 +127,17 @@ fn text(name: &str, value: &str) -> Result<(), AttributeError> {
     if value.len() > ATTRIBUTE_BYTES_MAX {
         return Err(AttributeError::TooLong { name: name.to_owned(), bytes: value.len() });
     }
-    // Unlike `all`, `fold` has no early exit, so the compiler can check many bytes at once.
-    let is_printable_ascii = value.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
     // CloudEvents 1.0 §"Type System": no control characters in strings.
-    if !is_printable_ascii && value.chars().any(char::is_control) {
+    if has_control_character(value) {
         return Err(AttributeError::ControlCharacter(name.to_owned()));
     }
     Ok(())
+}
+
+pub fn has_control_character(value: &str) -> bool {
+    // Unlike `all`, `fold` has no early exit, so the compiler can check many bytes at once.
+    let is_printable_ascii = value.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    !is_printable_ascii && value.chars().any(char::is_control)
 }
 
 fn extension_name(name: &str) -> Result<(), AttributeError> {

@@ -40,6 +40,28 @@ pub enum TopicError {
     Share,
 }
 
+/// Splits a topic into its first level and the rest.
+///
+/// Each message needs this many times. Levels are too short for the search of `str::split_once` to pay off.
+#[inline]
+pub fn split_level(topic: &str) -> (&str, Option<&str>) {
+    match topic.bytes().position(|byte| byte == b'/') {
+        Some(slash) => (&topic[..slash], Some(&topic[slash + 1..])),
+        None => (topic, None),
+    }
+}
+
+/// Returns the levels of a topic or filter, as [`split_level`] finds them.
+#[inline]
+pub fn levels(topic: &str) -> impl Iterator<Item = &str> + Clone {
+    let mut rest = Some(topic);
+    std::iter::from_fn(move || {
+        let (level, more) = split_level(rest?);
+        rest = more;
+        Some(level)
+    })
+}
+
 /// Validates a topic name, which must not contain wildcards (MQTT-4.7.0-1).
 pub fn check_name(name: &str) -> Result<(), TopicError> {
     if name.bytes().any(|b| matches!(b, b'+' | b'#')) {
@@ -223,6 +245,13 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
+
+    #[test]
+    fn levels_are_the_texts_between_slashes() {
+        for topic in ["", "/", "a", "a/", "/a", "a//b", "é/ü/€"] {
+            assert!(super::levels(topic).eq(topic.split('/')), "{topic}");
+        }
+    }
 
     #[test]
     fn topic_filters_follow_the_mqtt_standard_examples() {

@@ -2,6 +2,7 @@
 //! announce model versions. `[pure]`
 
 use super::command::{check_device, check_id};
+use tidegate_common::event::topic::{levels, split_level};
 use tidegate_config::EdgeConfig;
 
 /// Placeholder for the device name in a topic template.
@@ -29,15 +30,22 @@ pub enum TopicOwner<'a> {
 /// level.
 #[derive(Clone, Debug)]
 pub struct Topics {
-    commands: String,
-    config: String,
+    commands: Vec<Level>,
+    config: Vec<Level>,
     models: Vec<String>,
+}
+
+/// A level of a template. Templates are parsed once, because the topic of every MQTT message is compared with them.
+#[derive(Clone, Debug)]
+enum Level {
+    Literal(String),
+    Device,
 }
 
 impl Topics {
     pub fn new(config: &EdgeConfig) -> Self {
         let models = config.model.iter().filter_map(|model| model.topic.clone()).collect();
-        Self { commands: config.commands.topic.clone(), config: config.commands.config_topic.clone(), models }
+        Self { commands: parse(&config.commands.topic), config: parse(&config.commands.config_topic), models }
     }
 
     /// Returns the topic on which a command is retained.
@@ -77,26 +85,41 @@ impl Topics {
     }
 }
 
+fn parse(template: &str) -> Vec<Level> {
+    levels(template)
+        .map(|level| if level == DEVICE { Level::Device } else { Level::Literal(level.to_owned()) })
+        .collect()
+}
+
 /// Matches the start of `topic` against `template`, and returns the device name and the remaining levels.
-fn match_template<'a>(template: &str, topic: &'a str) -> Option<(&'a str, Option<&'a str>)> {
-    let mut device = None;
+fn match_template<'a>(template: &[Level], topic: &'a str) -> Option<(&'a str, Option<&'a str>)> {
+    let mut device: Option<&str> = None;
     let mut rest = Some(topic);
-    for expected in template.split('/') {
-        let (level, more) = rest?.split_once('/').map_or((rest?, None), |(level, more)| (level, Some(more)));
-        let fits = match expected {
-            DEVICE => *device.get_or_insert(level) == level,
-            _ => expected == level,
+    for expected in template {
+        rest = match expected {
+            Level::Literal(text) => match rest?.strip_prefix(text.as_str())? {
+                "" => None,
+                more => Some(more.strip_prefix('/')?),
+            },
+            Level::Device => {
+                let (level, more) = split_level(rest?);
+                if device.is_some_and(|earlier| earlier != level) {
+                    return None;
+                }
+                device = Some(level);
+                more
+            }
         };
-        if !fits {
-            return None;
-        }
-        rest = more;
     }
     Some((device?, rest))
 }
 
-fn fill(template: &str, device: &str) -> String {
-    template.split('/').map(|level| if level == DEVICE { device } else { level }).collect::<Vec<_>>().join("/")
+fn fill(template: &[Level], device: &str) -> String {
+    let texts = template.iter().map(|level| match level {
+        Level::Literal(text) => text.as_str(),
+        Level::Device => device,
+    });
+    texts.collect::<Vec<_>>().join("/")
 }
 
 #[cfg(test)]
@@ -104,7 +127,7 @@ mod tests {
     use super::*;
 
     fn topics(template: &str) -> Topics {
-        Topics { commands: template.to_owned(), config: "c/{device}".to_owned(), models: vec!["models/m".to_owned()] }
+        Topics { commands: parse(template), config: parse("c/{device}"), models: vec!["models/m".to_owned()] }
     }
 
     #[test]

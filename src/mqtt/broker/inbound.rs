@@ -54,7 +54,8 @@ impl IncomingPublish {
 pub(super) const INCOMING_BYTES: usize = size_of::<IncomingPublish>();
 
 /// Capacity that the queues shrink to when empty, so that a burst does not hold memory for the rest of the connection.
-const IDLE_CAPACITY: usize = 16;
+/// It has room for the 20 messages that libmosquitto and Paho for Python keep in flight by default.
+const IDLE_CAPACITY: usize = 32;
 
 /// The incoming QoS 1 and 2 messages of one session.
 ///
@@ -72,10 +73,15 @@ pub(super) struct Inbound {
 
 impl Inbound {
     fn position(&self, id: PacketId) -> Result<usize, usize> {
-        match self.all.back() {
-            Some(last) if last.packet_id < id => Err(self.all.len()),
-            _ => self.all.binary_search_by_key(&id, |i| i.packet_id),
+        if self.all.back().is_none_or(|last| last.packet_id < id) {
+            return Err(self.all.len());
         }
+        // Consecutive IDs need no search.
+        let offset = usize::from(id.get().saturating_sub(self.all[0].packet_id.get()));
+        if self.all.get(offset).is_some_and(|i| i.packet_id == id) {
+            return Ok(offset);
+        }
+        self.all.binary_search_by_key(&id, |i| i.packet_id)
     }
 
     pub fn len(&self) -> usize {

@@ -305,14 +305,16 @@ impl Broker {
         self.lifecycle().detach(now, slot, false, effects);
     }
 
-    /// Handles a PUBLISH. The returned records must be on disk before [`Self::stored`] is called for it.
+    /// Handles a PUBLISH, and adds to `effects`, which the messages of one read share. The added records must be on
+    /// disk before [`Self::stored`] is called for it.
     pub fn publish(
         &mut self,
         now: Millis,
         connection: ConnectionId,
         publish: Publish,
-    ) -> (PublishOutcome, BrokerEffects) {
-        self.publish_handler().publish(now, connection, publish)
+        effects: &mut BrokerEffects,
+    ) -> PublishOutcome {
+        self.publish_handler().publish(now, connection, publish, effects)
     }
 
     /// Rejects a PUBLISH from an MQTT 5.0 client, replying with `reason` for QoS 1 and 2.

@@ -42,17 +42,12 @@ impl PublishHandler<'_> {
         now: Millis,
         connection: ConnectionId,
         publish: Publish,
-    ) -> (PublishOutcome, BrokerEffects) {
-        let mut effects = BrokerEffects::default();
-        let published = match self.sessions.slot_of(connection) {
-            Some(slot) => {
-                let published = self.handle_publish(now, slot, publish, None, &mut effects);
-                self.sessions.update_usage(slot);
-                published.unwrap_or(PublishOutcome::Answered)
-            }
-            None => PublishOutcome::Answered,
-        };
-        (published, effects)
+        effects: &mut BrokerEffects,
+    ) -> PublishOutcome {
+        let Some(slot) = self.sessions.slot_of(connection) else { return PublishOutcome::Answered };
+        let published = self.handle_publish(now, slot, publish, None, effects);
+        self.sessions.update_usage(slot);
+        published.unwrap_or(PublishOutcome::Answered)
     }
 
     pub(super) fn reject_publish(
@@ -64,10 +59,8 @@ impl PublishHandler<'_> {
     ) -> (PublishOutcome, BrokerEffects) {
         let mut effects = BrokerEffects::default();
         let Some(slot) = self.sessions.slot_of(connection) else { return (PublishOutcome::Answered, effects) };
-        if self.has_intent(slot, &publish) {
-            return self.publish(now, connection, publish);
-        }
-        let published = self.handle_publish(now, slot, publish, Some(reason), &mut effects);
+        let rejection = if self.has_intent(slot, &publish) { None } else { Some(reason) };
+        let published = self.handle_publish(now, slot, publish, rejection, &mut effects);
         self.sessions.update_usage(slot);
         (published.unwrap_or(PublishOutcome::Answered), effects)
     }
@@ -149,12 +142,13 @@ impl PublishHandler<'_> {
             return None;
         }
         let publisher = self.sessions.publisher(slot, &topic, publish.retain);
-        let message = Arc::new(AppMessage { publisher, ..message(now, topic, &publish) });
+        let dup = publish.dup;
+        let message = Arc::new(AppMessage { publisher, ..message(now, topic, publish) });
         let Some(packet_id) = packet_id else {
             self.router().deliver(now, &message, slot, None, effects);
             return Some(PublishOutcome::New { message, name: None });
         };
-        let arrival = PublishMeta { packet_id, dup: publish.dup, digest };
+        let arrival = PublishMeta { packet_id, dup, digest };
         Some(self.accept_publish(now, slot, arrival, message, effects))
     }
 
@@ -489,6 +483,7 @@ impl PublishHandler<'_> {
                 }
             }
         }
+        effects.replies.reserve(results.len());
         self.send_acks(now, slot, &mut effects);
         self.sessions.update_usage(slot);
         effects
@@ -631,8 +626,8 @@ struct PublishMeta {
     digest: u64,
 }
 
-fn message(now: Millis, topic: Arc<str>, publish: &Publish) -> AppMessage {
-    let mut properties = publish.properties.clone();
+fn message(now: Millis, topic: Arc<str>, publish: Publish) -> AppMessage {
+    let Publish { qos, retain, payload, mut properties, .. } = publish;
     let mut expires_at = None;
     if let Some(p) = &mut properties {
         p.topic_alias = None;
@@ -642,8 +637,5 @@ fn message(now: Millis, topic: Arc<str>, publish: &Publish) -> AppMessage {
             properties = None;
         }
     }
-    let qos = publish.qos;
-    let retain = publish.retain;
-    let payload = publish.payload.clone();
     AppMessage { topic, qos, retain, payload, properties, expires_at, publisher: None }
 }

@@ -91,6 +91,9 @@ impl Router<'_> {
         source: Source,
         effects: &mut BrokerEffects,
     ) -> Option<(MessageId, Vec<QueuedDelivery>)> {
+        if self.sessions.subscriptions.is_empty() {
+            return None;
+        }
         let mut targets = std::mem::take(&mut self.sessions.targets);
         self.find_targets(message, source, &mut targets);
         let mut on_disk = None;

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::Filter;
+use tidegate_common::event::topic::split_level;
 
 /// Maximum number of child branches kept in a list before switching to a hash map.
 const FEW_MAX: usize = 8;
@@ -145,7 +146,7 @@ impl<K: Copy + Ord, V> Subscriptions<K, V> {
         let Some(below) = &self.root.below else { return };
         if topic.starts_with('$') {
             // A wildcard in the first level never matches a `$` topic [MQTT-4.7.2-1].
-            let (level, rest) = first(topic);
+            let (level, rest) = split_level(topic);
             if let Some(branch) = below.named.get(level) {
                 branch.matches(rest, &mut visit);
             }
@@ -163,14 +164,6 @@ impl<K: Copy + Ord, V> Subscriptions<K, V> {
 impl<K: Copy + Ord, V> Default for Subscriptions<K, V> {
     fn default() -> Self {
         Self::new()
-    }
-}
-
-/// Splits a topic into its first level and the rest.
-fn first(topic: &str) -> (&str, Option<&str>) {
-    match topic.split_once('/') {
-        Some((level, rest)) => (level, Some(rest)),
-        None => (topic, None),
     }
 }
 
@@ -214,7 +207,7 @@ impl<K: Copy + Ord, V> Branch<K, V> {
     fn remove(&mut self, rest: Option<&str>, group: Option<&str>, key: K) -> Option<V> {
         let Some(rest) = rest else { return Slot::remove(&mut self.here, group, key) };
         let below = self.below.as_mut()?;
-        let (level, rest) = first(rest);
+        let (level, rest) = split_level(rest);
         let old = match level {
             "#" => Slot::remove(&mut below.hash, group, key)?,
             "+" => {
@@ -256,7 +249,7 @@ impl<K: Copy + Ord, V> Branch<K, V> {
                 return;
             };
             let Some(below) = below else { return };
-            let (level, next) = first(levels);
+            let (level, next) = split_level(levels);
             if let Some(plus) = &below.plus {
                 plus.matches(next, visit);
             }

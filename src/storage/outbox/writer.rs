@@ -132,6 +132,16 @@ impl Batch {
         Ok(())
     }
 
+    /// Makes room for `bytes` of encoded events. Call [`Batch::shrink`] afterward if that was an estimate.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.records.reserve_exact(bytes);
+    }
+
+    /// Frees the room beyond what growing would have left, because memory limits count only [`Batch::bytes`].
+    pub fn shrink(&mut self) {
+        self.records.shrink_to(2 * self.records.len());
+    }
+
     /// Adds a previously stored record. It gets a new sequence number and bypasses deduplication.
     pub(super) fn push_record(&mut self, record: &[u8]) -> Result<(), AppendError> {
         let bytes = record.len();

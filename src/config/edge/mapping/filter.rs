@@ -1,5 +1,7 @@
 //! Matches topics against the filters of mappings, in which wildcard levels may have names. `[pure]`
 
+use tidegate_common::event::topic;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Level {
     Literal(Box<str>),
@@ -51,7 +53,7 @@ impl Filter {
     pub fn find<'a>(&'a self, topic: &'a str) -> Option<Match<'a>> {
         // The head ends with `{name...}`, which takes one level here. Without that wildcard, the head is empty.
         let (head, tail) = self.levels.split_at(self.multi_level.map_or(0, |position| position + 1));
-        let mut given = topic.split('/');
+        let mut given = topic::levels(topic);
         if !consume(head, &mut given) {
             return None;
         }
@@ -71,7 +73,7 @@ impl Filter {
 }
 
 /// Compares the next topic levels from `given` with the filter's `levels`. Returns `true` if they all match.
-fn consume(levels: &[Level], given: &mut std::str::Split<'_, char>) -> bool {
+fn consume<'a>(levels: &[Level], given: &mut impl Iterator<Item = &'a str>) -> bool {
     levels.iter().all(|level| match (level, given.next()) {
         (_, None) => false,
         (Level::Any, Some(_)) => true,

@@ -15,7 +15,7 @@ use super::UpstreamRoute;
 use crate::attributes::TOPIC_EXTENSION;
 use crate::rejection::{Rejection, RejectionKind};
 use crate::request::{self, Attributes, Context, Input, SEGMENT};
-use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, Timestamp};
+use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, Timestamp, has_control_character};
 use tidegate_config::edge::Payload;
 use tidegate_mqtt::packet::ReasonCode;
 
@@ -144,7 +144,7 @@ fn check_topic(topic: &str) -> Result<(), MappingError> {
              it with upstream = false"
         )));
     }
-    if topic.chars().any(char::is_control) {
+    if has_control_character(topic) {
         return Err(MappingError::Topic(format!(
             "the topic {topic:?} has a control character, which CloudEvents attributes do not allow"
         )));

@@ -24,7 +24,7 @@ pub use topic_properties::TopicProperties;
 
 use template::{Template, dotted};
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
-use tidegate_common::event::topic::is_reserved;
+use tidegate_common::event::topic::{is_reserved, split_level};
 use tidegate_config::edge::{Lane, Mapping, Payload, Precision, RetainedPolicy, UnmappedPolicy};
 use tidegate_config::filter::{Filter, Match, level_named};
 
@@ -289,7 +289,7 @@ fn sender_or_topic(sender: Sender<'_>, topic: &str) -> String {
 /// Splits `devices/{device}` or `devices/{device}/{rest…}` into its non-empty parts.
 fn device_of(topic: &str) -> Option<(&str, Option<&str>)> {
     let below = topic.strip_prefix("devices/")?;
-    let (device, rest) = below.split_once('/').map_or((below, None), |(device, rest)| (device, Some(rest)));
+    let (device, rest) = split_level(below);
     (!device.is_empty()).then_some((device, rest.filter(|rest| !rest.is_empty())))
 }
 

@@ -4,6 +4,7 @@
 
 use super::names::{Field, NamePart, NameTemplate};
 use super::{Sender, dapr};
+use tidegate_common::event::topic;
 use tidegate_config::filter::{Match, level_named};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,7 +128,7 @@ pub fn dotted(levels: &str) -> String {
 
 fn push_dotted(out: &mut String, levels: &str) {
     out.reserve(levels.len());
-    for (i, level) in levels.split('/').enumerate() {
+    for (i, level) in topic::levels(levels).enumerate() {
         if i > 0 {
             out.push('.');
         }

@@ -239,7 +239,8 @@ impl Site {
     }
 
     fn publish(&mut self, from: ConnectionId, publish: Publish) -> (PublishOutcome, BrokerEffects) {
-        let (published, reaction) = self.broker.publish(self.now, from, publish);
+        let mut reaction = BrokerEffects::default();
+        let published = self.broker.publish(self.now, from, publish, &mut reaction);
         (published, self.shell(reaction))
     }
 

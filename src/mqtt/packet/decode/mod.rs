@@ -23,6 +23,7 @@ use super::error::{ErrorReply, PacketError, ProtocolViolation, forbidden, malfor
 use super::properties::{self, DOES_NOT_BELONG, PropertyBlock};
 use super::reader::{LENGTH_TOO_LONG, OVERLONG, PacketReader};
 use super::{Ack, Disconnect, Packet, ReasonCode, Version};
+use publish::LastTopic;
 
 pub use oversized::Oversized;
 pub use subscribe::FILTERS_MAX;
@@ -35,6 +36,7 @@ pub struct Decoder {
     max_packet: u32,
     /// The oversized PUBLISH whose payload [`Decoder::next_or_discard`] is currently discarding.
     oversized: Option<Oversized>,
+    last_topic: LastTopic,
 }
 
 /// The fixed header of a packet, two to five bytes long (MQTT 5.0 §2.1).
@@ -52,7 +54,7 @@ impl Decoder {
     /// Creates a decoder that accepts packets of up to `max_packet` bytes, including the fixed header (MQTT 5.0
     /// §3.2.2.3.6).
     pub fn new(max_packet: u32) -> Self {
-        Self { version: None, is_v31: false, max_packet, oversized: None }
+        Self { version: None, is_v31: false, max_packet, oversized: None, last_topic: LastTopic::default() }
     }
 
     pub fn set_max_packet(&mut self, max_packet: u32) {
@@ -180,7 +182,8 @@ impl Decoder {
             return Err(self.reject(header.kind, OVERLONG));
         }
         let packet = match header.kind {
-            PacketKind::Publish => publish::publish(header.flags, body, version).map(|p| Packet::Publish(Box::new(p))),
+            PacketKind::Publish => publish::publish(header.flags, body, version, &mut self.last_topic)
+                .map(|p| Packet::Publish(Box::new(p))),
             PacketKind::Puback => ack(body, version, PUBACK_REASONS).map(Packet::Puback),
             PacketKind::Pubrec => ack(body, version, PUBACK_REASONS).map(Packet::Pubrec),
             PacketKind::Pubrel => ack(body, version, PUBREL_REASONS).map(Packet::Pubrel),

@@ -72,7 +72,8 @@ impl Oversized {
             self.discarded += here;
             return Ok(None);
         }
-        let message = publish::publish(self.flags, &mut PacketReader::new(&buffer[self.header..head]), self.version)?;
+        let mut fields = PacketReader::new(&buffer[self.header..head]);
+        let message = publish::publish(self.flags, &mut fields, self.version, &mut publish::LastTopic::default())?;
         buffer.advance(head + left);
         Ok(Some(message))
     }

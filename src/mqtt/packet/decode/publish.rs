@@ -6,6 +6,7 @@
 //! follows.
 
 use std::num::NonZeroU16;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -17,6 +18,27 @@ use super::super::{Properties, Publish, QoS, ReasonCode, Version};
 
 const DUP: u8 = 0x08;
 const RETAIN: u8 = 0x01;
+
+/// Maximum length of a [`LastTopic`]. An idle connection keeps it, outside of any memory budget.
+const LAST_TOPIC_BYTES_MAX: usize = 128;
+
+/// A client's latest topic. Most devices repeat theirs, which then needs no new check and no new copy.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LastTopic(Arc<str>);
+
+impl LastTopic {
+    fn read_next(&mut self, packet: &mut PacketReader<'_>) -> Result<Arc<str>, ProtocolViolation> {
+        let mut at_topic = *packet;
+        if packet.binary()? == self.0.as_bytes() {
+            return Ok(self.0.clone());
+        }
+        let topic: Arc<str> = at_topic.topic_name()?.into();
+        if topic.len() <= LAST_TOPIC_BYTES_MAX {
+            self.0 = topic.clone();
+        }
+        Ok(topic)
+    }
+}
 
 /// Validates the QoS and DUP flags in the fixed header (MQTT 5.0 §3.3.1).
 pub(super) fn check_flags(flags: u8) -> Result<(), ProtocolViolation> {
@@ -33,9 +55,10 @@ pub(super) fn publish(
     flags: u8,
     packet: &mut PacketReader<'_>,
     version: Version,
+    last_topic: &mut LastTopic,
 ) -> Result<Publish, ProtocolViolation> {
     let qos = QoS::from_bits((flags >> 1) & 0x03).unwrap_or_default(); // `check_flags` has rejected QoS 3
-    let topic = packet.topic_name()?;
+    let topic = last_topic.read_next(packet)?;
     let packet_id = if qos == QoS::AtMostOnce { None } else { Some(packet.packet_id()?) };
     let properties = if version == Version::V5 { properties(packet)? } else { None };
     if topic.is_empty() && properties.as_ref().is_none_or(|p| p.topic_alias.is_none()) {
@@ -45,7 +68,7 @@ pub(super) fn publish(
         dup: flags & DUP != 0,
         qos,
         retain: flags & RETAIN != 0,
-        topic: topic.into(),
+        topic,
         packet_id,
         properties,
         payload: Bytes::copy_from_slice(packet.rest()),

@@ -18,6 +18,23 @@ fn connect(body: &[u8]) -> Connect {
 }
 
 #[test]
+fn each_message_has_its_own_checked_topic_whatever_came_before() {
+    let mut decoder = connected(V311);
+    let mut next = |topic: &str| {
+        let body = [&[0, topic.len() as u8][..], topic.as_bytes(), b"data"].concat();
+        decoder.next(&mut BytesMut::from(&packet(0x30, &body)[..]))
+    };
+    let long = "x".repeat(200);
+    for topic in ["a/b", "a/b", "a/c", "a", &long, &long, "a"] {
+        let Ok(Some(Packet::Publish(publish))) = next(topic) else { panic!("{topic}") };
+        assert_eq!((&*publish.topic, &publish.payload[..]), (topic, &b"data"[..]));
+    }
+    for forbidden in ["+", "+", "", ""] {
+        assert!(next(forbidden).is_err(), "{forbidden}");
+    }
+}
+
+#[test]
 fn bridge_flag_is_decoded_from_connect_protocol_level() {
     let connect = |level: u8| {
         let connect = connect(&[b"\0\x04MQTT", &[level][..], b"\x02\0\0\0\x01c"].concat());

@@ -45,6 +45,9 @@ const PACKET_BYTES_PER_S: usize = 1 << 10;
 /// Memory overhead of a decoded packet while it waits, in bytes.
 const PACKET_BYTES: usize = 256;
 
+/// Bytes that are enough for the attributes of a typical event, so that its batch need not grow.
+const ATTRIBUTES_BYTES: usize = 192;
+
 /// Maximum time that an MQTT 5.0 message waits for quota before it is rejected with 0x97 (§4.9 leaves this to the
 /// server).
 ///
@@ -176,7 +179,7 @@ impl Connection {
                 .end(ReasonCode::SERVER_BUSY, "too many large packets are being received concurrently; retry later");
         }
         let now = self.last_seen;
-        let metered = VecDeque::new();
+        let metered = VecDeque::with_capacity(packets.len());
         self.admit(ThrottledInput { metered, packets, fault, until: now, since: now, bytes, reservation: None }, now);
     }
 
@@ -343,7 +346,7 @@ impl Connection {
         let has_capacity = self.handle.journal().has_capacity();
         let all_submitted = self.appends.all_submitted();
         let (new, effects) = self.handle.with_guard(|broker| {
-            let mut new = Vec::new();
+            let mut new = Vec::with_capacity(packets.len());
             let started = Instant::now();
             let may_take = |packet: &Packet, new: &[AcceptedMessage]| match packet {
                 // DISCONNECT waits until all messages are submitted. See `Connection::may_resume`.
@@ -452,6 +455,7 @@ impl Connection {
     fn forward(&mut self, rules: &ForwardingRules, new: Vec<AcceptedMessage>, after: Option<Position>, now: Instant) {
         let mut done: Vec<(PacketId, Result<(), StoreFailure>)> = Vec::new();
         let mut batches: Vec<AppendBatch> = Vec::new();
+        let expected_bytes = new.iter().map(|new| new.message.payload.len() + ATTRIBUTES_BYTES).sum();
         for AcceptedMessage { message, name, qos, id } in new {
             if self.results.try_start(&self.shared.commands, &message, qos, id) {
                 continue;
@@ -462,7 +466,9 @@ impl Connection {
                     // The message was admitted as one event, before it was decoded.
                     self.identity.charge(events.len().saturating_sub(1));
                     let at = batches.iter().position(|load| load.batch.lane() == writer.lane()).unwrap_or_else(|| {
-                        batches.push(AppendBatch::new(writer.sent_by(self.identity.sender()).batch()));
+                        let mut batch = writer.sent_by(self.identity.sender()).batch();
+                        batch.reserve(expected_bytes);
+                        batches.push(AppendBatch::new(batch));
                         batches.len() - 1
                     });
                     let pushed = events.iter().try_for_each(|event| batches[at].batch.push(event));
@@ -494,7 +500,8 @@ impl Connection {
             self.stored(&done);
         }
         batches.retain(|load| !load.batch.is_empty());
-        for load in batches {
+        for mut load in batches {
+            load.batch.shrink();
             self.start_append(load, now);
         }
     }

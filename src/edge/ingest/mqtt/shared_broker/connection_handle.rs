@@ -105,9 +105,7 @@ impl BrokerGuard<'_> {
     }
 
     pub fn publish(&mut self, publish: Publish) -> PublishOutcome {
-        let (published, effects) = self.broker.publish(self.now, self.connection, publish);
-        self.add(effects);
-        published
+        self.broker.publish(self.now, self.connection, publish, &mut self.effects)
     }
 
     pub fn publish_refused(&mut self, publish: Publish, reason: ReasonCode) -> PublishOutcome {

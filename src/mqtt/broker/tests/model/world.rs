@@ -305,7 +305,8 @@ impl World {
             self.oracle.routed(self.now, payload, topic, qos);
         }
         let repeated = self.received(id);
-        let (published, reaction) = self.broker.publish(self.now, id, publish);
+        let mut reaction = BrokerEffects::default();
+        let published = self.broker.publish(self.now, id, publish, &mut reaction);
         let tight =
             reaction.replies.iter().any(|p| matches!(p, Packet::Puback(a) if a.reason == ReasonCode::QUOTA_EXCEEDED));
         if let Some((why, _)) = &reaction.close {
