@@ -68,6 +68,8 @@ class MqttDevice:
 def join(server, **settings):
     gateways = {name: server.join(name, program, **settings) for name, program in PROGRAMS.items()}
     wait_for_links(gateways)
+    server.leave_only_broker()
+    wait_for_links(gateways)
     return gateways
 
 
@@ -143,8 +145,6 @@ def wait_until_idle(process):
 
 def processor_time(server, kind, connections, events, rounds):
     gateways = join(server)
-    server.leave_only_broker()
-    wait_for_links(gateways)
     devices = {name: [kind(gateway, n) for n in range(connections)] for name, gateway in gateways.items()}
     results = {name: [] for name in gateways}
     for number, name in rig.turns(gateways, 1 + rounds):
