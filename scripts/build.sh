@@ -53,8 +53,6 @@ esac
 unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WORKSPACE_WRAPPER
 # Not position independent: this saves a megabyte of relocations and the work of applying them at each start.
 flags='-C target-feature=+crt-static -C relocation-model=static'
-# Optimize our own code for size too. Dependencies on the event path stay optimized for speed (Cargo.toml).
-export CARGO_PROFILE_DIST_OPT_LEVEL=s
 # Limits "#[inline]" in code optimized for size, without affecting code optimized for speed.
 small='-C llvm-args=-inlinehint-threshold=100'
 # Disables zstd's pre-2016 formats, which a dependency enables and none of our senders use.
