@@ -88,7 +88,6 @@ mod room;
 mod runs;
 mod segment;
 mod segment_writer;
-mod sled_threads;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
@@ -589,9 +588,7 @@ impl Inner {
         let window = self.context.lane_windows.add(&lane.name, window);
         let committer = lane.clone();
         threads.push(tasks::thread(&format!("commit-{}", lane.name), move || commit::run(&committer, window))?);
-        let mut lanes = self.lanes.write();
-        lanes.push(lane);
-        sled_threads::allow(lanes.len());
+        self.lanes.write().push(lane);
         self.context.maintenance.schedule();
         Ok(())
     }

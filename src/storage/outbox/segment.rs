@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use super::Seq;
 use super::block::EncodedBlock;
 use super::disk_budget::PAGE_BYTES;
-use super::{block_index, sled_threads};
+use super::block_index;
 use crate::preallocation;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
@@ -67,7 +67,6 @@ impl Db {
             // The flush leaves a reference to the write buffer in this thread's garbage, which sled 0.34.7 collects only
             // after about ten more databases. Each closed segment would keep 512 KiB until then.
             sled::pin().flush();
-            sled_threads::park_surplus(db.get()?);
             Ok(db)
         })
     }
