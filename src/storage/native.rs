@@ -4,7 +4,8 @@
 /// Replaces libc's `sync_file_range`, which only sled calls, with a function that does nothing.
 ///
 /// sled 0.34.7 calls it after every write. It waits for the disk, but flushes neither the file's metadata nor the
-/// drive's cache, so the outbox has to call `fdatasync` anyway. Without this replacement, commits are only slower.
+/// drive's cache, so the outbox has to call `fdatasync` anyway. Without this replacement, each commit waits for the
+/// disk twice. `docs/decisions/sled.md` has the figures.
 // SAFETY: the name and signature match libc's definition. The linker prefers this one, with glibc and with musl.
 #[unsafe(no_mangle)]
 pub extern "C" fn sync_file_range(

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use super::Seq;
 use super::block::EncodedBlock;
-use super::disk_budget::PAGE_BYTES;
 use super::block_index;
+use super::disk_budget::PAGE_BYTES;
 use crate::preallocation;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
