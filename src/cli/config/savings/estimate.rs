@@ -169,7 +169,7 @@ impl Link<'_> {
             let mut waiting = events.iter().enumerate().filter(|(_, event)| event.lane == *name).peekable();
             while let Some(&(_, first)) = waiting.peek() {
                 let stream = format!("{}.{}.{name}", self.gateway, first.run);
-                let mut entries = BytesMut::new();
+                let mut entries = Vec::new();
                 let mut sizes = Vec::new();
                 while sizes.len() < uplink.batch_events
                     && (entries.len() as u64) < uplink.batch_bytes
@@ -199,7 +199,7 @@ impl Link<'_> {
     }
 }
 
-fn append_entry(entries: &mut BytesMut, stream: &str, sampled: &SampledEvent) {
+fn append_entry(entries: &mut Vec<u8>, stream: &str, sampled: &SampledEvent) {
     if let Ok((event, _)) = record::decode(&sampled.record) {
         let seq = sampled.seq;
         wire::batch_entry(entries, &OutgoingEvent { seq, late: false, stream, run_start: None, event });
