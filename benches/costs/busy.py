@@ -3,6 +3,7 @@
     sudo TIDEGATE=PROGRAM BEFORE=EARLIER_PROGRAM DATA=FOLDER python3 -B busy.py PART
 
     memory [SECONDS]         peak anonymous memory in 1,200 s at 100 events per second, with rules and summaries
+    batches [SECONDS]        the same in the form of soak.py: four events in five come in batches, and have IDs
     http [EVENTS [ROUNDS]]   processor time per delivered event: 9 rounds of 64,000, from 64 connections
     mqtt [EVENTS [ROUNDS]]   the same with QoS 1: 9 rounds of 200,000, from 50 connections with 20 in flight each
 
@@ -10,6 +11,8 @@ See sensors.py for DATA, and rig.py for SERVER. This script can limit the rate; 
 measures the highest one.
 """
 
+import functools
+import itertools
 import json
 import os
 import selectors
@@ -46,6 +49,24 @@ class HttpDevice:
         assert response.startswith(b"HTTP/1.1 202"), response
 
 
+class BatchSender(HttpDevice):
+    """Sends one event with an ID for each of its devices."""
+
+    in_flight = 20
+
+    def __init__(self, gateway):
+        self.devices = [Device(n) for n in range(self.in_flight)]
+        self.port = gateway.http
+        self.sent = 0
+
+    def request(self):
+        self.sent += 1
+        shared = {"specversion": "1.0", "source": "/busy", "type": "reading", "id": str(self.sent)}
+        body = json.dumps([shared | {"subject": device.name, "data": json.loads(device.next())} for device in self.devices])
+        head = "POST /v1/events HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-type: application/cloudevents-batch+json\r\n"
+        return f"{head}content-length: {len(body)}\r\n\r\n{body}".encode()
+
+
 class MqttDevice:
     def __init__(self, gateway, number, in_flight=20):
         self.device, self.port, self.in_flight = Device(number), gateway.mqtt, in_flight
@@ -78,20 +99,33 @@ def wait_for_links(gateways):
         rig.wait(gateway.http, "/v1/status", lambda status: status["lanes"][0]["link"]["state"] == "up")
 
 
-def peak_memory(server, seconds=1200):
-    """Both gateways get the same events at the same time. One device in five uses MQTT."""
+def lone_events(server, seconds=1200):
+    peak_memory(server, seconds, lambda gateway, n: HttpDevice(gateway, n) if n % 5 else MqttDevice(gateway, n, 1))
+
+
+def batches(server, seconds=1200):
+    sender = functools.cache(BatchSender)
+    peak_memory(server, seconds, lambda gateway, n: sender(gateway) if n % 2 else MqttDevice(gateway, 20 + n // 2, 5))
+
+
+def peak_memory(server, seconds, sender_of_turn):
+    """Both gateways get the same events at the same time. One event in five uses MQTT."""
     gateways = join(server, CONFIG=rig.write("edge.toml", rig.toml(ANALYTICS)))
-    pairs = [[HttpDevice(gateway, n) if n % 5 else MqttDevice(gateway, n, 1) for gateway in gateways.values()] for n in range(40)]
-    for pair in pairs:
-        for device in pair:
-            device.connect()
+    pairs = [[sender_of_turn(gateway, n) for gateway in gateways.values()] for n in range(40)]
+    for device in set(itertools.chain(*pairs)):
+        device.connect()
+    turns = itertools.cycle(pairs)
+    sent = 0
     samples, begin = {name: [] for name in gateways}, time.monotonic()
     for n in range(RATE * seconds):
         time.sleep(max(0, begin + n / RATE - time.monotonic()))
-        for device in pairs[n % len(pairs)]:
-            device.link.sendall(device.request())
-        for device in pairs[n % len(pairs)]:
-            device.wait()
+        if n >= sent:
+            pair = next(turns)
+            for device in pair:
+                device.link.sendall(device.request())
+            for device in pair:
+                device.wait()
+            sent += pair[0].in_flight
         # Linux records no peak of anonymous memory, and packing is brief.
         for name, gateway in gateways.items():
             samples[name].append(memory(gateway)[0])
@@ -166,7 +200,7 @@ def mqtt(server, events=200_000, rounds=9):
 
 
 if __name__ == "__main__":
-    parts = {"memory": peak_memory, "http": http, "mqtt": mqtt}
+    parts = {"memory": lone_events, "batches": batches, "http": http, "mqtt": mqtt}
     if len(sys.argv) < 2 or sys.argv[1] not in parts:
         sys.exit(__doc__)
     with rig.sandbox(in_memory=False):
