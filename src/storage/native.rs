@@ -4,7 +4,8 @@
 /// Replaces libc's `sync_file_range`, which only sled calls, with a function that does nothing.
 ///
 /// sled 0.34.7 calls it after every write. It waits for the disk, but flushes neither the file's metadata nor the
-/// drive's cache, so the outbox has to call `fdatasync` anyway. Without this replacement, commits are only slower.
+/// drive's cache, so the outbox has to call `fdatasync` anyway. Without this replacement, each commit waits for the
+/// disk twice. `docs/decisions/sled.md` has the figures.
 // SAFETY: the name and signature match libc's definition. The linker prefers this one, with glibc and with musl.
 #[unsafe(no_mangle)]
 pub extern "C" fn sync_file_range(
@@ -29,6 +30,15 @@ pub fn tune_allocator() {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 512 << 10);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 1 << 20);
         libc::mallopt(libc::M_ARENA_MAX, 2);
+    }
+}
+
+/// Returns the unused pages of glibc's heaps to the kernel (malloc_trim(3)). Does nothing with musl.
+pub(super) fn release_free_memory() {
+    // SAFETY: the function is thread-safe, and changes no allocated memory.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
     }
 }
 

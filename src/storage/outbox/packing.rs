@@ -23,6 +23,7 @@ use super::metadata::SegmentSummary;
 use super::room::Room;
 use super::usage::SegmentUsage;
 use super::{Seq, block, maintenance, segment};
+use crate::native;
 use tidegate_common::sys::files;
 
 /// Mean size of a segment's commits from which it is not packed. A smaller commit has cost a whole page of flash, so
@@ -80,6 +81,8 @@ impl PackingSchedule {
         } else if is_urgent {
             lane.settings.maintenance.wake();
         } else {
+            // The closed database and the copy leave megabytes unused in the middle of the heap.
+            native::release_free_memory();
             lane.settings.maintenance.schedule();
         }
         false
@@ -174,6 +177,7 @@ fn replace_file(lane: &OutboxLane, segment: &SegmentInfo, copy: &[u8]) -> io::Re
     let reserved = lane.budget.reserve_from_headroom(disk);
     reserved.map_err(|short| io::Error::new(io::ErrorKind::StorageFull, short.reason))?;
     let dir = lane.segment_dir(segment.first);
+    segment::remove_unused_files(&dir);
     let path = dir.join(block_index::FILE);
     // This syncs with any durability, because a power cut must not cost events that had reached the disk.
     match files::stage(&path, copy).and_then(|()| swap_in(lane, segment.first, &path, disk)) {
