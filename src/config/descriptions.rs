@@ -148,6 +148,7 @@ scale = 0.1
 no_value = [-127, 3.4028235e38, "n/a"]
 counter = false
 silent_after = "2h"
+hidden = true
 
 [labels.""]
 "room 1/a" = { "a.b" = "c" }

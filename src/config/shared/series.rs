@@ -34,6 +34,8 @@ section! {
         counter: Option<bool> = None, key(Optional(Flag)).example("true");
         /// The time without a reading of the device after which a value no longer holds.
         silent_after: Option<Duration> = None, key(Optional(Time(Duration::ZERO, Duration::MAX))).example("\"2h\"");
+        /// Whether the cloud's lists and charts leave the series out while no alert of it fires.
+        hidden: Option<bool> = None, key(Optional(Flag)).example("true");
     }
 }
 
@@ -73,17 +75,19 @@ pub fn marker(text: &str) -> Marker {
 }
 
 impl From<Series> for SeriesTable {
-    fn from(Series { gateway, device, series, label, unit, scale, no_value, counter, silent_after }: Series) -> Self {
+    fn from(table: Series) -> Self {
+        let Series { gateway, device, series, label, unit, scale, no_value, counter, silent_after, hidden } = table;
         let silent_after_ms = silent_after.map(signed_millis);
-        Self { gateway, device, series, label, unit, scale, no_value, counter, silent_after_ms }
+        Self { gateway, device, series, label, unit, scale, no_value, counter, silent_after_ms, hidden }
     }
 }
 
 impl From<SeriesTable> for Series {
     fn from(table: SeriesTable) -> Self {
-        let SeriesTable { gateway, device, series, label, unit, scale, no_value, counter, silent_after_ms } = table;
+        let SeriesTable { gateway, device, series, label, unit, scale, no_value, counter, silent_after_ms, hidden } =
+            table;
         let silent_after = silent_after_ms.map(|ms| Duration::from_millis(ms.unsigned_abs()));
-        Self { gateway, device, series, label, unit, scale, no_value, counter, silent_after }
+        Self { gateway, device, series, label, unit, scale, no_value, counter, silent_after, hidden }
     }
 }
 

@@ -106,5 +106,5 @@ fn reduce(table: &SeriesTable, gateway: &str) -> Option<SeriesTable> {
     if !has_effect || !matches(&table.gateway, gateway) {
         return None;
     }
-    Some(SeriesTable { gateway: "*".to_owned(), label: None, silent_after_ms: None, ..table.clone() })
+    Some(SeriesTable { gateway: "*".to_owned(), label: None, silent_after_ms: None, hidden: None, ..table.clone() })
 }

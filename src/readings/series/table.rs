@@ -52,6 +52,9 @@ pub struct SeriesTable {
     /// The value ends when its device has sent no reading for this many milliseconds, which is at least an hour.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub silent_after_ms: Option<i64>,
+    /// Whether lists and charts leave the series out while no alert of it fires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hidden: Option<bool>,
 }
 
 /// A value that means "no value", such as -127 or "unavailable".
@@ -95,6 +98,7 @@ pub struct Definition<'t> {
     pub no_value: &'t [Marker],
     pub is_counter: bool,
     pub silent_after_ms: i64,
+    pub is_hidden: bool,
 }
 
 impl SeriesTables {
@@ -102,12 +106,14 @@ impl SeriesTables {
         let mut definition = Definition::default();
         for table in self.0.iter().filter(|table| table.matches(key)) {
             definition = Definition {
-                label: table.label.as_deref().or(definition.label),
+                // An empty label undoes that of an earlier table.
+                label: table.label.as_deref().or(definition.label).filter(|label| !label.is_empty()),
                 unit: table.unit.as_deref().or(definition.unit),
                 scale: table.scale.unwrap_or(definition.scale),
                 no_value: table.no_value.as_deref().unwrap_or(definition.no_value),
                 is_counter: table.counter.unwrap_or(definition.is_counter),
                 silent_after_ms: table.silent_after_ms.unwrap_or(definition.silent_after_ms).max(SILENT_AFTER_MS_MIN),
+                is_hidden: table.hidden.unwrap_or(definition.is_hidden),
             };
         }
         definition
@@ -203,6 +209,7 @@ impl Default for SeriesTable {
             no_value: None,
             counter: None,
             silent_after_ms: None,
+            hidden: None,
         }
     }
 }
@@ -210,7 +217,15 @@ impl Default for SeriesTable {
 impl Default for Definition<'_> {
     fn default() -> Self {
         let silent_after_ms = SILENT_AFTER_MS_DEFAULT;
-        Self { label: None, unit: None, scale: 1.0, no_value: &[], is_counter: false, silent_after_ms }
+        Self {
+            label: None,
+            unit: None,
+            scale: 1.0,
+            no_value: &[],
+            is_counter: false,
+            silent_after_ms,
+            is_hidden: false,
+        }
     }
 }
 

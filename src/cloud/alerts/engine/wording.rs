@@ -82,7 +82,7 @@ impl Wording {
         if let Some((gateway_name, finding)) = split_summary(&alert) {
             let device_name = labels::of_device(&self.device_labels, gateway, device).get(NAME_LABEL).unwrap_or(device);
             let finding = match self.tables.definition(SeriesKey { gateway, device, series }).label {
-                Some(label) if !label.is_empty() && !series.is_empty() => relabel(finding, series, &escape(label)),
+                Some(label) if !series.is_empty() => relabel(finding, series, &escape(label)),
                 _ => finding.to_owned(),
             };
             let site = site.map_or(gateway_name, String::as_str);
