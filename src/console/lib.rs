@@ -1,7 +1,7 @@
 //! Serves the gateway's status page and the cloud's web console from files embedded in the binary. `[pure]`
 //!
 //! ```text
-//! common.js  style.css                 both
+//! common.js  chart.js  style.css       both
 //! edge/      index.html  edge.js  …    GET / on a gateway
 //! cloud/     index.html  cloud.js  …   GET / on a cloud process
 //! *.d.ts     tsconfig*.json            only for scripts/checks/console.sh
@@ -44,15 +44,15 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
-const COMMON: [File; 3] = [
+const COMMON: [File; 4] = [
     ("style.css", STYLE, gzipped!("style.css")),
     ("common.js", SCRIPT, gzipped!("common.js")),
+    ("chart.js", SCRIPT, gzipped!("chart.js")),
     ("icon.svg", IMAGE, gzipped!("icon.svg")),
 ];
 
-const EDGE: [File; 3] = [
+const EDGE: [File; 2] = [
     ("", HTML, gzipped!("edge/index.html")),
-    ("chart.js", SCRIPT, gzipped!("edge/chart.js")),
     ("edge.js", SCRIPT, gzipped!("edge/edge.js")),
 ];
 

@@ -12,6 +12,60 @@ type ElementOf<Id> = Id extends keyof Elements ? Elements[Id] : HTMLElement;
 type Column = string[];
 type Row = { key?: string; class?: string; cells?: Child[] } | Child[];
 
+/** The values in one step of a chart. */
+type Step = { start: number; end: number; min: number; mean: number; max: number; readings: number };
+type Scale = (value: number) => number;
+type Zoom = (fromMs: number, toMs: number) => unknown;
+
+/** The range and the size of a chart, and the conversions between values and pixels. */
+interface Frame {
+  from: number;
+  to: number;
+  width: number;
+  height: number;
+  x: Scale;
+  y: Scale;
+  time: Scale;
+  /** Returns the ends of a level line. */
+  across: (value: number) => Attributes;
+}
+
+/** A line as the pointer and the arrow keys follow it. Only one of several has a color. */
+interface Track {
+  color?: string;
+  steps: Step[];
+  /** The start of each step or state. */
+  times: number[];
+  /** Returns the caption for one of `times`. */
+  words: (index: number) => Child;
+}
+
+interface ChartOptions {
+  label: string;
+  from: number;
+  to: number;
+  height?: number;
+  /** The values of the axis with their texts, lowest first. */
+  grid: [number, string][];
+  tracks: Track[];
+  /** Draws what lies behind the grid. */
+  behind: (frame: Frame) => Child;
+  /** Draws the values, if there are any. */
+  draw: (frame: Frame) => Child;
+  zoom?: Zoom;
+}
+
+interface ShownChart extends Frame {
+  tracks: Track[];
+  /** The color of the line that is in front. */
+  color?: string;
+  zoom?: Zoom;
+  /** The time under the pointer. */
+  at?: number;
+  /** The time at which a drag began. */
+  start?: number;
+}
+
 /** An error, with the HTTP status if a request failed. */
 type Failure = Error & { status?: number };
 

@@ -3,7 +3,8 @@
 import { $, ask, count, duration, groups, h, hint, serverNow, show, svg, table } from "./common.js";
 import { again, link, nameOf, notes, onAction } from "./actions.js";
 import { deviceState, historyNotes, lastValue, legend, params, timeRange } from "./devices.js";
-import { extremes, highlight, isQuantity, marksKey, plot } from "./plot.js";
+import { highlight } from "./chart.js";
+import { extremes, isQuantity, marksKey, plot } from "./plot.js";
 
 /** The cloud's limit for one comparison. */
 export const COMPARED_MAX = 20;

@@ -31,7 +31,8 @@ import {
   onAction,
   showAnswer,
 } from "./actions.js";
-import { DAY, HOUR, MINUTE, extremes, last, marksKey, plot, totalIncrease } from "./plot.js";
+import { DAY, HOUR, MINUTE } from "./chart.js";
+import { extremes, last, marksKey, plot, totalIncrease } from "./plot.js";
 import { fetchRaw } from "./raw.js";
 import { addRule } from "./rule.js";
 import { showEvents } from "./stored.js";

@@ -55,10 +55,6 @@ interface Confirmation {
 type Point = Api["Series"]["points"][number];
 /** A change of state: time in milliseconds, and the state's name. */
 type StateChange = Api["Series"]["states"][number];
-/** A point with names, and with the end of its step. */
-type Step = { start: number; end: number; min: number; mean: number; max: number; readings: number };
-type Scale = (value: number) => number;
-type Zoom = (fromMs: number, toMs: number) => unknown;
 type TimeRange = { span?: number; from?: number; to?: number };
 
 type ShownRange = { from_ms: number; to_ms: number };
@@ -67,28 +63,6 @@ type Line = { series: Series; name: string; color?: string };
 type ComparedLine = Line & { device: Api["Device"] };
 type DeviceColumn = { title: string; kind?: string; sort?: string; cell: (device: Api["Device"]) => Child };
 type DeviceTableOptions = { sort?: string; picked?: Set<string>; isOfOneGateway?: boolean };
-
-/** The range and the size of a chart, and the conversions between values and pixels. */
-interface Frame {
-  from: number;
-  to: number;
-  width: number;
-  height: number;
-  x: Scale;
-  y: Scale;
-  time: Scale;
-}
-
-interface Plot extends Frame {
-  lines: Line[];
-  /** The color of the line that is in front. */
-  color?: string;
-  zoom: Zoom;
-  /** The time under the pointer. */
-  at?: number;
-  /** The time at which a drag began. */
-  start?: number;
-}
 
 interface StreamListener {
   open(): void;

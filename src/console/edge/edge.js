@@ -21,12 +21,16 @@ import {
   show,
   showTimeZone,
   state,
+  svg,
   table,
   token,
 } from "./common.js";
-import { chart } from "./chart.js";
+import { BOTTOM, TOP, chart, line, stepTime, valueAxis } from "./chart.js";
 
 const EVERY_MS = 5000;
+
+/** An axis reaches at least this value, so that it shows no fractions of an event. */
+const AXIS_MIN = 3;
 
 /** Warn if the clocks of the gateway and the browser differ by more than this. */
 const CLOCK_OFF_S = 120;
@@ -55,6 +59,8 @@ const fresh = new Freshness();
 let ring = 0;
 /** @type {Api["History"]} */
 let history = null;
+/** When `history` arrived, by the browser's clock, because the gateway's may be unset. */
+let historyAt = 0;
 
 /**
  * Lists the current problems, most severe first, as [kind, headline, ...details].
@@ -205,37 +211,59 @@ function charts() {
     if (lastEnd === secondsAgo) down[down.length - 1] = [lastStart, end];
     else down.push([secondsAgo, end]);
   });
-  const isYoung = history.uptime_seconds <= span;
-  const none = "no data yet";
-  /** @param {string} kind */
-  const key = (kind) => h("i", { class: `k-${kind}` });
-  chart($("backlog"), {
-    label: "Events waiting for the broker",
-    span,
-    isYoung,
-    rows: points.map(([secondsAgo, accepted, confirmed]) => [secondsAgo, accepted - confirmed]),
-    series: ["area"],
-    down,
-    none,
-    legend: () => [key("area"), "events waiting", key("down"), "lane disconnected"],
-    words: ([, events]) => count(events, "event") + " waiting",
+  /** @param {number} secondsAgo */
+  const time = (secondsAgo) => historyAt - 1000 * secondsAgo;
+  /** @param {Frame} frame */
+  const behind = ({ x, height }) =>
+    down.map(([start, end]) => {
+      const width = Math.max(1, x(time(end)) - x(time(start)));
+      return svg("rect", { class: "down", x: x(time(start)), width, y: TOP, height: height - TOP - BOTTOM });
+    });
+  const shared = { from: time(span), to: historyAt, behind };
+
+  const waiting = points.map(([secondsAgo, accepted, confirmed], index) => {
+    const [end] = points[index + 1] ?? [0];
+    return { start: time(secondsAgo), end: time(end), values: [accepted - confirmed] };
   });
-  const flow = points.slice(1).map((point, index) => {
-    const [secondsAgo] = point;
+  const backlog = counts("Events waiting for the broker", waiting, ([events]) => `${count(events, "event")} waiting`);
+  chart($("backlog"), { ...shared, ...backlog });
+
+  const speeds = points.slice(1).map((point, index) => {
     const { accepted, confirmed } = ratesBetween(points[index], point);
-    return [secondsAgo, accepted, confirmed];
+    const [[start], [end]] = [points[index], point];
+    return { start: time(start), end: time(end), values: [accepted, confirmed] };
   });
-  chart($("flow"), {
-    label: "Events per second, in and out",
-    span,
-    isYoung,
-    rows: flow,
-    series: ["edge", "out"],
-    down,
-    none,
-    legend: () => [key("in"), "events/s from devices", key("out"), "events/s to the broker"],
-    words: ([, accepted, confirmed]) => `${rate(accepted)}/s in, ${rate(confirmed)}/s out`,
-  });
+  /** @param {number[]} values */
+  const inAndOut = ([accepted, confirmed]) => `${rate(accepted)}/s in, ${rate(confirmed)}/s out`;
+  chart($("flow"), { ...shared, ...counts("Events per second, in and out", speeds, inAndOut) });
+}
+
+/**
+ * Returns the content of a chart with one or two values per row. The second is drawn as "out".
+ * @param {string} title
+ * @param {{ start: number, end: number, values: number[] }[]} rows
+ * @param {(values: number[]) => string} words
+ * @returns {Pick<ChartOptions, "label" | "grid" | "tracks" | "draw">}
+ */
+function counts(title, rows, words) {
+  /** @param {number} column */
+  const stepsOf = (column) =>
+    rows.map(({ start, end, values }) => {
+      const value = values[column];
+      return { start, end, min: value, mean: value, max: value, readings: 1 };
+    });
+  /** @param {number} index */
+  const caption = (index) => {
+    const { start, end, values } = rows[index];
+    return `${stepTime(start, end - start)}: ${words(values)}`;
+  };
+  return {
+    label: `${title}. Now: ${rows.length ? words(rows.at(-1).values) : "no data yet"}.`,
+    grid: valueAxis(0, Math.max(AXIS_MIN, ...rows.flatMap(({ values }) => values))),
+    tracks: [{ steps: stepsOf(0), times: rows.map(({ start }) => start), words: caption }],
+    draw: ({ x, y }) =>
+      rows[0].values.map((_, column) => svg("g", { class: column > 0 && "out" }, line(stepsOf(column), x, y))),
+  };
 }
 
 /** @param {Api["Alerts"]} alerts */
@@ -468,6 +496,7 @@ async function look() {
       ask(`/v1/devices?name=${encodeURIComponent(part)}`),
     ]);
     history = past;
+    historyAt = Date.now();
     document.title = `${status.gateway} – Tidegate`;
     show($("name"), status.gateway, h("small", {}, "Tidegate gateway"));
     const found = troubles(status);

@@ -13,24 +13,6 @@ interface Elements {
 type LaneStatus = Api["LaneStatus"];
 type Trouble = [kind: string, headline?: Child, ...details: Child[]];
 
-interface ChartOptions {
-  label: string;
-  span: number;
-  isYoung: boolean;
-  rows: number[][];
-  series: string[];
-  down?: number[][];
-  legend: () => Child;
-  words: (row: number[]) => string;
-  none: string;
-}
-
-interface ChartState extends Pick<ChartOptions, "rows" | "words"> {
-  x: (secondsAgo: number) => number;
-  rest: () => Child;
-  at?: number;
-}
-
 // openapi.json does not describe `downlink`. The cloud's describes the models, which a gateway reports unchanged.
 
 type ModelStatus = import("../../../.work/console/cloud").components["schemas"]["ModelStatus"];
