@@ -51,10 +51,7 @@ const COMMON: [File; 4] = [
     ("icon.svg", IMAGE, gzipped!("icon.svg")),
 ];
 
-const EDGE: [File; 2] = [
-    ("", HTML, gzipped!("edge/index.html")),
-    ("edge.js", SCRIPT, gzipped!("edge/edge.js")),
-];
+const EDGE: [File; 2] = [("", HTML, gzipped!("edge/index.html")), ("edge.js", SCRIPT, gzipped!("edge/edge.js"))];
 
 const CLOUD: &[File] = &[
     ("", HTML, gzipped!("cloud/index.html")),

@@ -9,6 +9,7 @@ import {
   duration,
   h,
   hint,
+  localTimes,
   moment,
   number,
   serverNow,
@@ -24,6 +25,7 @@ import {
   askGateway,
   button,
   confirm,
+  explain,
   field,
   labelText,
   link,
@@ -186,7 +188,7 @@ export function device(view, [name], query) {
   let [offset, serial, listed] = [0, 0, 0];
   const time = timeRange(query, (range) => {
     listed = 0;
-    const kept = params({ gateway: query.get("gateway"), ...range });
+    const kept = params({ gateway: query.get("gateway"), series: $("filter").value.trim(), ...range });
     history.replaceState(null, "", `#/devices/${encodeURIComponent(name)}?${kept}`);
     again();
   });
@@ -196,16 +198,17 @@ export function device(view, [name], query) {
     h("p", {}, h("a", { href: "#/devices" }, "← Devices")),
     h(
       "section",
-      { class: "device" },
+      { id: "device", class: "device" },
+      h("h2", { id: "title" }, name),
       h(
         "div",
-        { class: "tools" },
-        h("h2", { id: "title" }, name),
+        { class: "tools buttons" },
         button("fetch", "Fetch raw events…", { ...FOR_OPERATORS, id: "fetch", hidden: true }),
         button("export", "Export…"),
         button("alert", "Alert…", FOR_OPERATORS),
       ),
       h("div", { class: "tools" }, time.controls, field("Series", { id: "filter", type: "search", size: 10 })),
+      h("ul", { id: "alarms", class: "troubles" }),
       h("div", { id: "notes" }),
       h("div", { id: "charts", class: "charts" }),
       h("div", { id: "pages" }),
@@ -231,6 +234,7 @@ export function device(view, [name], query) {
   $("filter").value = query.get("series") ?? "";
   $("filter").addEventListener("input", () => turn(0));
   onAction(page, {
+    ack: acknowledge,
     range: time.onButton,
     back: () => turn(offset - chart.page),
     on: () => turn(offset + chart.page),
@@ -260,7 +264,12 @@ export function device(view, [name], query) {
       });
     }
     if (mine !== serial || !page.isConnected) return;
+    const isFirstLook = chart === null;
     chart = answer;
+    sortByUrgency(chart, wantedPage.name);
+    // This is decided once, so that the controls do not move under a finger.
+    const isUrgent = isFirstLook && (query.has("series") || chart.alerts.length > 0);
+    if (isUrgent) $("device").classList.add("urgent");
     drawHead(chart);
     time.draw(chart);
     // The charts keep their focus and pointer as long as the layout stays.
@@ -279,6 +288,7 @@ export function device(view, [name], query) {
       pager(offset, chart),
       chart.total ? legend(chart.series, chart) : hint("No series to show. History reads JSON and text."),
     );
+    if (isUrgent) revealFirstChart();
     if (performance.now() - listed < 10e3 && listed) return;
     listed = performance.now();
     const events = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
@@ -368,6 +378,49 @@ function clockNote({ clock_offset_ms: offset, seen_ms: seen }) {
   return `The last event's time is ${clockError(offset)}, ${effect}`;
 }
 
+/**
+ * Puts the series with the name `wanted` first, and then those that alarm, the worst first.
+ * @param {Chart} chart
+ * @param {string} wanted
+ */
+function sortByUrgency({ series, alerts }, wanted) {
+  const worstFirst = Object.keys(STATE_KINDS).flatMap((kind) => alerts.filter(({ severity }) => severity === kind));
+  const urgent = [wanted, ...worstFirst.map((alert) => alert.series)];
+  /** @param {Series} _ */
+  const rank = ({ name }) => (urgent.includes(name) ? urgent.indexOf(name) : urgent.length);
+  series.sort((a, b) => rank(a) - rank(b));
+}
+
+/** @param {Api["OpenAlert"]} alert */
+function firing(alert) {
+  const { rule, gateway, device, series, severity, acknowledged_by: by } = alert;
+  const key = JSON.stringify({ rule, gateway, device, series });
+  return h(
+    "li",
+    { class: severity === "critical" ? "alarm" : "alarm warn", "data-key": key + alert.since_ms },
+    h(
+      "span",
+      {},
+      state(STATE_KINDS[severity], severity),
+      ` ${rule}${alert.is_silenced ? " (silenced)" : ""}, since `,
+      moment(alert.since_ms),
+      `: ${localTimes(alert.summary.replace(/^.*? on .*?: /, ""))}`,
+    ),
+    by ? h("b", {}, `acknowledged by ${by}`) : button("ack", "Acknowledge", { ...FOR_OPERATORS, "data-alert": key }),
+  );
+}
+
+/** @param {HTMLElement} target */
+const acknowledge = (target) =>
+  ask("/v1/alerts/ack", JSON.parse(target.dataset.alert)).then(again, (error) =>
+    confirm({ title: "The alert is not acknowledged", text: explain(error) }),
+  );
+
+/** Scrolls to the device's name if the first chart would not fit on the screen. */
+function revealFirstChart() {
+  if ($("charts").querySelector("figure")?.getBoundingClientRect().bottom > innerHeight) $("title").scrollIntoView();
+}
+
 /** @param {Chart} chart */
 function drawHead(chart) {
   show(
@@ -385,19 +438,12 @@ function drawHead(chart) {
   );
   const omission = chart.omission && `A part of this device's events gives no readings: ${chart.omission}`;
   const stale = chart.is_gateway_offline ? "Its gateway is offline" : "Its readings are overdue";
-  /** @param {Api["OpenAlert"]} alert */
-  const firing = (alert) =>
-    h(
-      "li",
-      { class: alert.severity !== "critical" && "warn" },
-      state(STATE_KINDS[alert.severity], alert.severity),
-      ` ${alert.rule}${handling(alert)}, since `,
-      moment(alert.since_ms),
-      `: ${alert.summary.replace(/^.*? on .*?: /, "")}`,
-    );
+  // On a phone, only these alerts stand above the first chart.
+  const leading = chart.alerts.filter(({ series }) => !series || series === chart.series[0]?.name);
+  show($("alarms"), leading.map(firing));
   show(
     $("notes"),
-    h("ul", { class: "troubles" }, chart.alerts.map(firing)),
+    h("ul", { class: "troubles" }, chart.alerts.filter((alert) => !leading.includes(alert)).map(firing)),
     notes(
       chart.is_stale && [`${stale}. The last reading was `, ago(chart.reading_ms), "."],
       ...historyNotes(chart),

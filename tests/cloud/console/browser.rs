@@ -48,6 +48,16 @@ const FIND_BROKEN_WORDS: &str = r"
     }
     return broken;";
 
+/// An `XPath` condition for the elements of the open dialog, or else for those outside all dialogs.
+const IN_REACH: &str =
+    "[ancestor::dialog[@open] or not(//dialog[@open] or ancestor::dialog)][not(ancestor-or-self::*[@hidden])]";
+
+/// Returns the actions of the visible buttons that open a dialog.
+const FIND_DIALOGS: &str = "
+    const buttons = [...document.querySelectorAll('button[data-act]:enabled')]
+        .filter((button) => button.checkVisibility() && button.textContent.endsWith('…'));
+    return [...new Set(buttons.map((button) => button.dataset.act))];";
+
 /// A browser with an empty profile, closed when dropped.
 pub struct Browser {
     driver: Child,
@@ -160,9 +170,11 @@ impl Browser {
     }
 
     /// Sends a command to an element, as soon as the element can take it.
+    /// A selector that starts with a slash is an `XPath`.
     fn act(&self, selector: &str, command: &str, body: &Value) {
+        let using = if selector.starts_with('/') { "xpath" } else { "css selector" };
         let send = || {
-            let found = self.try_call("POST", "/element", &json!({ "using": "css selector", "value": selector }))?;
+            let found = self.try_call("POST", "/element", &json!({ "using": using, "value": selector }))?;
             let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
             self.try_call("POST", &format!("/element/{id}/{command}"), body)
         };
@@ -180,6 +192,23 @@ impl Browser {
     /// Gives an element the focus, and presses keys.
     pub fn type_in(&self, selector: &str, keys: &str) {
         self.act(selector, "value", &json!({ "text": keys }));
+    }
+
+    /// Clicks the first button or link whose text starts with `text`.
+    pub fn press(&self, text: &str) {
+        self.click(&format!("//*[self::a or self::button][starts-with(normalize-space(), {text:?})]{IN_REACH}"));
+    }
+
+    /// Replaces the text of the first field whose label starts with `label`.
+    pub fn fill(&self, label: &str, text: &str) {
+        let field = format!("{}//input", labeled(label));
+        self.act(&field, "clear", &json!({}));
+        self.type_in(&field, text);
+    }
+
+    /// Chooses an option, by its value or its text, in the first list whose label starts with `label`.
+    pub fn choose(&self, label: &str, option: &str) {
+        self.click(&format!("{}//option[@value={option:?} or normalize-space()={option:?}]", labeled(label)));
     }
 
     /// Drags the mouse across an element, between two distances from its center, in pixels.
@@ -220,9 +249,21 @@ impl Browser {
     pub fn assert_usable(&self, page: &str) {
         self.illustrate(page);
         self.assert_accessible(page);
-        let overflow = "const page = document.documentElement; return page.scrollWidth > page.clientWidth";
+        let overflow =
+            "return [...document.querySelectorAll('html, dialog')].some((box) => box.scrollWidth > box.clientWidth)";
         assert_eq!(self.run(overflow), false, "{page} is wider than the window");
         assert_eq!(self.run(FIND_BROKEN_WORDS), json!([]), "{page} breaks words");
+    }
+
+    /// Opens each kind of dialog that the page offers, asserts that it is usable, and cancels it.
+    pub fn assert_dialogs_usable(&self, page: &str) {
+        for action in self.run(FIND_DIALOGS).as_array().unwrap() {
+            let action = action.as_str().unwrap();
+            self.click(&format!("button[data-act={action}]:enabled:not([hidden])"));
+            self.wait("dialog[open] h2", |title| !title.is_empty());
+            self.assert_usable(&format!("{page}-{action}"));
+            self.click("#request-cancel");
+        }
     }
 
     /// Like [`Self::assert_usable`], on a phone and then on a desk.
@@ -257,6 +298,10 @@ impl Browser {
         std::fs::write(&path, STANDARD.decode(picture.as_str().unwrap()).unwrap()).unwrap();
         println!("{}", path.display());
     }
+}
+
+fn labeled(label: &str) -> String {
+    format!("//label[starts-with(normalize-space(), {label:?})]{IN_REACH}")
 }
 
 impl Drop for Browser {

@@ -47,8 +47,8 @@ fn devices_page_puts_trouble_first_and_compares_with_limit_and_episodes() {
 
     let (from_ms, to_ms) = (now_ms - 15 * HOUR_MS, now_ms - 13 * HOUR_MS);
     browser.open(&format!("{url}/#/devices/warm?from={from_ms}&to={to_ms}"));
-    browser.wait("#charts > :last-child h3", |text| text == "Air now -9 °C\n-19.3 °C to -18.3 °C");
-    browser.wait("#notes", |text| text.contains("critical") && text.contains("thaw"));
+    browser.wait("#charts > :first-child h3", |text| text == "Air now -9 °C\n-19.3 °C to -18.3 °C");
+    browser.wait("#alarms", |text| text.contains("critical") && text.contains("thaw"));
     browser.assert_usable("console-device-past");
 }
 

@@ -6,6 +6,7 @@
 mod browser;
 mod charts;
 mod devices;
+mod journey;
 mod pages;
 mod site;
 mod summaries;
@@ -15,7 +16,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::time::Duration;
 
-use browser::{Browser, ENTER};
+use browser::{Browser, ENTER, LEFT};
 use serde_json::json;
 
 use crate::support::site::{PATIENCE, Site};
@@ -59,6 +60,8 @@ fn check_gateway_page(site: &Site, browser: &Browser) {
     browser.wait("#fresh", |text| text == "live");
     // The chart can be read without a pointer.
     browser.wait_property("#backlog figure", "ariaLabel", |label| label.contains("0 events waiting"));
+    browser.type_in("#backlog figure", &LEFT.to_string());
+    browser.wait("#backlog .caption", |text| text.ends_with(" waiting"));
 }
 
 fn check_fleet_pages(site: &Site, browser: &Browser) {

@@ -49,6 +49,7 @@ fn operator_signs_in_and_works_in_every_page_at_both_sizes() {
         for (page, text) in PAGES {
             visit.open(page, text);
             visit.browser.assert_usable(&format!("console-{}-{size}", page.replace('/', "-")));
+            visit.browser.assert_dialogs_usable(&format!("console-{}-{size}", page.replace('/', "-")));
             stays_text(&visit.browser);
             visit.browser.wait("#troubles", str::is_empty);
         }

@@ -175,7 +175,8 @@ impl Catalog<'_> {
 
         let count = format!("select count(*) {matches}");
         let total = select_one(self.sql, &count, params![device_id, page.search], |row| row.get(0))?.unwrap_or(0);
-        let list = format!("select * {matches} order by is_state, name limit ?3 offset ?4");
+        // The series that a notification's link names must be on the first page.
+        let list = format!("select * {matches} order by name <> ?2, is_state, name limit ?3 offset ?4");
         let values = params![device_id, page.search, page.limit, page.offset];
         Ok(Page { rows: select_all(self.sql, &list, values, |row| self.read_series(row))?, total })
     }
