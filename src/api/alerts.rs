@@ -211,11 +211,13 @@ impl AckRequest {
 }
 
 /// Response of `POST /v1/alerts/ack`.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct AckResult {
     /// Number of alerts that are no longer repeated.
     pub acknowledged: usize,
+    /// The first 20 of them.
+    pub items: Vec<Alert>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

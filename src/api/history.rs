@@ -48,16 +48,18 @@ pub enum DeviceState {
     Stale,
     Info,
     Ok,
+    Removed,
 }
 
 impl DeviceState {
     /// `worst_alert` is the highest severity of the device's alerts that fire.
-    pub fn of(worst_alert: Option<Severity>, is_stale: bool) -> Self {
+    pub fn of(worst_alert: Option<Severity>, is_stale: bool, is_removed: bool) -> Self {
         match worst_alert {
             Some(Severity::Critical) => Self::Critical,
             Some(Severity::Warning) => Self::Warning,
             _ if is_stale => Self::Stale,
             Some(Severity::Info) => Self::Info,
+            None if is_removed => Self::Removed,
             None => Self::Ok,
         }
     }
@@ -73,6 +75,7 @@ pub struct StateCounts {
     pub stale: i64,
     pub info: i64,
     pub ok: i64,
+    pub removed: i64,
 }
 
 impl StateCounts {
@@ -84,6 +87,7 @@ impl StateCounts {
             DeviceState::Stale => {}
             DeviceState::Info => self.info += 1,
             DeviceState::Ok => self.ok += 1,
+            DeviceState::Removed => self.removed += 1,
         }
     }
 }
@@ -106,7 +110,7 @@ pub struct DeviceView {
     /// The labels that operators have given it. The label `name` is the name that people see.
     pub labels: Labels,
     pub state: DeviceState,
-    /// Whether its readings are overdue, it was declared dead, or its gateway is offline.
+    /// Whether its readings are overdue, it was declared dead, or its gateway is offline. False once it is removed.
     pub is_stale: bool,
     pub is_gateway_offline: bool,
     /// Its alerts that fire, the most severe first. A list of devices has up to three of each.
@@ -121,6 +125,8 @@ pub struct DeviceView {
     pub omission: Option<String>,
     /// Number of its series that match.
     pub total: i64,
+    /// Number of further series, which are hidden. The parameter `hidden=true` includes them.
+    pub hidden: i64,
     pub series: Vec<SeriesView>,
 }
 
@@ -135,6 +141,8 @@ pub struct SeriesView {
     /// The same name follows for each earlier unit in the range, without a last value.
     pub unit_until_ms: Option<i64>,
     pub is_counter: bool,
+    /// Whether a table hides it. It is then listed only on request, or while one of its alerts fires.
+    pub is_hidden: bool,
     /// The time of the first reading, whatever the range.
     pub first_ms: i64,
     /// The last reading, whatever the range: its time, its text as it was sent, and its number. A boolean is 1 or 0.

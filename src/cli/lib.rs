@@ -279,7 +279,7 @@ mod tests {
         "operators login",
         "doctor config",
         "devices add",
-        "devices list",
+        "devices credentials",
         "devices disable",
         "devices enable",
         "devices remove",

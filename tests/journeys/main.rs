@@ -22,6 +22,7 @@ mod first_event;
 mod fleet_state;
 mod healing;
 mod imports;
+mod labels;
 mod lapses;
 mod late_readings;
 mod links;

@@ -126,8 +126,7 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
                 device: device.clone(),
                 series: series.clone(),
             };
-            let AckResult { acknowledged } = at.client()?.post_once("/v1/alerts/ack", &request)?;
-            format!("acknowledged: {acknowledged}; the receivers still hear of the end\n")
+            describe_ack(&at.client()?.post_once("/v1/alerts/ack", &request)?)
         }
         Some(AlertsCommand::Silence { rule, gateway, device, duration, reason, at }) => {
             let request = SilenceRequest {
@@ -151,6 +150,17 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
     };
     print(&out);
     Ok(())
+}
+
+fn describe_ack(AckResult { acknowledged, items }: &AckResult) -> String {
+    let mut out = format!("acknowledged: {acknowledged}; the receivers still hear of the end\n");
+    for alert in items {
+        out += &format!("  {}: {}\n", alert.key.rule, local(&alert.summary));
+    }
+    if *acknowledged > items.len() {
+        out += &format!("  and {} more\n", acknowledged - items.len());
+    }
+    out
 }
 
 /// Only warns if the cloud cannot tell, so that the lists work during an outage.

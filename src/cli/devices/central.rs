@@ -129,8 +129,8 @@ impl CentralList {
         self.cloud.post_envelope::<StoredDeviceList>("/v1/device-lists", &list.to_envelope().signed_by(&key))?;
         if !replaced.is_empty() {
             print_note(&format!(
-                "this replaces a list on {replaced} that the cloud does not know; check `tidegate devices list`, and \
-                 repeat the changes that were lost"
+                "this replaces a list on {replaced} that the cloud does not know; check `tidegate devices credentials`, \
+                 and repeat the changes that were lost"
             ));
         }
         Ok(())

@@ -14,7 +14,7 @@ pub enum EditError {
     /// The file was already invalid before the edit.
     #[error("{0}\nnothing was changed; fix the devices file first")]
     InvalidFile(String),
-    #[error("unknown device {0:?}; `tidegate devices list` shows all devices")]
+    #[error("unknown device {0:?}; `tidegate devices credentials` shows all devices")]
     Unknown(String),
     /// The device was removed, and its entry remains only to block its credentials.
     #[error("the device {0:?} was removed; add it again with `tidegate devices add {0}`")]

@@ -8,6 +8,8 @@ mod config;
 mod edit;
 mod erase;
 mod labels;
+#[cfg(feature = "cloud")]
+mod list;
 mod modbus;
 mod series;
 
@@ -59,13 +61,16 @@ Exit codes: 0 success; 64 invalid command line or file; 70 internal error; 75 te
 #[derive(Subcommand)]
 #[command(after_long_help = AFTER)]
 pub enum DevicesCommand {
+    /// List the devices with their states and last values, trouble first
+    #[cfg(feature = "cloud")]
+    List(list::ListArgs),
     #[command(flatten)]
     Credentials(CredentialCommand),
     /// Change a device's labels, such as its name and place
     #[cfg(feature = "cloud")]
     #[command(after_long_help = labels::AFTER)]
     Set(labels::SetArgs),
-    /// Give series a label, unit or scale, or mark them as counters
+    /// Give series a label, unit or scale, mark them as counters, or hide them
     #[cfg(feature = "cloud")]
     #[command(subcommand, after_long_help = series::AFTER)]
     Series(series::SeriesCommand),
@@ -88,8 +93,8 @@ pub enum DevicesCommand {
 pub enum CredentialCommand {
     /// Add a device and print its token or password, which is shown only once
     Add(AddArgs),
-    /// List the devices, without secrets
-    List(DevicesFileArgs),
+    /// List the devices that may connect, without their secrets
+    Credentials(DevicesFileArgs),
     /// Deny a device access and close its connections
     Disable(NameArgs),
     /// Allow a disabled device to connect again
@@ -114,7 +119,7 @@ pub struct DevicesFileArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct NameArgs {
-    /// Name of the device, as shown by `tidegate devices list`
+    /// Name of the device, as shown by `tidegate devices credentials`
     name: String,
     #[command(flatten)]
     which: DevicesFileArgs,
@@ -156,7 +161,7 @@ pub struct CredentialArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct RotateArgs {
-    /// Name of the device, as shown by `tidegate devices list`
+    /// Name of the device, as shown by `tidegate devices credentials`
     name: String,
     /// Generate a new password instead of a token; the old password stops working immediately
     #[arg(long, conflicts_with = "revoke_old")]
@@ -190,6 +195,8 @@ impl From<NoRandomness> for CliError {
 
 pub fn run(command: &DevicesCommand) -> ExitCode {
     match command {
+        #[cfg(feature = "cloud")]
+        DevicesCommand::List(args) => exit_code(list::run(args)),
         DevicesCommand::Credentials(command) => exit_code(manage_credentials(command)),
         #[cfg(feature = "cloud")]
         DevicesCommand::Set(args) => exit_code(labels::set(args)),
@@ -205,7 +212,7 @@ pub fn run(command: &DevicesCommand) -> ExitCode {
 
 fn manage_credentials(command: &CredentialCommand) -> Result<(), CliError> {
     let which = match command {
-        CredentialCommand::List(which) => return list_all(which),
+        CredentialCommand::Credentials(which) => return list_all(which),
         CredentialCommand::Add(AddArgs { which, .. })
         | CredentialCommand::Rotate(RotateArgs { which, .. })
         | CredentialCommand::Disable(NameArgs { which, .. })
@@ -219,7 +226,7 @@ fn manage_credentials(command: &CredentialCommand) -> Result<(), CliError> {
 fn change(command: &CredentialCommand) -> Result<(), CliError> {
     match command {
         CredentialCommand::Add(args) => add(args),
-        CredentialCommand::List(_) => Ok(()),
+        CredentialCommand::Credentials(_) => Ok(()),
         CredentialCommand::Disable(args) => disable(args),
         CredentialCommand::Enable(args) => enable(args),
         CredentialCommand::Remove(args) => remove(args),

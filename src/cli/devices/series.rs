@@ -27,6 +27,7 @@ never the stored events. For each key, the last table that matches a series and 
 
   tidegate devices series set t --device 'freezer-*' --unit °C --no-value -127,85
   tidegate devices series set energy --counter --scale 0.001 --unit kWh
+  tidegate devices series set rssi --hidden
   tidegate devices series list > series.toml
   tidegate devices series apply series.toml
 
@@ -97,6 +98,9 @@ struct KeyArgs {
     /// Time without a reading of the device after which a value no longer holds, from 1h [default: 25h]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     silent_after: Option<Duration>,
+    /// Leave it out of lists and charts while no alert of it fires; =false overrides an earlier table
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    hidden: Option<bool>,
     /// Take this key out of the table; can be repeated
     #[arg(long, value_name = "KEY")]
     unset: Vec<Key>,
@@ -112,6 +116,7 @@ enum Key {
     Counter,
     #[value(alias = "silent_after")]
     SilentAfter,
+    Hidden,
 }
 
 pub fn run(command: &SeriesCommand) -> Result<(), CliError> {
@@ -159,6 +164,7 @@ fn set(tables: &mut Vec<SeriesTable>, patterns: SeriesTable, keys: &KeyArgs) -> 
             Key::NoValue => table.no_value = None,
             Key::Counter => table.counter = None,
             Key::SilentAfter => table.silent_after_ms = None,
+            Key::Hidden => table.hidden = None,
         }
     }
     let markers = keys.no_value.as_ref().map(|texts| texts.iter().map(|text| marker(text.trim())).collect());
@@ -168,6 +174,7 @@ fn set(tables: &mut Vec<SeriesTable>, patterns: SeriesTable, keys: &KeyArgs) -> 
     table.no_value = markers.or(table.no_value.take());
     table.counter = keys.counter.or(table.counter);
     table.silent_after_ms = keys.silent_after.map(signed_millis).or(table.silent_after_ms);
+    table.hidden = keys.hidden.or(table.hidden);
     table.check().map_err(|error| CliError::usage(format!("{} {error}", error.key())))
 }
 

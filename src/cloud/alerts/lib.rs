@@ -30,7 +30,7 @@ pub use self::marks::mark_episodes;
 use self::receiver::CONNECTIONS_MAX;
 pub use self::receiver::{SampleResults, send_samples};
 use self::sender::Sender;
-use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, OpenAlert, ReceiverView, Silence};
+use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, Key, OpenAlert, ReceiverView, Silence};
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
@@ -56,6 +56,8 @@ mod receiver;
 mod sender;
 
 const FILE: &str = "alerts.json";
+/// Maximum number of alerts that the answer to an acknowledgment lists.
+const ACKNOWLEDGED_LISTED_MAX: usize = 20;
 const FORMAT: StateFormat = StateFormat::new("alerts", 2, 1 << 30);
 /// The file has the receivers' secrets.
 const FILE_MODE: u32 = 0o600;
@@ -196,6 +198,10 @@ impl Alerts {
         self.engine().severities()
     }
 
+    pub fn firing_keys(&self) -> Vec<Key> {
+        self.engine().firing_keys()
+    }
+
     /// Returns up to `limit` alerts that fire for a device, the most severe first.
     pub fn firing_for(&self, gateway: &str, device: &str, limit: usize) -> Vec<OpenAlert> {
         // The alerts about a gateway itself have an empty device.
@@ -212,8 +218,9 @@ impl Alerts {
         if acknowledged == 0 {
             return Err(AlertsError::NothingToAcknowledge(request.rule.clone()));
         }
+        let items = self.engine().selected_by(request, ACKNOWLEDGED_LISTED_MAX, self.now());
         self.save();
-        Ok(AckResult { acknowledged })
+        Ok(AckResult { acknowledged, items })
     }
 
     /// The caller may know a local rule that has never fired, which the engine cannot. Blocks on disk I/O.

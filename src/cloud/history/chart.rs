@@ -7,11 +7,12 @@ use std::ops::Range;
 
 use super::axis::Axis;
 use super::context::FleetContext;
-use super::database::catalog::{DeviceRow, PageRequest, SeriesRow};
+use super::database::catalog::{DeviceRow, SeriesRow};
 use super::drawing::Drawing;
 use super::level::{DAY_MS, MINUTE_MS};
 use super::query::Selection;
 use super::reread::{self, Request};
+use super::visibility::{PageRequest, series_page};
 use super::windows::Unsummarized;
 use super::{History, HistoryError, device};
 use tidegate_api::history::{Chart, Comparison, DeviceView, SeriesView, StepLength};
@@ -31,13 +32,18 @@ impl History {
         let gateway = selection.gateway.as_deref();
         let device = self.with_database(|database| database.catalog().device(gateway, &selection.device))?;
         let Some(device) = device else { return Ok(None) };
-        let request = PageRequest { search: &selection.name, offset: selection.offset, limit: SERIES_PER_PAGE };
+        let request = PageRequest {
+            search: &selection.name,
+            includes_hidden: selection.includes_hidden,
+            offset: selection.offset,
+            limit: SERIES_PER_PAGE,
+        };
         let now_ms = self.clock.unix_ms();
         let (page, value_times, window_ms, view) = self.with_database(|database| {
             let catalog = database.catalog();
             let view = device::view(database, fleet, &device, now_ms)?;
             let window_ms = device::window_ms(database, device.id)?;
-            Ok((catalog.series(device.id, request)?, catalog.value_times(device.id)?, window_ms, view))
+            Ok((series_page(database, fleet, &device, request)?, catalog.value_times(device.id)?, window_ms, view))
         })?;
         let range_ms = choose_range(selection, value_times, window_ms, now_ms);
         let zone = selection.time_zone.as_deref().unwrap_or("UTC");
@@ -48,7 +54,12 @@ impl History {
         };
         let series = self.draw(page.rows.iter().map(|series| (&device, series)), &axis, fleet, now_ms)?;
         Ok(Some(Chart {
-            device: DeviceView { total: page.total, series: series.into_iter().flatten().collect(), ..view },
+            device: DeviceView {
+                total: page.total,
+                hidden: page.hidden,
+                series: series.into_iter().flatten().collect(),
+                ..view
+            },
             page: SERIES_PER_PAGE,
             from_ms: range_ms.start,
             to_ms: range_ms.end,

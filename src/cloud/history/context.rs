@@ -1,6 +1,6 @@
 //! What the fleet knows about devices beyond their readings: labels, groups, rules and alerts. `[pure]`
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidegate_api::gateways::Names;
@@ -26,6 +26,8 @@ pub struct GatewayContext {
     pub is_offline: bool,
     /// The severity of the worst alert that fires, by the device's name as alerts spell it.
     pub severities: BTreeMap<String, Severity>,
+    /// The series with an alert that fires, by device. Both names are as alerts spell them.
+    pub firing: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl FleetContext {
@@ -34,6 +36,7 @@ impl FleetContext {
             profile: Profile { groups: Vec::new(), labels: Labels::new(), is_metered: false },
             is_offline: false,
             severities: BTreeMap::new(),
+            firing: BTreeMap::new(),
         };
         self.gateways.get(name).unwrap_or(&UNKNOWN)
     }
@@ -64,6 +67,10 @@ impl FleetContext {
 }
 
 impl GatewayContext {
+    pub fn is_firing(&self, device: &str, series: &str) -> bool {
+        self.firing.get(&*escape(device)).is_some_and(|firing| firing.contains(&*escape(series)))
+    }
+
     pub fn worst_alert(&self, device: &str) -> Option<Severity> {
         if self.severities.is_empty() {
             return None;

@@ -2,7 +2,7 @@
 
 use rusqlite::Result;
 
-use super::context::FleetContext;
+use super::context::{FleetContext, GatewayContext};
 use super::database::Database;
 use super::database::catalog::{DeviceOutline, DeviceRow};
 use super::level::{DAY_MS, Level, MINUTE_MS};
@@ -20,20 +20,34 @@ const SUMMARY_DELAY_MS: i64 = 2 * MINUTE_MS;
 /// Number of series that tell whether a device's readings come in summaries.
 const CHECKED_SERIES: i64 = 8;
 
+pub struct Condition {
+    pub state: DeviceState,
+    /// It can be set beside a worse state.
+    pub is_stale: bool,
+}
+
 /// Returns the view of a device without its series and alerts.
 pub fn view(database: &Database, fleet: &FleetContext, row: &DeviceRow, now_ms: i64) -> Result<DeviceView> {
     let last_span = database.activity(row.id).last()?;
     let reading_ms = last_span.map_or(row.seen_ms, |span| span.max_ms.min(row.seen_ms));
     let is_dead = database.deaths(row.id).is_dead()?;
-    let outline = DeviceOutline { id: row.id, name: &row.name, gateway: &row.gateway, reading_ms, last: None, is_dead };
+    let outline = DeviceOutline {
+        id: row.id,
+        name: &row.name,
+        gateway: &row.gateway,
+        reading_ms,
+        last: None,
+        is_dead,
+        may_be_removed: true,
+    };
     let gateway = fleet.gateway(&row.gateway);
-    let is_stale = gateway.is_offline || is_overdue(database, &database.tables(), &outline, now_ms)?;
+    let Condition { state, is_stale } = condition(database, &database.tables(), gateway, &outline, now_ms)?;
     let is_omission_recent = row.omission_ms.is_some_and(|at_ms| (row.seen_ms - at_ms).abs() < OMISSION_SHOWN_MS);
     Ok(DeviceView {
         device: row.name.clone(),
         gateway: row.gateway.clone(),
         labels: fleet.device_labels(&row.gateway, &row.name).clone(),
-        state: DeviceState::of(gateway.worst_alert(&row.name), is_stale),
+        state,
         is_stale,
         is_gateway_offline: gateway.is_offline,
         alerts: Vec::new(),
@@ -42,8 +56,21 @@ pub fn view(database: &Database, fleet: &FleetContext, row: &DeviceRow, now_ms: 
         clock_offset_ms: row.clock_offset_ms,
         omission: row.omission.clone().filter(|_| is_omission_recent),
         total: 0,
+        hidden: 0,
         series: Vec::new(),
     })
+}
+
+pub fn condition(
+    database: &Database,
+    tables: &SeriesTables,
+    gateway: &GatewayContext,
+    device: &DeviceOutline<'_>,
+    now_ms: i64,
+) -> Result<Condition> {
+    let is_removed = device.may_be_removed && database.deaths(device.id).is_removed(device.reading_ms, now_ms)?;
+    let is_stale = !is_removed && (gateway.is_offline || is_overdue(database, tables, device, now_ms)?);
+    Ok(Condition { state: DeviceState::of(gateway.worst_alert(device.name), is_stale, is_removed), is_stale })
 }
 
 /// Returns whether the device is dead or silent, or has paused for an hour after a day without such a pause. A table's

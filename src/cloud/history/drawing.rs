@@ -377,6 +377,7 @@ pub fn last_value(series: &SeriesRow, definition: &Definition<'_>) -> SeriesView
         label: definition.label.map(str::to_owned),
         unit: definition.unit.or(unit.as_deref()).filter(|unit| !unit.is_empty()).map(str::to_owned),
         is_counter: definition.is_counter,
+        is_hidden: definition.is_hidden,
         first_ms: series.first_ms,
         at_ms: last.at_ms,
         text: last.text.clone(),

@@ -51,6 +51,7 @@ mod room;
 pub mod safekeeping;
 #[cfg(test)]
 mod tests;
+mod visibility;
 mod windows;
 
 /// A larger database is opened without reading all of it first, because charts wait meanwhile.

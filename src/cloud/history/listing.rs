@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::axis::Axis;
 use super::context::FleetContext;
 use super::database::Database;
-use super::database::catalog::{DeviceOutline, DeviceRow, PageRequest, SeriesRow};
+use super::database::catalog::{DeviceOutline, DeviceRow, SeriesRow};
 use super::drawing::{self, Drawing};
 use super::level::{DAY_MS, Level};
+use super::visibility::{PageRequest, series_page};
 use super::{History, HistoryError, device};
 use tidegate_api::history::{DevicePage, DeviceState, DeviceView, SkewedDevice, StateCounts};
 use tidegate_config::labels::Labels;
@@ -30,7 +31,7 @@ const SURPLUS_MAX: usize = 10_000;
 #[derive(Clone, Debug, Default)]
 pub struct DeviceQuery {
     pub gateway: Option<String>,
-    /// Text that the device's name, its gateway's name or one of its labels must contain.
+    /// Text that the device's name, its gateway's or site's name, or one of its labels must contain.
     pub name: String,
     pub group: Option<String>,
     /// Patterns for labels that the device or its gateway must have, as in a rule.
@@ -40,6 +41,7 @@ pub struct DeviceQuery {
     pub is_descending: bool,
     /// Number of devices to skip.
     pub offset: u32,
+    pub includes_hidden: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,10 +101,12 @@ pub fn devices(history: &History, query: &DeviceQuery, fleet: &FleetContext) -> 
         search.drop_surplus();
         search.best.sort_unstable_by(|one, other| compare(one, other, query));
 
+        let request =
+            PageRequest { search: "", includes_hidden: query.includes_hidden, offset: 0, limit: SERIES_PER_DEVICE };
         let mut listed = Vec::new();
         for candidate in search.best.iter().skip(query.offset as usize) {
             let Some(row) = catalog.device(Some(&candidate.gateway), &candidate.name)? else { continue };
-            listed.push(ListedDevice::read(database, row, sorted_series)?);
+            listed.push(ListedDevice::read(database, fleet, row, request, sorted_series)?);
         }
         let columns = choose_columns(&listed, sorted_series, fleet);
         let mut items = Vec::new();
@@ -147,8 +151,8 @@ impl<'s> Search<'s> {
         {
             return Ok(());
         }
-        let is_stale = gateway.is_offline || device::is_overdue(self.database, self.tables, outline, self.now_ms)?;
-        let state = DeviceState::of(gateway.worst_alert(outline.name), is_stale);
+        let device::Condition { state, is_stale } =
+            device::condition(self.database, self.tables, gateway, outline, self.now_ms)?;
         self.counts.add(state, is_stale);
         if self.query.state.is_some_and(|wanted| wanted != state && !(wanted == DeviceState::Stale && is_stale)) {
             return Ok(());
@@ -179,6 +183,7 @@ impl<'s> Search<'s> {
         is_in(outline.name)
             || is_in(outline.gateway)
             || is_in(&self.fleet.names.name_of(outline.gateway))
+            || self.fleet.names.sites.get(outline.gateway).is_some_and(|site| is_in(site))
             || labels.iter().any(is_in_label)
     }
 
@@ -186,7 +191,7 @@ impl<'s> Search<'s> {
         match &self.query.order {
             Order::Device => Some(Rank::Text(outline.name.to_owned())),
             Order::Name => Some(Rank::Text(title.to_lowercase())),
-            Order::Gateway => Some(Rank::Text(self.fleet.names.name_of(outline.gateway))),
+            Order::Gateway => Some(Rank::Text(self.fleet.names.site_of(outline.gateway))),
             Order::State => Some(Rank::Number(f64::from(state as u8))),
             Order::Age => Some(Rank::Number(self.now_ms.saturating_sub(outline.reading_ms) as f64)),
             Order::Value(series) => {
@@ -235,19 +240,25 @@ fn compare(one: &Candidate, other: &Candidate, query: &DeviceQuery) -> Ordering 
 struct ListedDevice {
     row: DeviceRow,
     series: Vec<SeriesRow>,
-    /// The number of all its series.
+    /// The number of its series, without the hidden ones.
     total: i64,
+    hidden: i64,
 }
 
 impl ListedDevice {
-    fn read(database: &Database, row: DeviceRow, sorted_series: Option<&str>) -> rusqlite::Result<Self> {
-        let page =
-            database.catalog().series(row.id, PageRequest { search: "", offset: 0, limit: SERIES_PER_DEVICE })?;
+    fn read(
+        database: &Database,
+        fleet: &FleetContext,
+        row: DeviceRow,
+        request: PageRequest<'_>,
+        sorted_series: Option<&str>,
+    ) -> rusqlite::Result<Self> {
+        let page = series_page(database, fleet, &row, request)?;
         let mut series = page.rows;
         if let Some(name) = sorted_series.filter(|name| series.iter().all(|series| series.name != *name)) {
             series.extend(database.catalog().series_named(row.id, name)?);
         }
-        Ok(Self { row, series, total: page.total })
+        Ok(Self { row, series, total: page.total, hidden: page.hidden })
     }
 
     /// The series named `with_trend` gets the hours of the day up to its last value.
@@ -270,7 +281,12 @@ impl ListedDevice {
                 views.push(drawing::last_value(series, &tables.definition(self.row.key(&series.name))));
             }
         }
-        Ok(DeviceView { total: self.total, series: views, ..device::view(database, fleet, &self.row, now_ms)? })
+        Ok(DeviceView {
+            total: self.total,
+            hidden: self.hidden,
+            series: views,
+            ..device::view(database, fleet, &self.row, now_ms)?
+        })
     }
 }
 

@@ -23,10 +23,11 @@ const WINDOW_GROWTH: i64 = 8;
 pub struct Selection {
     pub gateway: Option<String>,
     pub device: String,
-    /// Text that the names of the listed series must contain, or the whole name of the one that is compared.
+    /// Text that the names or labels of the listed series must contain, or the whole name of the one that is compared.
     pub name: String,
     /// Number of series to skip.
     pub offset: u32,
+    pub includes_hidden: bool,
     pub from_ms: Option<i64>,
     /// Exclusive.
     pub to_ms: Option<i64>,
@@ -39,6 +40,11 @@ pub struct Selection {
 impl History {
     pub fn devices(&self, query: &DeviceQuery, fleet: &FleetContext) -> Result<DevicePage, HistoryError> {
         listing::devices(self, query, fleet)
+    }
+
+    /// Ends the values of a device that an operator has removed. It counts as removed until it sends again.
+    pub fn note_removal(&self, gateway: &str, device: &str, at_ms: i64) -> Result<(), HistoryError> {
+        self.with_database(|database| database.note_removal(gateway, device, at_ms))
     }
 
     /// Returns whether the patterns of `table` match a series.

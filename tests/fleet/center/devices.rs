@@ -27,7 +27,7 @@ fn devices_are_added_and_blocked_from_the_center() {
     site.add(Gateway::builder(), "--group plant", "");
     site.wait_gateway("gw-2", |gateway| gateway["parts"]["device-list:group:plant"] == "current");
     assert_eq!(statuses(&site), [202, 401, 202]);
-    let listed = site.ok("devices list --gateway gw-1");
+    let listed = site.ok("devices credentials --gateway gw-1");
     assert!(listed.contains("enabled") && listed.contains("disabled"), "{listed}");
 
     site.fails("devices enable pump --group plant", 0, "the list of gateway:gw-1 still disables it");

@@ -86,7 +86,7 @@ async fn cli_sets_up_devices_with_token_and_certificate_from_scratch() {
     assert!(!devices.contains(&token), "only its hash is kept");
     tidegate(&["keys", "device", "press-8", "--dir", text(&tls)]);
     tidegate(&["devices", "add", "press-8", "--certificate", "--config", text(&config)]);
-    let listed = tidegate(&["devices", "list", "--config", text(&config)]);
+    let listed = tidegate(&["devices", "credentials", "--config", text(&config)]);
     assert!(listed.contains("press-7  device    enabled   token"), "{listed}");
     assert!(listed.contains("press-8  device    enabled   certificate"), "{listed}");
     let data = dir.path().join("data");
@@ -127,16 +127,16 @@ fn concurrent_devices_file_edits_lose_nothing() {
             scope.spawn(move || tidegate(&["devices", "add", &format!("d{n}"), "--file", file]));
         }
     });
-    let listed = tidegate(&["devices", "list", "--file", text(&file)]);
+    let listed = tidegate(&["devices", "credentials", "--file", text(&file)]);
     let names: BTreeSet<&str> = listed.lines().skip(1).map(|line| line.split(' ').next().unwrap()).collect();
     assert_eq!(names.len(), 16, "{listed}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o640);
     let rotated = tidegate(&["devices", "rotate", "d3", "--file", text(&file)]);
-    assert!(tidegate(&["devices", "list", "--file", text(&file)]).contains("2 tokens"));
+    assert!(tidegate(&["devices", "credentials", "--file", text(&file)]).contains("2 tokens"));
     tidegate(&["devices", "rotate", "d3", "--revoke-old", "--file", text(&file)]);
     tidegate(&["devices", "disable", "d4", "--file", text(&file)]);
     tidegate(&["devices", "remove", "d5", "--file", text(&file)]);
-    let listed = tidegate(&["devices", "list", "--file", text(&file)]);
+    let listed = tidegate(&["devices", "credentials", "--file", text(&file)]);
     // A removed device keeps an entry; otherwise its certificate would still be accepted.
     let states = ["enabled", "disabled", "removed"].map(|state| listed.matches(state).count());
     assert!(states == [14, 1, 1] && !listed.contains("2 tokens"), "{listed}");
@@ -154,7 +154,7 @@ fn devices_command_errors_give_remedy_and_exit_code_64() {
         (vec!["devices", "add", "a", "--file", file], "the device \"a\" already exists"),
         (vec!["devices", "add", "+", "--file", file], "name: must be 1 to 256 bytes"),
         (vec!["devices", "remove", "b", "--file", file], "unknown device \"b\""),
-        (vec!["devices", "list"], "pass --gateway, --group or --file"),
+        (vec!["devices", "credentials"], "pass --gateway, --group or --file"),
         (vec!["devices", "add", "b", "--token", "--password", "--file", file], "cannot be used with"),
         (vec!["keys", "server", "--dir", tls], "at least one --name or --ip"),
         (vec!["keys", "device", "a", "--dir", tls], "tidegate keys server"),

@@ -244,6 +244,16 @@ impl Engine {
         all
     }
 
+    pub fn firing_keys(&self) -> Vec<Key> {
+        self.records().filter(|record| record.is_firing()).map(|record| record.alert.key.clone()).collect()
+    }
+
+    /// Returns up to `limit` of the firing alerts that `request` selects.
+    pub fn selected_by(&self, request: &AckRequest, limit: usize, now: Now) -> Vec<Alert> {
+        let selected = self.records().filter(|record| record.is_firing() && request.selects(&record.alert.key));
+        selected.take(limit).map(|record| self.wording.worded(record, false, now)).collect()
+    }
+
     pub fn firing_for(&self, gateway: &str, device: &str, limit: usize, now: Now) -> Vec<OpenAlert> {
         let records = self.saved.tables.get(gateway).and_then(|table| table.devices.get(device));
         let mut firing: Vec<&Record> = records.into_iter().flatten().filter(|record| record.is_firing()).collect();

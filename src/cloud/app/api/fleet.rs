@@ -10,6 +10,7 @@ use super::body::parse_json;
 use super::confirmation::{self, Proposal};
 use super::response::{Problem, Query, json, json_with_summary, typed};
 use super::{ApiContext, AuthorizedRequest, names, no_handler};
+use crate::monitoring::QueryError;
 use tidegate_api::List;
 use tidegate_api::documents::{StoredDeviceList, StoredDocument};
 use tidegate_api::members::SetRequest;
@@ -19,9 +20,9 @@ use tidegate_clusters::KeysCopies;
 use tidegate_control::state::rollout::GatewayName;
 use tidegate_control::views::gateway_filter::{GatewayFilter, GatewayStateFilter};
 use tidegate_control::{Control, RequestError, Topic, TopicState};
-use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart};
+use tidegate_fleet::artifact::{Action, Sha256Digest};
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     match request.method {
@@ -122,10 +123,11 @@ async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
         }
         ("POST", ["gateways", gateway, "requests"]) => {
             let asked: GatewayActionRequest = parse_json(body)?;
-            let about = asked.action.describe();
+            let action = asked.action.clone();
             let (id, expires) = Box::pin(control.requests.request(gateway, asked, by)).await?;
+            note_removal(shared, gateway, &action).await;
             let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
-            Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
+            Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{}, {id}", action.describe())))
         }
         ("POST", ["rollouts"]) => {
             let rollout: RolloutRequest = parse_json(body)?;
@@ -241,4 +243,17 @@ impl From<RequestError> for Problem {
 fn sha256(text: &str) -> Result<Sha256Digest, Problem> {
     let wrong = || Problem::bad_request(format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"));
     Sha256Digest::parse(text).ok_or_else(wrong)
+}
+
+/// Tells history if `action` removes a device. A failure of history must not keep the removal from other gateways.
+async fn note_removal(shared: &ApiContext, gateway: &str, action: &Action) {
+    let Action::ForgetDevice { device } = action else { return };
+    let id = gateway.to_owned();
+    let name = device.clone();
+    let now_ms = shared.clock.unix_ms();
+    match shared.monitoring.with_history(move |described| Ok(described.history.note_removal(&id, &name, now_ms)?)).await
+    {
+        Ok(()) | Err(QueryError::NoHistory) => {}
+        Err(error) => tracing::warn!(gateway, %device, %error, "cannot mark the device as removed; remove it again"),
+    }
 }

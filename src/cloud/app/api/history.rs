@@ -185,6 +185,7 @@ fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
         name: query.get("name").unwrap_or_default().to_owned(),
         group: query.get("group").map(str::to_owned),
         offset: offset(query)?,
+        includes_hidden: query.flag("hidden")?,
         ..DeviceQuery::default()
     };
     if let Some(label) = query.get("label") {
@@ -193,7 +194,8 @@ fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
     }
     if let Some(state) = query.get("state") {
         let known = serde_json::from_value(state.into());
-        parsed.state = Some(known.map_err(|_| invalid("state", state, "critical, warning, stale, info or ok"))?);
+        parsed.state =
+            Some(known.map_err(|_| invalid("state", state, "critical, warning, stale, info, ok or removed"))?);
     }
     if let Some(sort) = query.get("sort") {
         parsed.is_descending = sort.starts_with('-');
@@ -245,6 +247,7 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
         device: device.unwrap_or_default(),
         name: name.unwrap_or_default(),
         offset: offset(query)?,
+        includes_hidden: query.flag("hidden")?,
         from_ms,
         to_ms,
         step,

@@ -431,7 +431,7 @@ fn query_parameter(name: &str) -> Value {
             schema["maximum"] = PAGE_MAX.into();
             schema
         }
-        "gateways" | "reserve" | "brief" | "confirm" => parameter_schema::<bool>(),
+        "gateways" | "reserve" | "brief" | "hidden" | "confirm" => parameter_schema::<bool>(),
         "partition" | "offset" | "bundle" => parameter_schema::<u64>(),
         _ => parameter_schema::<String>(),
     };

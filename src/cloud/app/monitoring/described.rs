@@ -133,6 +133,9 @@ impl DescribedHistory {
         for (name, severities) in self.alerts.severities() {
             fleet.gateways.entry(name).or_default().severities = severities;
         }
+        for key in self.alerts.firing_keys().into_iter().filter(|key| !key.device.is_empty()) {
+            fleet.gateways.entry(key.gateway).or_default().firing.entry(key.device).or_default().insert(key.series);
+        }
         fleet
     }
 

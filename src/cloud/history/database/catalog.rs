@@ -40,6 +40,8 @@ pub struct DeviceOutline<'r> {
     /// The last value of the series that was asked for.
     pub last: Option<LastValue>,
     pub is_dead: bool,
+    /// False if it was certainly never removed, which saves a query.
+    pub may_be_removed: bool,
 }
 
 /// A series and its last value.
@@ -57,21 +59,6 @@ pub struct SeriesNames {
     gateway: String,
     device: String,
     series: String,
-}
-
-/// Selects one page of a list.
-#[derive(Clone, Copy)]
-pub struct PageRequest<'n> {
-    /// Text that the names must contain, in upper or lower case. An empty text matches all.
-    pub search: &'n str,
-    pub offset: u32,
-    pub limit: i64,
-}
-
-pub struct Page<T> {
-    pub rows: Vec<T>,
-    /// The number of matches on all pages.
-    pub total: i64,
 }
 
 impl Catalog<'_> {
@@ -108,7 +95,15 @@ impl Catalog<'_> {
                 self.deaths(id).apply_to(series, last)?;
             }
             let is_dead = has_deaths && self.deaths(id).is_dead()?;
-            visit(&DeviceOutline { id, name, gateway, reading_ms: row.get(3)?, last, is_dead })?;
+            visit(&DeviceOutline {
+                id,
+                name,
+                gateway,
+                reading_ms: row.get(3)?,
+                last,
+                is_dead,
+                may_be_removed: has_deaths,
+            })?;
         }
         Ok(())
     }
@@ -169,16 +164,16 @@ impl Catalog<'_> {
         select_all(self.sql, query, [id, limit], |row| Ok((row.get("id")?, SeriesNames::from_row(row)?)))
     }
 
-    /// Lists the series of a device: first the numbers, then the states.
-    pub fn series(&self, device_id: i64, page: PageRequest<'_>) -> Result<Page<SeriesRow>> {
-        let matches = "from series where device = ?1 and (?2 = '' or instr(lower(name), lower(?2)))";
+    /// Returns the names of a device's series: first the numbers, then the states.
+    pub fn sorted_series_names(&self, device_id: i64) -> Result<Vec<String>> {
+        let query = "select name from series where device = ? order by is_state, name";
+        select_all(self.sql, query, [device_id], |row| row.get(0))
+    }
 
-        let count = format!("select count(*) {matches}");
-        let total = select_one(self.sql, &count, params![device_id, page.search], |row| row.get(0))?.unwrap_or(0);
-        // The series that a notification's link names must be on the first page.
-        let list = format!("select * {matches} order by name <> ?2, is_state, name limit ?3 offset ?4");
-        let values = params![device_id, page.search, page.limit, page.offset];
-        Ok(Page { rows: select_all(self.sql, &list, values, |row| self.read_series(row))?, total })
+    /// Returns all series of a device, in the same order.
+    pub fn series(&self, device_id: i64) -> Result<Vec<SeriesRow>> {
+        let query = "select * from series where device = ? order by is_state, name";
+        select_all(self.sql, query, [device_id], |row| self.read_series(row))
     }
 
     /// Returns all series of a device with the last values that it has sent, even if it has died since.

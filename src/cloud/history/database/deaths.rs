@@ -1,12 +1,13 @@
-//! Reads and writes the table `deaths`, which says when each device was declared dead.
+//! Reads and writes the table `deaths`, which says when each device was declared dead or removed.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use rusqlite::{Connection, Result, Row, params};
 
-use super::select_all;
+use super::{Database, select_all};
 use crate::batch::LastValue;
+use crate::level::Level;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_readings::series::Death;
 use tidegate_readings::steps::Deaths;
@@ -17,6 +18,11 @@ const DEATH_BYTES: i64 = 32;
 const DRAWN_MAX: i64 = 100_000;
 /// Number of the newest deaths that decide a device's state.
 const RECENT_MAX: i64 = 1000;
+/// The `notice` of a death that is an operator's removal.
+const REMOVAL: &str = "(removed)";
+/// Readings within this time after a removal do not undo it. The gateway must first get its new list, and the device
+/// may leave a will.
+const REMOVAL_DELAY_MS: i64 = 60_000;
 
 /// The same as [`Death::ends`], for the series `?2`.
 const ENDS_SERIES: &str = "prefix = substr(?2, 1, length(prefix)) and notice is not ?2";
@@ -29,7 +35,25 @@ pub struct DeviceDeaths<'d> {
     pub(super) device_id: i64,
 }
 
+impl Database {
+    /// Does nothing for an unknown device. The follower's next commit saves the removal.
+    pub fn note_removal(&self, gateway: &str, device: &str, at_ms: i64) -> Result<()> {
+        if let Some(device) = self.catalog().device(Some(gateway), device)? {
+            let death = Death { at_ms, prefix: String::new(), notice: Some(REMOVAL.to_owned()) };
+            self.shares().count(gateway, Level::HOURS, self.deaths(device.id).add(&death)?)?;
+        }
+        Ok(())
+    }
+}
+
 impl DeviceDeaths<'_> {
+    /// Returns whether the device was removed after its newest reading, whose time is `reading_ms`.
+    pub fn is_removed(&self, reading_ms: i64, now_ms: i64) -> Result<bool> {
+        let query = "select 1 from deaths where device = ? and at_ms between ? and ? and notice = ?";
+        let from_ms = reading_ms.saturating_sub(REMOVAL_DELAY_MS);
+        self.sql.prepare_cached(query)?.exists(params![self.device_id, from_ms, now_ms + SKEW_MS_MAX, REMOVAL])
+    }
+
     /// Returns the deaths in `range_ms` that end `series`. If there are too many, it also returns the time before which
     /// some are left out.
     pub fn read(&self, series: &str, range_ms: &Range<i64>) -> Result<(Deaths, Option<i64>)> {

@@ -11,7 +11,7 @@ use std::{fs, io};
 use rusqlite::{Connection, Result, params};
 
 use super::activity::SPAN_BYTES;
-use super::catalog::{PageRequest, SeriesRow};
+use super::catalog::SeriesRow;
 use super::{Database, FILE, select_all};
 use crate::level::Level;
 use tidegate_api::erasures::Erasure;
@@ -54,8 +54,7 @@ impl<'d> ErasureWriter<'d> {
 
     /// Removes the device's values in `range_ms`, and the device itself if nothing is left.
     pub fn erase(&mut self, device: &NamedDevice, range_ms: &Range<i64>) -> Result<()> {
-        let all =
-            self.database.catalog().series(device.id, PageRequest { search: "", offset: 0, limit: i64::MAX })?.rows;
+        let all = self.database.catalog().series(device.id)?;
         let mut is_any_left = all.is_empty() && device.seen_ms < range_ms.start;
         for series in &all {
             if self.erase_series(series, &device.gateway, range_ms)? {

@@ -28,7 +28,7 @@ fn order_and_filters_cover_all_pages() {
     let warned = DeviceQuery { state: Some(DeviceState::Warning), ..DeviceQuery::default() };
     let page = json!(rig.history.devices(&warned, &fleet).unwrap());
     assert_eq!(page["total"], 1);
-    assert_eq!(page["states"], json!({ "critical": 1, "warning": 1, "stale": 1, "info": 0, "ok": 119 }));
+    assert_eq!(page["states"], json!({ "critical": 1, "warning": 1, "stale": 1, "info": 0, "ok": 119, "removed": 0 }));
 }
 
 #[test]
@@ -50,4 +50,41 @@ fn device_is_stale_when_silent_or_when_a_steady_one_pauses() {
     rig.history.set_tables(Arc::new(SeriesTables(tables)));
     rig.store([]);
     assert_eq!(names(&rig, &stale, &FleetContext::default()), ["rare"]);
+}
+
+#[test]
+fn hidden_series_take_no_place_and_a_search_finds_their_label() {
+    let rig = Rig::new(Settings::default());
+    let hidden = SeriesTable { series: "a*".into(), hidden: Some(true), ..SeriesTable::default() };
+    let labeled = SeriesTable { series: "a7".into(), label: Some("Öl".into()), ..SeriesTable::default() };
+    rig.history.set_tables(Arc::new(SeriesTables(vec![hidden, labeled])));
+    let mut data: serde_json::Value = (0..20).map(|number| (format!("a{number}"), json!(1))).collect();
+    data["t"] = json!(4);
+    rig.store([event("g", "d", rig.start, data)]);
+
+    let page = rig.history.devices(&DeviceQuery::default(), &FleetContext::default()).unwrap();
+    assert_eq!(page.columns, ["t"]);
+    assert_eq!((page.items[0].total, page.items[0].hidden), (1, 20));
+    let search = Selection { device: "d".into(), name: "öl".into(), ..Selection::default() };
+    let chart = rig.history.chart(&search, &FleetContext::default()).unwrap().unwrap();
+    assert_eq!(chart.device.series[0].name, "a7");
+}
+
+#[test]
+fn device_counts_as_removed_until_it_sends_again() {
+    let rig = Rig::new(Settings::default());
+    let reading = |device, ago| event("g", device, rig.start - ago, json!({ "t": 1 }));
+    let devices = ["back", "silent", "straggler"];
+    rig.store(devices.map(|device| reading(device, 2 * DAY)));
+    rig.store([reading("back", MINUTE), reading("straggler", HOUR - 2000)]);
+    for device in devices {
+        rig.history.note_removal("g", device, rig.start - HOUR).unwrap();
+    }
+    // The server's clock was ahead at this removal.
+    rig.history.note_removal("g", "back", rig.start + 400 * DAY).unwrap();
+
+    let page = rig.history.devices(&DeviceQuery::default(), &FleetContext::default()).unwrap();
+    let states: Vec<DeviceState> = page.items.iter().map(|view| view.state).collect();
+    assert_eq!(states, [DeviceState::Ok, DeviceState::Removed, DeviceState::Removed]);
+    assert_eq!((page.states.stale, page.states.removed), (0, 2));
 }

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::context::FleetContext;
-use super::database::catalog::PageRequest;
 use super::follower::{self, StopSignal};
 use super::level::Level;
 use super::listing::DeviceQuery;
@@ -133,8 +132,8 @@ impl Rig {
     fn kept_quarter_hours(&self, device: &str) -> usize {
         let buckets = self.history.with_database(|database| {
             let device = database.catalog().device(None, device)?.unwrap();
-            let series = database.catalog().series(device.id, PageRequest { search: "", offset: 0, limit: 1 })?;
-            database.blocks(series.rows[0].id, Level::QUARTER_HOURS).read(0..i64::MAX)
+            let series = database.catalog().series(device.id)?;
+            database.blocks(series[0].id, Level::QUARTER_HOURS).read(0..i64::MAX)
         });
         buckets.unwrap().len()
     }

@@ -80,7 +80,7 @@ fn earlier_snapshot_gets_only_the_confirmed_later_orders() {
     site.ok(&format!("gateways token revoke {}", &token_id[..12]));
     site.ok("operators remove anna");
     site.ok("devices remove door --group plant");
-    let devices = site.ok("devices list --group plant");
+    let devices = site.ok("devices credentials --group plant");
     // These two are the thief's.
     site.ok("devices erase freezer --reason spite --yes");
     site.gateways[1].stop();
@@ -103,7 +103,7 @@ fn earlier_snapshot_gets_only_the_confirmed_later_orders() {
     assert!(exported.contains("freezer") && !exported.contains("tenant"), "{exported}");
     site.wait_gateway("gw-0", |gateway| gateway["standing"] == "revoked");
     assert!(!site.ok("operators list").contains("anna"));
-    assert_eq!(site.ok("devices list --group plant"), devices);
+    assert_eq!(site.ok("devices credentials --group plant"), devices);
     let (code, _, err) = Gateway::builder().name("late").start().cli(&["join", &join_token]);
     assert!(code != 0 && err.contains("was revoked"), "{err}");
     site.gateways[1].start_again();

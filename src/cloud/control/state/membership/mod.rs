@@ -176,7 +176,12 @@ impl Members {
     }
 
     pub fn names(&self) -> Names {
-        Names { by_id: self.ids_by_name.iter().map(|(name, id)| (id.to_string(), name.clone())).collect() }
+        let by_id = self.ids_by_name.iter().map(|(name, id)| (id.to_string(), name.clone())).collect();
+        let sites = self.gateways.iter().filter_map(|(id, gateway)| {
+            let site = gateway.profile.labels.get("name")?;
+            Some((id.to_string(), site.clone()))
+        });
+        Names { by_id, sites: sites.collect() }
     }
 
     pub fn unheard(&self) -> &BTreeMap<GatewayName, UnheardMachine> {
