@@ -7,6 +7,7 @@ use clap_complete::aot::{self, Bash, Fish, Zsh};
 use clap_mangen::Man;
 
 use crate::Cli;
+use crate::shared::cloud_client::CONNECTION_HEADING;
 use crate::shared::error::CliError;
 use crate::shared::terminal::print;
 
@@ -23,6 +24,20 @@ const GROUPS: [(&str, &[&str]); 4] = [
 ];
 
 const OPTIONS: &str = "--version, --completions bash|zsh|fish, --man [DIR]";
+
+const CONNECTION_HINT: &str = "For --cloud and the other connection options, see \"tidegate operators --help\".";
+
+pub const CONNECTION_OPTIONS: &str = "\
+Commands find the cloud by themselves on the server, in the directory of a standalone, and after \"tidegate operators
+login\". Otherwise, they take these connection options or variables:
+
+  --cloud URL              the cloud's API                      TIDEGATE_CLOUD
+  -c, --config FILE        its configuration on this machine    TIDEGATE_CONFIG
+  --token-file FILE        your token                           TIDEGATE_CLOUD_TOKEN_FILE
+  --certificate-file FILE  or your certificate and its key      TIDEGATE_CLOUD_CERTIFICATE_FILE
+  --cloud-ca-file FILE     the CAs that verify the cloud        TIDEGATE_CLOUD_CA_FILE
+
+TIDEGATE_CLOUD_TOKEN can hold the token itself.";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Shell {
@@ -41,11 +56,30 @@ pub struct GenerateArgs {
     man: Option<Vec<PathBuf>>,
 }
 
-/// Returns the complete command tree, used for both parsing and help.
+/// Returns the command tree for parsing and `--help`.
 pub fn command() -> clap::Command {
+    // The program for gateways lacks the page to which the hint leads.
+    if cfg!(feature = "cloud") { with_connection_hint(full_command()) } else { full_command() }
+}
+
+/// Returns the command tree in which every option is visible, for manual pages and completions.
+fn full_command() -> clap::Command {
     let command = with_paragraphs(Cli::command()).max_term_width(COLUMNS_MAX);
     let help = overview(&command);
     command.override_help(help)
+}
+
+/// Replaces the connection options with one line, in the help of `command` and of all commands below it.
+fn with_connection_hint(command: clap::Command) -> clap::Command {
+    let is_connection = |arg: &clap::Arg| arg.get_help_heading() == Some(CONNECTION_HEADING);
+    let mut command = command.mut_subcommands(with_connection_hint);
+    if !command.get_arguments().any(is_connection) {
+        return command;
+    }
+    if let Some(after) = command.get_after_long_help().map(|text| format!("{}\n\n{CONNECTION_HINT}", text.ansi())) {
+        command = command.after_long_help(after);
+    }
+    command.after_help(CONNECTION_HINT).mut_args(|arg| if is_connection(&arg) { arg.hide(true) } else { arg })
 }
 
 /// Renders the top-level help, because clap cannot group subcommands. Omits commands that a Cargo feature disables.
@@ -106,7 +140,7 @@ pub fn generate(args: &GenerateArgs) -> Result<(), CliError> {
 }
 
 fn completions(shell: Shell) {
-    let mut command = command();
+    let mut command = full_command();
     let mut out = Vec::new();
     match shell {
         Shell::Bash => aot::generate(Bash, &mut command, NAME, &mut out),
@@ -117,7 +151,7 @@ fn completions(shell: Shell) {
 }
 
 fn man(dir: Option<&PathBuf>) -> Result<(), CliError> {
-    let command = command();
+    let command = full_command();
     let Some(dir) = dir else {
         let mut out = Vec::new();
         Man::new(command).render(&mut out).map_err(CliError::internal)?;
@@ -162,6 +196,22 @@ mod tests {
         for name in grouped {
             let is_optional = ["standalone", "edge", "cloud", "init", "join", "backup", "restore"].contains(&name);
             assert!(is_optional || top.find_subcommand(name).is_some(), "{name} is not a command");
+        }
+    }
+
+    #[test]
+    #[cfg(feature = "cloud")]
+    fn connection_options_are_explained_on_one_page() {
+        let help = |name: &str, flag: &str| command().try_get_matches_from([NAME, name, flag]).unwrap_err().to_string();
+        for page in [help("export", "-h"), help("export", "--help")] {
+            assert!(page.contains(CONNECTION_HINT) && !page.contains("--token-file"), "{page}");
+        }
+        let explained = help("operators", "--help");
+        let top = command();
+        for hidden in top.find_subcommand("export").unwrap().get_arguments().filter(|arg| arg.is_hide_set()) {
+            let option = format!("--{} ", hidden.get_long().unwrap());
+            let variable = hidden.get_env().unwrap().to_str().unwrap();
+            assert!(explained.lines().any(|line| line.contains(&option) && line.ends_with(variable)), "{option}");
         }
     }
 

@@ -167,7 +167,7 @@ enum Command {
     Gateways(gateways::GatewaysCommand),
     /// Manage operators, log in, read their log
     #[cfg(feature = "cloud")]
-    #[command(subcommand)]
+    #[command(subcommand, after_long_help = help::CONNECTION_OPTIONS)]
     Operators(operators::OperatorsCommand),
     /// Run, provision, replay or migrate the broker
     #[cfg(feature = "cloud")]
@@ -313,6 +313,19 @@ mod tests {
 
     fn option<'a>(command: &'a clap::Command, long: &str) -> Option<&'a clap::Arg> {
         command.get_arguments().find(|arg| arg.get_long() == Some(long))
+    }
+
+    /// Clap checks this only with debug assertions, and otherwise lets one option hide the other.
+    #[test]
+    fn no_command_has_two_options_of_the_same_name() {
+        let mut commands = vec![help::command()];
+        while let Some(command) = commands.pop() {
+            let mut names = std::collections::BTreeSet::new();
+            for name in command.get_arguments().filter_map(clap::Arg::get_long) {
+                assert!(names.insert(name), "{} has --{name} twice", command.get_name());
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
     }
 
     #[test]

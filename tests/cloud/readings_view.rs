@@ -67,6 +67,12 @@ fn events() -> Vec<(Value, String)> {
     };
     events.extend([summary("old", None, 4.0), summary("new", Some("old"), 5.5)]);
     events.push((json!({ "time": WINDOW_START, "tgwindow": "60" }), r#"{"door":"fetched"}"#.to_owned()));
+    // This device has nothing but a summary.
+    let series = json!({ "temperature": { "count": 60, "min": 3.5, "mean": 4.23, "max": 16, "first": 4, "last": 4 } });
+    events.push((
+        json!({ "type": "tidegate.summary", "subject": "pump", "time": WINDOW_START, "tgwindow": "60" }),
+        json!({ "events": 60, "span_ms": [0, 59_000], "series": series }).to_string(),
+    ));
     events
 }
 
@@ -116,11 +122,30 @@ fn query_dashboard(database: &Postgres) -> Vec<String> {
         let query = query.as_str().unwrap().replace("$__timeFilter(time)", TIME_FILTER);
         let query = query
             .replace("$__timeGroupAlias(time, $__interval)", r#"floor(extract(epoch from time)/60)*60 AS "time""#)
-            .replace("${device:sqlstring}", "'anna''s','other'")
+            .replace("${device:sqlstring}", "'anna''s','other','pump'")
             .replace("${series:sqlstring}", "'temperature'");
         database.sql(&format!("set role grafana; set jit = off; set timezone = 'UTC'; {query}"))
     };
     variables.map(|variable| &variable["query"]).chain(panels).map(run).collect()
+}
+
+fn assert_grafana_shows_all_devices_and_peaks(postgres: &Postgres, clickhouse: &ClickHouse) {
+    let [devices, series, chart, last] = query_dashboard(postgres).try_into().unwrap();
+    assert_eq!(devices, "/test\nanna's\nother\npump");
+    assert!(series.lines().any(|name| name == "motor.rpm"), "{series}");
+    let steps = [
+        "1767225600| / anna's|-18.25|0.30000000000000004",
+        "1767225600|press-7 / other|4|4",
+        "1767229200| / pump|3.5|16",
+    ];
+    assert_eq!(chart, steps.join("\n"));
+    assert!(last.contains("|anna's|temperature|0.30000000000000004|||2026-01-01 00:00:01+00"), "{last}");
+    assert!(last.contains("|pump|temperature|4.23|||2026-01-01 01:00:00+00|60"), "{last}");
+    let panel = documented_sql("$__timeInterval").replace("$__timeFilter(time)", TIME_FILTER);
+    let panel = panel.replace("$__timeInterval(time)", "toStartOfInterval(toDateTime(time), INTERVAL 60 second)");
+    let peaks = clickhouse.sql(&panel);
+    let end = "\t0.30000000000000004\n2026-01-01 00:00:00\tother\t4\n2026-01-01 01:00:00\tpump\t16";
+    assert!(peaks.ends_with(end), "{peaks}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,20 +170,13 @@ async fn views_have_the_rows_of_the_export_and_answer_grafana() {
     let (_, csv, _) = site.cli(0, &["export"]);
     let exported = parse_rows(csv.lines().skip(1), ',', |time| Timestamp::parse(time).unwrap().unix_ms());
     assert!(exported.len() > 150, "{csv}");
-    assert_eq!(csv.lines().filter(|line| line.ends_with(",60")).count(), 3, "{csv}");
+    assert_eq!(csv.lines().filter(|line| line.ends_with(",60")).count(), 4, "{csv}");
     let rest = "gateway, device, series, value, text, unit, summary_s from events_readings";
     let view = postgres.sql(&format!("set jit = off; select (extract(epoch from time) * 1000)::bigint, {rest}"));
     assert_same_rows(&view, '|', &exported);
     assert_same_rows(&clickhouse.sql(&format!("select toUnixTimestamp64Milli(time), {rest}")), '\t', &exported);
 
-    let [devices, series, chart, last] = query_dashboard(&postgres).try_into().unwrap();
-    assert_eq!(devices, "/test\nanna's\nother");
-    assert!(series.lines().any(|name| name == "motor.rpm"), "{series}");
-    assert_eq!(chart, "1767225600| / anna's|-18.25|0.30000000000000004\n1767225600|press-7 / other|4|4");
-    assert!(last.contains("|anna's|temperature|0.30000000000000004|||2026-01-01 00:00:01+00"), "{last}");
-    let panel = documented_sql("$__timeInterval").replace("$__timeFilter(time)", TIME_FILTER);
-    let panel = panel.replace("$__timeInterval(time)", "toStartOfInterval(toDateTime(time), INTERVAL 60 second)");
-    assert!(clickhouse.sql(&panel).ends_with("\t0.30000000000000004\n2026-01-01 00:00:00\tother\t4"));
+    assert_grafana_shows_all_devices_and_peaks(&postgres, &clickhouse);
 
     // The range starts after the summaries' own time.
     let range = ["--from", "2026-01-01T01:00:10Z", "--to", "2026-01-01T01:00:20Z"];
@@ -166,7 +184,7 @@ async fn views_have_the_rows_of_the_export_and_answer_grafana() {
         site.cli(0, &[&["devices", "erase", "anna's", "--reason", "test", "--yes"], &range[..]].concat());
     assert_eq!(code, 0, "{error}");
     let count = "select count(*) from events where type = 'tidegate.summary'";
-    assert_eq!([postgres.sql(count), clickhouse.sql(count)], ["0", "0"]);
+    assert_eq!([postgres.sql(count), clickhouse.sql(count)], ["1", "1"], "only the pump keeps its summary");
 
     // The views show an alarm as plain JSON, so it is not among the events that were compared with the export.
     let alarm = json!({ "type": "tidegate.inference.alarm", "source": "/gateways/g/models/m", "tgmodel": "m@1" });

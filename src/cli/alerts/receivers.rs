@@ -60,7 +60,7 @@ enum ReceiversCommand {
     },
 }
 
-/// `--token-file` and `--ca-file` are taken: they are for the cloud, as in every command.
+/// `--token-file` stays the operator's, as in every command. Otherwise, a habit would send that token to the receiver.
 #[derive(Args, Clone, Debug)]
 struct SetArgs {
     /// Name of the receiver: lower-case letters, digits and -
@@ -74,9 +74,9 @@ struct SetArgs {
     /// File with the receiver's token, Authorization value or SMTP password; token_file in a file for `apply`
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// PEM file with the CA certificates that verify the receiver; ca_file in a file for `apply`
+    /// PEM file with the CA certificates that verify the receiver
     #[arg(long, value_name = "FILE")]
-    receiver_ca_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
     /// Sender of the e-mail
     #[arg(long, value_name = "ADDRESS")]
     from: Option<String>,
@@ -105,7 +105,7 @@ struct SetArgs {
 enum Key {
     #[value(aliases = ["token_file", "secret-file"])]
     Token,
-    #[value(aliases = ["ca_file", "receiver-ca-file"])]
+    #[value(aliases = ["ca_file", "ca-file"])]
     Ca,
     From,
     To,
@@ -233,7 +233,7 @@ fn set(receivers: &mut Vec<Receiver>, args: &SetArgs) -> Result<(), CliError> {
     receiver.severity = args.severity.unwrap_or(receiver.severity);
     receiver.repeat_ms = args.repeat.map(signed_millis).or(receiver.repeat_ms);
     let token_file = args.secret_file.clone();
-    receivers[position] = with_files(ReceiverEntry { receiver, token_file, ca_file: args.receiver_ca_file.clone() })?;
+    receivers[position] = with_files(ReceiverEntry { receiver, token_file, ca_file: args.ca_file.clone() })?;
     Ok(())
 }
 

@@ -10,7 +10,8 @@ use super::disk::{self, DiskTarget};
 use super::finding::Finding;
 use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
-use super::{certificates, clock, clusters, damage, gateway, limits, server_keys};
+use super::{Report, certificates, clock, clusters, damage, gateway, limits, server_keys};
+use crate::shared::cloud_client::CloudEndpoint;
 use crate::shared::embedded;
 use crate::shared::local_process::LocalCloud;
 use crate::shared::target::Target;
@@ -111,24 +112,74 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
         findings.push(unchecked(page.as_deref()));
     }
     if let Some(status) = &status {
-        findings.extend(sink_problems(status));
-        findings.extend(fleet_problems(status));
-        findings.extend(damage::findings(status));
-        findings.extend(status.backup.as_ref().map(backup));
-        findings.extend(status.backup.as_ref().and_then(other_repositories));
+        findings.extend(status_findings(status, api));
         if has_standby && status.clusters.is_none() {
             let what = "the running cloud does not know the second cluster";
             let why = "it copies no change there, and cannot fail over";
             findings.push(Finding::error("standby", what, why, "sudo systemctl restart tidegate-cloud"));
         }
-        if status.ready {
-            findings.extend(history_problems(api));
-            findings.extend(receiver_problems(api));
-            findings.extend(coverage_flaws(api));
-        }
     }
     findings.extend(limits::check(status.map(|status| status.refused), dir));
     findings
+}
+
+/// Runs the checks that need only the API, for an operator on another machine.
+pub fn examine_through_api(endpoint: CloudEndpoint) -> Report {
+    let url = &endpoint.url;
+    let heading = format!("cloud at {url} (for its keys, certificates and clock, run this command on the server)");
+    let api = LocalCloud::at(&endpoint);
+    let check = Check::blocking("process", move || match endpoint.client().get::<Status>("/v1/status") {
+        Ok(status) => remote_findings(&status, &api),
+        Err(error) => {
+            let remedy = "run this command on the server, or pass --config to check this machine";
+            vec![Finding::error("process", error.message, "nothing was checked", remedy)]
+        }
+    });
+    Report { heading, findings: Check::run_all(vec![check]) }
+}
+
+fn remote_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
+    let running = format!("running version {}", status.version);
+    let mut findings = vec![if status.ready {
+        Finding::ok("process", running)
+    } else {
+        let reason = unavailable_reason(&api.get("/readyz").unwrap_or_default());
+        not_ready(&running, reason.as_deref().unwrap_or("not every lane is being stored"))
+    }];
+    for problem in &status.problems {
+        findings.push(Finding::error("broker", &problem.text, "events or changes may wait", ""));
+    }
+    findings.extend(status_findings(status, api));
+    // A worker neither scrubs nor makes a backup, and has no forecast.
+    if status.scrub.is_some() {
+        findings.extend(status.backup.is_none().then(no_backup));
+        match predictions(api) {
+            Some(predictions) => findings.extend(predictions.into_iter().map(prediction_finding)),
+            None => findings.push(Finding::warning("disk", "the cloud gave no forecast", "its disk may fill up", "")),
+        }
+    }
+    findings.extend(limits::findings(&status.refused));
+    findings
+}
+
+fn status_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
+    let mut findings = sink_problems(status);
+    findings.extend(fleet_problems(status));
+    findings.extend(damage::findings(status));
+    findings.extend(status.backup.as_ref().map(backup));
+    findings.extend(status.backup.as_ref().and_then(other_repositories));
+    if status.ready {
+        findings.extend(history_problems(api));
+        findings.extend(receiver_problems(api));
+        findings.extend(coverage_flaws(api));
+    }
+    findings
+}
+
+fn not_ready(running: &str, reason: &str) -> Finding {
+    let why = "events stay in the broker until the cloud can store them";
+    let remedy = "sudo journalctl -u tidegate-cloud -n 50";
+    Finding::error("process", format!("{running}, but not ready: {reason}"), why, remedy)
 }
 
 fn no_backup() -> Finding {
@@ -181,9 +232,7 @@ fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
     }
     // The process is running, but is not storing every lane.
     if let Some(reason) = unavailable_reason(&page) {
-        let what = format!("running at {listen}, but not ready: {reason}");
-        let why = "events stay in the broker until the cloud can store them";
-        return Finding::error("process", what, why, "sudo journalctl -u tidegate-cloud -n 50");
+        return not_ready(&format!("running at {listen}"), &reason);
     }
     gateway::port("HTTP", "http.listen", listen)
         .unwrap_or_else(|| Finding::ok("process", format!("not running; its address {listen} is free")))
@@ -250,26 +299,27 @@ fn coverage_flaws(api: &LocalCloud) -> Vec<Finding> {
 
 /// Says how long the disks, the broker's retention and history last. Only a running process knows the last two.
 fn forecast(config: &CloudConfig, api: &LocalCloud, now_ms: i64) -> Vec<Finding> {
-    let page = api.token.as_ref().and_then(|_| api.get("/v1/forecast").ok());
-    let predictions = match page.and_then(|page| serde_json::from_str::<List<Prediction>>(&page).ok()) {
-        Some(list) => list.items,
-        None => Forecast::of(config, Ok(Vec::new()), None, now_ms).for_sinks(),
+    let reported = api.token.as_ref().and_then(|_| predictions(api));
+    let all = reported.unwrap_or_else(|| Forecast::of(config, Ok(Vec::new()), None, now_ms).for_sinks());
+    all.into_iter().map(prediction_finding).collect()
+}
+
+fn predictions(api: &LocalCloud) -> Option<Vec<Prediction>> {
+    let list: List<Prediction> = serde_json::from_str(&api.get("/v1/forecast").ok()?).ok()?;
+    Some(list.items)
+}
+
+fn prediction_finding(Prediction { subject, text, remedy }: Prediction) -> Finding {
+    let (check, why) = match subject {
+        PredictionSubject::Disk => ("disk", "events are no longer stored once it is full"),
+        PredictionSubject::Sink => ("retention", "exports reach less far back"),
+        PredictionSubject::Broker => ("retention", "a replay or a restored sink may find fewer events than you expect"),
+        PredictionSubject::History => ("retention", "charts may reach less far back than you expect"),
     };
-    let finding = |Prediction { subject, text, remedy }| {
-        let (check, why) = match subject {
-            PredictionSubject::Disk => ("disk", "events are no longer stored once it is full"),
-            PredictionSubject::Sink => ("retention", "exports reach less far back"),
-            PredictionSubject::Broker => {
-                ("retention", "a replay or a restored sink may find fewer events than you expect")
-            }
-            PredictionSubject::History => ("retention", "charts may reach less far back than you expect"),
-        };
-        match remedy {
-            Some(remedy) => Finding::warning(check, text, why, remedy),
-            None => Finding::ok(check, text),
-        }
-    };
-    predictions.into_iter().map(finding).collect()
+    match remedy {
+        Some(remedy) => Finding::warning(check, text, why, remedy),
+        None => Finding::ok(check, text),
+    }
 }
 
 fn database(table: PostgresSink) -> Check {

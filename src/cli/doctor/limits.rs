@@ -33,7 +33,7 @@ fn read(path: &Path) -> Option<Vec<RefusalSummary>> {
     Some(all)
 }
 
-fn findings(all: &[RefusalSummary]) -> Vec<Finding> {
+pub fn findings(all: &[RefusalSummary]) -> Vec<Finding> {
     let warnings: Vec<Finding> =
         all.iter().filter(|summary| summary.last_seconds_ago < RECENT_S).map(warning).collect();
     if warnings.is_empty() {

@@ -29,6 +29,7 @@ mod permissions;
 mod server_keys;
 pub mod support_bundle;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -36,15 +37,16 @@ use serde_json::json;
 
 use self::check::Check;
 use self::finding::{Finding, Level};
-use crate::shared::args::{ConfigArgs, ModeArgs};
+use crate::shared::args::ConfigArgs;
 use crate::shared::config_file::LoadedConfig;
 use crate::shared::error::{CliError, exit_code};
+use crate::shared::login::Login;
 use crate::shared::remote::RemoteArgs;
 use crate::shared::service::act_as_service;
-use crate::shared::standalone_files;
 use crate::shared::target::{ReadFailure, Target};
 use crate::shared::terminal::print;
 use crate::shared::text::json_line;
+use crate::shared::{installed, standalone_files};
 use tidegate_cloud_config::Sink;
 use tidegate_config::Mode;
 use tidegate_fleet::artifact::Action;
@@ -60,6 +62,9 @@ Without --config, it checks the installed configuration: /etc/tidegate/edge.toml
 exist, it uses the one whose service is enabled; if neither exists, the defaults. The service's variables are read from
 edge.env or cloud.env in the same directory. Some checks require root. In the directory where you started
 \"tidegate standalone\", or with one of its files, it checks both of its parts instead.
+
+After \"tidegate operators login\" on a machine where no such service is enabled, or with --cloud URL, it asks the cloud
+about itself.
 
   sudo tidegate doctor
   tidegate doctor --gateway press-7      from the center; also --group
@@ -79,8 +84,6 @@ pub struct DoctorArgs {
     command: Option<DoctorCommand>,
     #[command(flatten)]
     config: ConfigArgs,
-    #[command(flatten)]
-    mode: ModeArgs,
     /// Print the findings as JSON
     #[arg(long)]
     json: bool,
@@ -134,20 +137,43 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
         return ask_gateways(args).unwrap_or_else(|error| exit_code(Err(error)));
     }
     let file = args.config.config.as_deref();
-    let mode = args.mode.given();
+    #[cfg(feature = "cloud")]
+    if file.is_none() && is_operators_machine(&args.remote) {
+        return match args.remote.at.with(None).resolve() {
+            Ok(endpoint) => show(&cloud::examine_through_api(endpoint), args),
+            Err(error) => exit_code(Err(error)),
+        };
+    }
+    show(&examine_this_machine(file), args)
+}
+
+fn show(report: &Report, args: &DoctorArgs) -> ExitCode {
+    print(&if args.json { report.json() } else { format!("{}\n{}", report.heading, list(&report.findings)) });
+    if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) }
+}
+
+/// Returns whether a command without `--config` is about a cloud elsewhere. The package installs its configuration
+/// files also on a laptop, so those prove nothing.
+fn is_operators_machine(remote: &RemoteArgs) -> bool {
+    let runs_here = installed::has_enabled_service(Path::new("/"))
+        || [Mode::Edge, Mode::Cloud].into_iter().any(|mode| standalone_files::find(mode).is_some());
+    let has_login = !matches!(Login::load(), Ok(None));
+    cfg!(feature = "cloud") && (remote.at.has_url() || (has_login && !runs_here))
+}
+
+fn examine_this_machine(file: Option<&Path>) -> Report {
     let of_standalone =
         |mode| file.map_or_else(|| standalone_files::find(mode), |file| standalone_files::sibling(file, mode));
-    let has_both = mode.is_none() && of_standalone(Mode::Cloud).is_some();
+    let has_both = of_standalone(Mode::Cloud).is_some();
     let edge = of_standalone(Mode::Edge).filter(|_| has_both);
-    let mut report = examine(&Target::resolve(edge.as_deref().or(file), mode));
+    let mut report = examine(&Target::resolve(edge.as_deref().or(file), None));
     if has_both && (edge.is_some() || file.is_none()) {
         let cloud = examine(&Target::resolve(file, Some(Mode::Cloud)));
         report.heading += &format!(", and {}", cloud.heading);
         let label = |finding: Finding| Finding { what: format!("cloud: {}", finding.what), ..finding };
         report.findings.extend(cloud.findings.into_iter().map(label));
     }
-    print(&if args.json { report.json() } else { format!("{}\n{}", report.heading, list(&report.findings)) });
-    if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) }
+    report
 }
 
 /// Lets gateways examine themselves. Their JSON has one line per gateway.

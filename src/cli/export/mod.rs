@@ -1,30 +1,32 @@
 //! `tidegate export`: writes stored events to a file, as CSV, a spreadsheet, Parquet or NDJSON.
 
 mod inputs;
+mod output;
 mod readings;
 mod spreadsheet;
 mod steps;
 mod zone;
 
-use std::fs::{self, File};
-use std::io::{self, BufReader, IsTerminal as _, Read, Write};
+use std::io::{self, BufReader, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
 
+use self::output::{Draft, save, write_draft};
 use crate::shared::args::{Bound, condition};
 use crate::shared::cloud_client::{CloudArgs, CloudClient, encode};
 use crate::shared::error::CliError;
-use crate::shared::terminal::{data_output, print_error};
+use crate::shared::progress;
+use crate::shared::terminal::print_error;
 use crate::shared::text::pluralize;
 use tidegate_api::damage::REPAIR;
 use tidegate_api::exports::Progress;
 use tidegate_api::history::StepLength;
 use tidegate_common::event::Timestamp;
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The most that one system call writes to the file.
 const BUFFER_BYTES: usize = 128 << 10;
+const EMPTY_REMEDY: &str = "check the time range, the names in the console, the paths in its events, and whether a \
+                            limit of the sink has deleted them";
 
 pub const AFTER: &str = "\
 Events are selected by their own time. A spreadsheet (.xlsx) has local times, and one column per series. CSV and Parquet
@@ -42,8 +44,8 @@ summary_s, which marks the mean of a summary with the length of its window. NDJS
 Dates and times without a zone are in that of --time-zone, and --to DATE includes that day. The console's page Devices
 has the names of the series.
 
-Exit codes: 0 success; 1 the file is written, but lacks damaged events; 64 rejected; 75 the cloud is unreachable,
-or the export broke off.";
+Exit codes: 0 success; 1 the export lacks damaged events, or nothing matches and the file is left as it was; 64
+rejected; 75 the cloud is unreachable, or the export broke off.";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct ExportArgs {
@@ -130,12 +132,34 @@ impl ExportArgs {
 }
 
 fn copy_to_output(args: &ExportArgs, format: &str, range: TimeRange) -> Result<(), CliError> {
-    let copy = |bytes: &mut dyn Read| save(args.out.as_deref(), |out| io::copy(bytes, out).map(drop));
+    let mut draft = Draft::Streamed;
+    let copy = |bytes: &mut dyn Read| {
+        draft = write_draft(args.out.as_deref(), |out| io::copy(bytes, out).map(drop))?;
+        Ok(())
+    };
     let Some(end) = download(args, format, range, copy)? else { return Ok(()) };
-    if end.rows > 0 || end.missing.is_empty() {
-        print_rows(args, end.rows);
+    if end.rows > 0 {
+        draft.keep().map_err(CliError::usage)?;
     }
-    ensure_complete(&end.missing)
+    finish(args, end.rows, &end.missing)
+}
+
+/// Reports the result. An empty export to a file fails, so that no script takes an earlier file for the new one.
+fn finish(args: &ExportArgs, rows: u64, missing: &[String]) -> Result<(), CliError> {
+    if rows > 0 {
+        print_rows(args, rows);
+        return ensure_complete(missing);
+    }
+    if let Some(out) = &args.out {
+        print_error(&format!("{} was not written, because the export has no rows\n", out.display()));
+    }
+    ensure_complete(missing)?;
+    let text = format!("nothing matches; {EMPTY_REMEDY}");
+    if args.out.is_some() {
+        return Err(CliError::failed(text));
+    }
+    eprintln!("tidegate: {text}");
+    Ok(())
 }
 
 fn ensure_complete(missing: &[String]) -> Result<(), CliError> {
@@ -176,7 +200,7 @@ fn download(
             let _running = running;
             store(&mut bytes)
         });
-        while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        while ended.recv_timeout(progress::INTERVAL) == Err(RecvTimeoutError::Timeout) {
             progress(&cloud, &location).iter().for_each(print_progress);
         }
         copy.join().unwrap_or_else(|_| Err(io::Error::other("the download has failed")))
@@ -200,12 +224,7 @@ fn download(
 }
 
 fn print_rows(args: &ExportArgs, rows: u64) {
-    if rows == 0 {
-        print_error(
-            "tidegate: nothing matches; check the time range, the names in the console, the paths in its events, and \
-             whether a limit of the sink has deleted them\n",
-        );
-    } else if let Some(out) = &args.out {
+    if let Some(out) = &args.out {
         print_error(&format!("wrote {} to {}\n", pluralize(rows as usize, "row"), out.display()));
     }
 }
@@ -226,21 +245,6 @@ fn format_of(out: Option<&Path>) -> Result<&'static str, CliError> {
 fn is_local(error: &io::Error) -> bool {
     use io::ErrorKind::{FileTooLarge, IsADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem, StorageFull};
     matches!(error.kind(), NotFound | PermissionDenied | StorageFull | ReadOnlyFilesystem | IsADirectory | FileTooLarge)
-}
-
-fn save(out: Option<&Path>, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
-    let Some(out) = out else {
-        let mut out = data_output();
-        return write(&mut out).and_then(|()| out.flush());
-    };
-    let named = |e: io::Error| io::Error::new(e.kind(), format!("cannot write {}: {e}", out.display()));
-    // A rename would replace a device or a pipe, such as /dev/stdout.
-    if fs::metadata(out).is_ok_and(|found| !found.is_file()) {
-        return write(&mut File::create(out).map_err(named)?);
-    }
-    let partial = out.with_file_name(format!(".tidegate-{}.partial", tidegate_common::sys::random::hex16()));
-    let saved = write(&mut File::create_new(&partial).map_err(named)?).and_then(|()| fs::rename(&partial, out));
-    saved.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
 /// Returns `None` if the cloud no longer knows the export.

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, Read as _};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use clap::ValueEnum;
 
 use super::{parse_name, self_test};
 use crate::shared::error::CliError;
 use crate::shared::files::{model_inputs, secret_key, write_output};
+use crate::shared::progress::ProgressGuard;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::artifact::Envelope;
 use tidegate_fleet::chunks::MODEL_BYTES_MAX;
@@ -30,9 +30,6 @@ This lets you keep the key on a different machine than the one that publishes. T
 Python example.";
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
-
-/// If hashing a model file takes longer than this many milliseconds, the elapsed time is printed.
-const SLOW_READ_MS: u128 = 2_000;
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
@@ -139,7 +136,7 @@ pub(super) fn hash_file(path: &Path) -> Result<(u64, Hash), CliError> {
     let mut hasher = Hasher::default();
     let mut size = 0_u64;
     let mut part = vec![0; READ_BUFFER_BYTES];
-    let started = Instant::now();
+    let _progress = ProgressGuard::start(format!("reading {}", path.display()));
     loop {
         let read = from.read(&mut part).map_err(failed)?;
         let Some(bytes) = part.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
@@ -152,9 +149,6 @@ pub(super) fn hash_file(path: &Path) -> Result<(u64, Hash), CliError> {
     }
     if size == 0 {
         return Err(CliError::usage(format!("{} is empty; pass the path of the model file", path.display())));
-    }
-    if started.elapsed().as_millis() > SLOW_READ_MS {
-        eprintln!("read {size} bytes in {:.1} s", started.elapsed().as_secs_f64());
     }
     Ok((size, hasher.hash()))
 }

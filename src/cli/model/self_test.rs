@@ -4,6 +4,7 @@ use std::path::Path;
 
 use crate::shared::error::CliError;
 use crate::shared::files::read;
+use crate::shared::progress::ProgressGuard;
 use tidegate_analytics::inference::engine::{self, BUILT_IN};
 use tidegate_analytics::inference::self_test;
 use tidegate_common::event::repair::repair;
@@ -33,6 +34,7 @@ pub(super) fn run(manifest: &Manifest, file: &Path) -> Result<(), CliError> {
     if manifest.format != Format::Onnx {
         return Ok(());
     }
+    let _progress = ProgressGuard::start("testing the model");
     let test = manifest.self_test.as_ref();
     let refuse = |reason: &dyn std::fmt::Display| {
         let remedy = "if another program on the gateway runs it, pass --format opaque";

@@ -8,6 +8,7 @@ use super::catalog::Catalog;
 use super::megabytes;
 use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
+use crate::shared::progress::ProgressGuard;
 use crate::shared::server_files::RELEASE_KEY;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::release::{self, PROGRAM_BYTES_MAX, Program, Version};
@@ -81,7 +82,10 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             }
             let label = format!("{} for {}", if base.is_some() { "patch" } else { "program" }, program.processor);
             eprintln!("compressing the {label} ({})", megabytes(program.size));
+            // The compressor reads the whole base before its first step.
+            let mut preparing = base.map(|_| ProgressGuard::start("  reading the earlier program"));
             let show_progress = |done: usize| {
+                drop(preparing.take());
                 if bytes.len() >= PROGRESS_BYTES_MIN {
                     eprintln!("  {}%", done as u64 * 100 / program.size);
                 }
@@ -106,6 +110,7 @@ fn is_published(published: &[Program], program: &Program, base: Option<Hash>) ->
 fn read(argument: &str) -> Result<(Program, Vec<u8>), CliError> {
     let named = argument.split_once('=').filter(|(name, _)| PROCESSORS.iter().any(|(_, known)| known == name));
     let path = Path::new(named.map_or(argument, |(_, file)| file));
+    let _progress = ProgressGuard::start(format!("reading {}", path.display()));
     let bytes = program_in(path).map_err(|e| CliError::cannot_read(path, &e))?;
     let machine = match bytes[..] {
         [0x7f, b'E', b'L', b'F', ..] => bytes.get(18..20).map(|code| u16::from_le_bytes([code[0], code[1]])),

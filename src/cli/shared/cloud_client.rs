@@ -52,6 +52,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The status with which the cloud asks before a change that ends a watch.
 const UNCONFIRMED: u16 = 428;
 
+/// Marks the options that `--help` names in one line, because nearly every command has them.
+pub const CONNECTION_HEADING: &str = "Connection";
+
 /// The option of the commands whose change can end a watch.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ConfirmArgs {
@@ -64,10 +67,10 @@ pub struct ConfirmArgs {
 #[derive(Args, Clone, Debug)]
 pub struct CloudArgs {
     /// URL of the cloud's API [default: from the configuration, or from `tidegate operators login`]
-    #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
+    #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url, help_heading = CONNECTION_HEADING)]
     cloud: Option<String>,
     /// Cloud configuration file that provides the address, the token and the CA [default: the installed one]
-    #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
+    #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG", help_heading = CONNECTION_HEADING)]
     config: Option<PathBuf>,
     #[command(flatten)]
     credentials: CloudCredentials,
@@ -77,14 +80,14 @@ pub struct CloudArgs {
 #[derive(Args, Clone, Debug, Default)]
 pub struct CloudCredentials {
     /// File with your operator token (see control.operators_file); alternatively, set TIDEGATE_CLOUD_TOKEN
-    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_TOKEN_FILE")]
+    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_TOKEN_FILE", help_heading = CONNECTION_HEADING)]
     token_file: Option<PathBuf>,
     /// PEM file with your client certificate and its key, instead of a token
-    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CERTIFICATE_FILE")]
+    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CERTIFICATE_FILE", help_heading = CONNECTION_HEADING)]
     certificate_file: Option<PathBuf>,
-    /// PEM file with the CA certificates to trust instead of the public ones
-    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CA_FILE")]
-    ca_file: Option<PathBuf>,
+    /// PEM file with the CA certificates that verify the cloud
+    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CA_FILE", help_heading = CONNECTION_HEADING)]
+    cloud_ca_file: Option<PathBuf>,
 }
 
 pub fn read_token(path: &Path) -> Result<String, CliError> {
@@ -142,7 +145,7 @@ impl CloudEndpoint {
         if self.is_local { agent.proxy(None) } else { agent }
     }
 
-    fn client(self) -> CloudClient {
+    pub fn client(self) -> CloudClient {
         let agent = self.agent().timeout_global(Some(RESPONSE_TIMEOUT)).build();
         let author = std::env::var("USER").ok().filter(|user| user.bytes().all(|b| b.is_ascii_graphic()));
         CloudClient { agent: agent.into(), url: self.url, token: self.token, author }
@@ -211,13 +214,17 @@ impl CloudArgs {
 pub struct CloudAddressArgs {
     /// For requests to gateways: URL of the cloud's API [default: from the configuration, or from `tidegate operators
     /// login`]
-    #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
+    #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url, help_heading = CONNECTION_HEADING)]
     cloud: Option<String>,
     #[command(flatten)]
     credentials: CloudCredentials,
 }
 
 impl CloudAddressArgs {
+    pub fn has_url(&self) -> bool {
+        self.cloud.is_some()
+    }
+
     pub fn with(&self, config: Option<&Path>) -> CloudArgs {
         CloudArgs {
             cloud: self.cloud.clone(),
@@ -234,7 +241,7 @@ impl CloudCredentials {
         Self {
             token_file: file("TIDEGATE_CLOUD_TOKEN_FILE"),
             certificate_file: file("TIDEGATE_CLOUD_CERTIFICATE_FILE"),
-            ca_file: file("TIDEGATE_CLOUD_CA_FILE"),
+            cloud_ca_file: file("TIDEGATE_CLOUD_CA_FILE"),
         }
     }
 
@@ -263,11 +270,13 @@ impl CloudCredentials {
         Ok(CloudEndpoint { url: login.url, token, tls, is_local: false })
     }
 
-    /// Verifies the cloud with `--ca-file`, or else as `default` says, or else with the system's CAs.
+    /// Verifies the cloud with `--cloud-ca-file`, or else as `default` says, or else with the system's CAs.
     fn tls(&self, default: Option<TlsConfigBuilder>) -> Result<TlsConfig, CliError> {
-        let mut config = match default.filter(|_| self.ca_file.is_none()) {
+        let mut config = match default.filter(|_| self.cloud_ca_file.is_none()) {
             Some(default) => default,
-            None => TlsConfig::builder().root_certs(tls::web_roots(self.ca_file.as_deref()).map_err(CliError::usage)?),
+            None => {
+                TlsConfig::builder().root_certs(tls::web_roots(self.cloud_ca_file.as_deref()).map_err(CliError::usage)?)
+            }
         };
         if let Some(path) = &self.certificate_file {
             config = config.client_cert(Some(read_client_certificate(path)?));

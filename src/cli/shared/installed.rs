@@ -20,6 +20,10 @@ pub fn find(root: &Path, mode: Option<Mode>) -> Option<(PathBuf, Option<PathBuf>
     Some((files.next()?, files.next()))
 }
 
+pub fn has_enabled_service(root: &Path) -> bool {
+    SERVICES.iter().any(|(_, name)| is_enabled(root, name))
+}
+
 /// Returns whether systemd or OpenRC has a link that enables the service `name`.
 fn is_enabled(root: &Path, name: &str) -> bool {
     let systemd = format!("etc/systemd/system/multi-user.target.wants/tidegate-{name}.service");

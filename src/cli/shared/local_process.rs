@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ureq::Agent;
 
-use super::cloud_client::CloudCredentials;
+use super::cloud_client::{CloudCredentials, CloudEndpoint};
 use super::gateway_status::GatewayStatus;
 use super::{endpoint, http_agent, server_files};
 use tidegate_cloud_config::CloudConfig;
@@ -42,7 +42,7 @@ pub fn is_cloud_running(config: &CloudConfig) -> bool {
     std::net::TcpStream::connect_timeout(&config.http.listen, CONNECT_TIMEOUT).is_ok()
 }
 
-/// The API of the cloud process on this machine.
+/// The API of the cloud process on this machine, or of the one that takes its place after a login.
 #[derive(Clone)]
 pub struct LocalCloud {
     url: String,
@@ -58,6 +58,14 @@ impl LocalCloud {
             url: local_url(endpoint::cloud_scheme(config), config.http.listen),
             agent: http_agent::direct(RESPONSE_TIMEOUT).tls_config(tls).build().new_agent(),
             token: cloud_token(config).filter(|_| endpoint::is_own_address(config.http.listen)),
+        }
+    }
+
+    pub fn at(endpoint: &CloudEndpoint) -> Self {
+        Self {
+            url: endpoint.url.clone(),
+            agent: endpoint.agent().timeout_global(Some(RESPONSE_TIMEOUT)).build().new_agent(),
+            token: endpoint.token.clone().ok().flatten(),
         }
     }
 

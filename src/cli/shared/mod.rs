@@ -33,6 +33,7 @@ pub mod operators;
 pub mod original_server;
 #[cfg(feature = "cloud")]
 pub mod passphrase;
+pub mod progress;
 #[cfg(feature = "cloud")]
 pub mod pulsar_args;
 pub mod remote;

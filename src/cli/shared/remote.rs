@@ -33,7 +33,7 @@ pub struct RemoteArgs {
     #[arg(long, value_name = "ID", requires = "gateway", conflicts_with = "group")]
     request: Option<String>,
     #[command(flatten)]
-    at: CloudAddressArgs,
+    pub at: CloudAddressArgs,
 }
 
 /// A request whose answer has not been read to its end.

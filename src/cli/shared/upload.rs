@@ -1,14 +1,13 @@
 //! Uploads a version of a model, or a file of a release.
 
 use std::io::{self, Cursor, Read};
-use std::time::{Duration, Instant};
+use std::rc::Rc;
 
 use super::cloud_client::{CloudClient, encode};
 use super::error::CliError;
+use super::progress::ProgressGuard;
 use tidegate_api::models::{ModelView, VersionView};
 use tidegate_fleet::manifest::Manifest;
-
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fetches a model's catalog entry, or `None` if it has never been published.
 pub fn catalog_entry(cloud: &CloudClient, name: &str) -> Result<Option<ModelView>, CliError> {
@@ -22,38 +21,30 @@ pub fn version<R: Read + 'static>(
     envelope: &str,
     open: impl Fn() -> Result<R, CliError>,
 ) -> Result<VersionView, CliError> {
+    let progress = Rc::new(ProgressGuard::start("connecting to the cloud"));
     cloud.upload(&format!("/v1/models/{}/versions", encode(manifest.name.as_str())), || {
         let line = Cursor::new(format!("{envelope}\n").into_bytes());
         let size = line.get_ref().len() as u64 + manifest.size;
-        Ok((ProgressReader::new(line.chain(open()?), size), size))
+        Ok((ProgressReader { inner: line.chain(open()?), read: 0, total: size, progress: progress.clone() }, size))
     })
 }
 
-/// A reader that periodically prints upload progress to stderr.
+/// A reader that says how much of an upload has been sent.
 struct ProgressReader<R> {
     inner: R,
     read: u64,
     total: u64,
-    last_report: Instant,
-}
-
-impl<R> ProgressReader<R> {
-    fn new(inner: R, total: u64) -> Self {
-        Self { inner, read: 0, total, last_report: Instant::now() }
-    }
+    progress: Rc<ProgressGuard>,
 }
 
 impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(to)?;
         self.read += read as u64;
-        let is_all = self.read == self.total && read > 0;
-        if self.last_report.elapsed() >= PROGRESS_INTERVAL || (is_all && self.total > (8 << 20)) {
-            self.last_report = Instant::now();
-            let megabytes = |bytes: u64| bytes as f64 / 1e6;
-            let then = if is_all { "; the cloud is verifying the file and publishing its new chunks" } else { "" };
-            eprintln!("sent {:.1} of {:.1} MB{then}", megabytes(self.read), megabytes(self.total));
-        }
+        let megabytes = |bytes: u64| bytes as f64 / 1e6;
+        let is_all = self.read == self.total;
+        let then = if is_all { "; the cloud is verifying the file and publishing its new chunks" } else { "" };
+        self.progress.set(format!("sent {:.1} of {:.1} MB{then}", megabytes(self.read), megabytes(self.total)));
         Ok(read)
     }
 }

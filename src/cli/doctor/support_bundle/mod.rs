@@ -61,6 +61,12 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     if args.remote.is_given() {
         return fetch(args, now_s);
     }
+    if args.config.config.is_none() && super::is_operators_machine(&args.remote) {
+        return Err(CliError::usage(
+            "the cloud's bundle can be made only on its server; pass --gateway for a gateway's, or --config for that \
+             of a process on this machine",
+        ));
+    }
     let out = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{}.tar.gz", name(now_s))));
     let wrong = |e| write_error(&out, e);
     // Create the file first, so that a bad path fails before 15 seconds of checks.

@@ -17,6 +17,7 @@ use super::zone::Zone;
 use super::{BUFFER_BYTES, ExportArgs, download, ensure_complete, print_rows, save};
 use crate::shared::error::CliError;
 use crate::shared::files::model_inputs;
+use crate::shared::progress::ProgressGuard;
 use crate::shared::terminal::print_error;
 use crate::shared::text::pluralize;
 use tidegate_fleet::inputs::ModelInputs;
@@ -67,11 +68,14 @@ pub fn run(args: &ExportArgs, inputs_path: &Path, labels_path: Option<&Path>) ->
     let mut tally = Tally { has_value: vec![false; declared.columns.len()], ..Tally::default() };
     tally.no_rows.extend((arrivals.without_input > 0).then_some((NoRow::NoInput, arrivals.without_input)));
     let summarized: Vec<String> = arrivals.only_summarized().map(|key| key.device.clone()).collect();
+    let progress = ProgressGuard::start("ordering the events");
     for (key, events) in arrivals.into_ordered() {
+        progress.set(format!("computing the inputs of {}", key.device));
         let device = Device { key: &key, declared: &declared, inputs: &inputs };
         device.write(&events, labels.as_mut(), &mut table, &mut tally).map_err(temporary_file_error)?;
     }
     table.finish().map_err(temporary_file_error)?;
+    drop(progress);
 
     tally.print_no_rows(&declared);
     if let Some(first) = summarized.first() {

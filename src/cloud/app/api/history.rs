@@ -9,7 +9,7 @@ use warp::reply::{Reply as _, Response};
 
 use super::body::parse_json;
 use super::response::{Problem, Query, json, json_with_summary};
-use super::{ApiContext, AuthorizedRequest, no_handler, stream};
+use super::{ApiContext, AuthorizedRequest, Request, no_handler, stream};
 use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
 use tidegate_alerts::Alerts;
 use tidegate_api::List;
@@ -54,7 +54,6 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
             let events = monitoring.with_history(move |described| Ok(described.history.events(&selection)?)).await?;
             Ok(json(StatusCode::OK, &events))
         }
-        ["export"] => export(shared, query),
         ["exports", id] => {
             let progress = shared.exports.progress(id).ok_or_else(|| Problem::not_found("there is no such export"))?;
             Ok(json(StatusCode::OK, &progress))
@@ -255,7 +254,7 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
     })
 }
 
-fn export(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
+pub fn export(shared: &ApiContext, request: &Request, query: &Query) -> Result<Response, Problem> {
     let (format, content_type) = match query.get("format").unwrap_or("csv") {
         "csv" => (Format::Csv, "text/csv; charset=utf-8"),
         "parquet" => (Format::Parquet, "application/vnd.apache.parquet"),
@@ -274,9 +273,10 @@ fn export(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
     // Whole events need no tables, so they can be exported while the broker is down.
     let tables = if format == Format::Ndjson { Arc::default() } else { shared.control.descriptions.current()?.tables };
     let allows_losses = query.get("partial") == Some("true");
+    let by = shared.access.operator(request).ok();
     let Export { id, body } = shared
         .exports
-        .start(Plan { filter, devices, series, from, to, format, tables, allows_losses })
+        .start(Plan { by, filter, devices, series, from, to, format, tables, allows_losses })
         .map_err(|error| Problem::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

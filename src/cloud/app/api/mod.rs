@@ -236,7 +236,7 @@ where
     if peer.is_on_broker_port {
         server.max_buf_size(BROKER_PORT_BUFFER_BYTES);
     }
-    let filters = TowerToHyperService::new(warp::service(routes(shared, peer, slot)));
+    let filters = TowerToHyperService::new(warp::service(routes(shared, peer, slot.clone())));
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         // warp's filters expect a path, and this one has no route.
         if request.uri().path().is_empty() {
@@ -247,6 +247,7 @@ where
     let mut connection = std::pin::pin!(server.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
+        () = slot.revoked() => return,
         () = stopping.cancelled() => {
             connection.as_mut().graceful_shutdown();
             match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
@@ -314,6 +315,8 @@ async fn respond<B: Buf + Send + 'static>(
     request: Request,
     body: impl Stream<Item = Result<B, warp::Error>> + Send + 'static,
 ) -> Result<warp::reply::Response, Problem> {
+    // A proxy sends the requests of several operators over one connection.
+    request.slot.forget_credential();
     let path = request.path.as_str();
     if request.peer.is_on_broker_port && path != tidegate_fleet::join::PATH {
         return Err(Problem::not_found("this port serves only gateways; use the address of http.listen"));
@@ -329,6 +332,9 @@ async fn respond<B: Buf + Send + 'static>(
     let by = shared.access.authorize(route, &request)?;
     if route.role != operators::Role::Guest {
         request.slot.trust();
+    }
+    if is_long_transfer(route) && !by.is_empty() {
+        request.slot.only_while(shared.access.credential_check(&request));
     }
     let mut query = Query::parse(&request.query)?;
     query.reject_unknown(route.query)?;
@@ -365,6 +371,15 @@ async fn respond<B: Buf + Send + 'static>(
              before you retry";
         Err(Problem::unavailable(text))
     })
+}
+
+/// Returns whether a slow client can make the request last for hours. The live stream checks credentials by itself.
+fn is_long_transfer(route: &Route) -> bool {
+    matches!(route.body, BodyKind::Model)
+        || matches!(
+            (route.method, route.path),
+            ("GET", "/v1/export" | "/v1/record") | ("POST", "/v1/replays" | "/trigger/consume")
+        )
 }
 
 /// Holds an operator's request briefly while this process reads the topics that it needs for the first time.
@@ -425,7 +440,7 @@ async fn dispatch<B: Buf>(
         ["alerts", "rules" | "coverage" | "receivers" | "dry-run"] => {
             Box::pin(rules::handle(shared, authorized, bytes)).await
         }
-        ["devices" | "series" | "comparison" | "events" | "export" | "exports" | "alerts", ..] => {
+        ["devices" | "series" | "comparison" | "events" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, bytes)).await
         }
         ["repair"] => request_repair(shared, bytes),
@@ -449,6 +464,7 @@ fn get(
 ) -> Result<warp::reply::Response, Problem> {
     match authorized.path {
         ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
+        ["export"] => history::export(shared, request, authorized.query),
         ["stream"] => stream::subscribe(shared, request, authorized),
         ["names"] => Ok(json(StatusCode::OK, &names::list(shared)?)),
         ["status"] => Ok(json(StatusCode::OK, &status(shared))),

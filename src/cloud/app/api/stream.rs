@@ -3,11 +3,13 @@
 //! A subscriber resumes with `after=` or the `Last-Event-ID` header. docs/reference/stream.md describes the format.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 use tokio_util::sync::CancellationToken;
 use warp::http::{HeaderMap, HeaderValue, Request as HttpRequest, header};
@@ -21,9 +23,13 @@ use tidegate_common::security::connection_limit::ConnectionPermit;
 use tidegate_common::security::strangers::StrangerGuard;
 use tidegate_common::sys::tasks::Tasks;
 
+/// A long transfer ends within this time after its operator is removed.
+const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// State shared between an HTTP connection and its request handler.
 ///
 /// It exempts live stream subscribers from the connection limit, and passes the socket on after a WebSocket upgrade.
+/// It also closes the connection of a removed operator, which frees whatever the request holds.
 #[derive(Clone, Default)]
 pub struct ConnectionSlot(Arc<Mutex<SlotState>>);
 
@@ -32,16 +38,42 @@ struct SlotState {
     permit: Option<ConnectionPermit>,
     stranger: Option<StrangerGuard>,
     upgrade: Option<(OnUpgrade, Subscription)>,
+    credential_check: Option<Box<dyn FnMut() -> bool + Send>>,
+    check_added: Arc<Notify>,
 }
 
 impl ConnectionSlot {
     pub fn new(permit: ConnectionPermit, stranger: StrangerGuard) -> Self {
-        Self(Arc::new(Mutex::new(SlotState { permit: Some(permit), stranger: Some(stranger), upgrade: None })))
+        Self(Arc::new(Mutex::new(SlotState { permit: Some(permit), stranger: Some(stranger), ..SlotState::default() })))
     }
 
     /// Protects the connection from eviction, because a request on it has passed access control.
     pub fn trust(&self) {
         self.lock().stranger = None;
+    }
+
+    /// Makes [`Self::revoked`] return once `is_valid` returns `false`.
+    pub fn only_while(&self, is_valid: impl FnMut() -> bool + Send + 'static) {
+        let mut state = self.lock();
+        state.credential_check = Some(Box::new(is_valid));
+        state.check_added.notify_one();
+    }
+
+    pub fn forget_credential(&self) {
+        self.lock().credential_check = None;
+    }
+
+    /// Waits until the credential of the current request is no longer valid.
+    pub async fn revoked(&self) {
+        let check_added = self.lock().check_added.clone();
+        loop {
+            let is_valid = self.lock().credential_check.as_mut().map(|is_valid| is_valid());
+            match is_valid {
+                Some(true) => tokio::time::sleep(CREDENTIAL_INTERVAL).await,
+                Some(false) => return,
+                None => check_added.notified().await,
+            }
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, SlotState> {

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use self::job::{BodyWriter, Job};
 use crate::stream::Filter;
 use tidegate_api::exports::Progress;
+use tidegate_api::operators::{Operator, Role};
 use tidegate_cloud_config::history::COPY;
 use tidegate_cloud_config::{CloudConfig, FilesSink, PostgresSink, Sink};
 use tidegate_common::event::Timestamp;
@@ -32,6 +33,10 @@ pub const EARLIEST_MS: i64 = -2_208_988_800_000;
 pub const LATEST_MS: i64 = 9_223_372_036_000;
 
 const RUNNING_MAX: usize = 4;
+/// Number of exports that all but the administrators can run together. A slow client keeps its place for long.
+const SHARED_MAX: usize = RUNNING_MAX - 1;
+/// Number of those that one operator can run. Anonymous clients count as one operator.
+const PER_OPERATOR_MAX: usize = 2;
 /// Number of exports whose progress is remembered, including finished ones.
 const LISTED_MAX: usize = 32;
 /// Number of chunks that may wait for the client. A full queue blocks the export.
@@ -48,6 +53,8 @@ pub enum Format {
 }
 
 pub struct Plan {
+    /// `None` for an anonymous client.
+    pub by: Option<Operator>,
     pub filter: Filter,
     /// A pattern for the names of the devices. A single name is in `filter`, which narrows the search.
     pub devices: Option<Box<str>>,
@@ -72,8 +79,10 @@ pub struct Export {
 /// A reason why an export cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    #[error("{RUNNING_MAX} exports are running; try again when one has finished")]
-    TooMany,
+    #[error("{0} exports are running; try again when one has finished")]
+    TooMany(usize),
+    #[error("{PER_OPERATOR_MAX} of your exports are running; try again when one has finished")]
+    TooManyOfOperator,
     #[error("an export needs a sink with local files, PostgreSQL or history; query your sink instead")]
     NoSource,
     #[error("cannot start a thread: {0}")]
@@ -87,8 +96,14 @@ pub struct Exports {
     erasures: Erasures,
     history: Option<Arc<History>>,
     stopping: CancellationToken,
-    /// The progress of each export, oldest first.
-    listed: Arc<Mutex<VecDeque<Arc<Mutex<Progress>>>>>,
+    /// Oldest first.
+    listed: Arc<Mutex<VecDeque<ListedExport>>>,
+}
+
+struct ListedExport {
+    /// The operator whose share this export takes. `None` for an administrator.
+    share: Option<String>,
+    progress: Arc<Mutex<Progress>>,
 }
 
 enum Source {
@@ -97,6 +112,14 @@ enum Source {
 }
 
 impl Plan {
+    fn share(&self) -> Option<String> {
+        match &self.by {
+            Some(operator) if operator.role == Role::Admin => None,
+            Some(operator) => Some(operator.name.clone()),
+            None => Some(String::new()),
+        }
+    }
+
     fn has_range(&self) -> bool {
         self.from.unix_ms() > EARLIEST_MS || self.to.unix_ms() < LATEST_MS
     }
@@ -113,15 +136,14 @@ impl Exports {
     }
 
     pub fn progress(&self, id: &str) -> Option<Progress> {
-        lock(&self.listed).iter().map(|progress| lock(progress).clone()).find(|progress| progress.id == id)
+        lock(&self.listed).iter().map(|export| lock(&export.progress).clone()).find(|progress| progress.id == id)
     }
 
     pub fn start(&self, plan: Plan) -> Result<Export, ExportError> {
         let source = self.choose_source()?;
         let mut listed = lock(&self.listed);
-        if listed.iter().filter(|progress| !lock(progress).is_finished).count() >= RUNNING_MAX {
-            return Err(ExportError::TooMany);
-        }
+        let share = plan.share();
+        check_room(&listed, share.as_deref())?;
         let id = random::hex16();
         let note = match &source {
             Source::Files(files) if files.name == COPY => Some(ONLY_COPY_NOTE.to_owned()),
@@ -143,11 +165,11 @@ impl Exports {
         tasks::background_thread("export", move || job.run()).map_err(ExportError::Thread)?;
 
         if listed.len() >= LISTED_MAX
-            && let Some(oldest_finished) = listed.iter().position(|progress| lock(progress).is_finished)
+            && let Some(oldest_finished) = listed.iter().position(|export| lock(&export.progress).is_finished)
         {
             listed.remove(oldest_finished);
         }
-        listed.push_back(progress);
+        listed.push_back(ListedExport { share, progress });
         Ok(Export { id, body })
     }
 
@@ -169,6 +191,18 @@ impl Exports {
             _ => Err(ExportError::NoSource),
         }
     }
+}
+
+fn check_room(listed: &VecDeque<ListedExport>, share: Option<&str>) -> Result<(), ExportError> {
+    let running: Vec<_> = listed.iter().filter(|export| !lock(&export.progress).is_finished).collect();
+    let shares: Vec<&str> = running.iter().filter_map(|export| export.share.as_deref()).collect();
+    if shares.iter().filter(|name| Some(**name) == share).count() >= PER_OPERATOR_MAX {
+        return Err(ExportError::TooManyOfOperator);
+    }
+    if running.len() >= RUNNING_MAX || (share.is_some() && shares.len() >= SHARED_MAX) {
+        return Err(ExportError::TooMany(running.len()));
+    }
+    Ok(())
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -112,7 +112,10 @@ select time, gateway, device, leaf.1 as series,
   ) as value,
   if(is_number or match(sent, '^(null|(?i:[-+]?(nan|inf|infinity))|)$'), null, sent) as text,
   nullIf(if(leaf.3 != '', leaf.3, JSONExtractString(units, series)), '') as unit,
-  summary_s
+  summary_s,
+  -- The value of a summary is its mean, which hides the peaks.
+  coalesce(JSONExtract(summaries[series], 'min', 'Nullable(Float64)'), value) as min,
+  coalesce(JSONExtract(summaries[series], 'max', 'Nullable(Float64)'), value) as max
 from (
   with
     JSONExtractString(extensions, 'tgseries') as mapped_name,
@@ -132,14 +135,15 @@ from (
       'value'
     ) as name,
     (json, '', cast([], 'Array(Tuple(Map(String, String), UInt64, String, String))')) as whole
-  select time, gateway, device, JSONExtractString(extensions, 'tgunits') as units, summary_s,
+  select time, gateway, device, JSONExtractString(extensions, 'tgunits') as units, summary_s, summaries,
     name, mapped_name != '' as has_mapped_name, expand(expand(expand(expand(expand(expand([whole])))))) as leaves
   from (
     -- With one expression for both, a condition on the device could not use the table's key.
-    select time, gateway, subject as device, type, data, extensions, cast(null, 'Nullable(Int32)') as summary_s
+    select time, gateway, subject as device, type, data, extensions, cast(null, 'Nullable(Int32)') as summary_s,
+      cast(map(), 'Map(String, String)') as summaries
     from {table} final where subject != ''
     union all
-    select time, gateway, source as device, type, data, extensions, null from {table} final where subject = ''
+    select time, gateway, source as device, type, data, extensions, null, map() from {table} final where subject = ''
     union all
     -- A summary becomes a list of named values, unless it has a correction.
     select time, gateway, subject, '',
@@ -149,7 +153,7 @@ from (
           || ',"unit":' || toJSONString(JSONExtractString(fields, 'unit')) || '}',
         mapKeys(JSONExtract(data, 'series', 'Map(String, String)') as summarized), mapValues(summarized)
       ), ',') || ']',
-      '', toInt32OrNull(JSONExtractString(extensions, 'tgwindow'))
+      '', toInt32OrNull(JSONExtractString(extensions, 'tgwindow')), summarized
     from {table} final
     where type = 'tidegate.summary' and JSONHas(extensions, 'tgwindow') and (gateway, subject, id) not in (
       select gateway, subject, JSONExtractString(data, 'corrects') from {table}

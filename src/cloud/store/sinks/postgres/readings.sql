@@ -11,6 +11,7 @@ with stored as not materialized (
 ),
 event as not materialized (
   select time, gateway, device, type, extensions, summary_s,
+    case when summary_s is not null then data -> 'series' end as summarized,
     -- A summary becomes a list of named values.
     case when summary_s is null then data else (
       select jsonb_agg(jsonb_build_object(
@@ -36,16 +37,13 @@ event as not materialized (
     )
   end
 )
-select time, gateway, device, leaf.name as series,
-  case
-    when sent in ('true', 'false') then (sent = 'true')::int::float8
-    when abs(number) < 1e-307 then 0
-    when abs(number) < 1e308 then number::float8
-  end as value,
+select time, gateway, device, leaf.name as series, reading.value,
   case when number is null and sent !~* '^[-+]?(nan|inf|infinity)$' and sent not in ('null', '') then sent end as text,
   nullif(coalesce(leaf.unit, split_part(split_part(extensions ->> 'tgunits', '"' || leaf.name || '":"', 2), '"', 1)), '')
     as unit,
-  summary_s
+  summary_s,
+  case when abs(lowest) < 1e-307 then 0 when abs(lowest) < 1e308 then lowest::float8 else reading.value end as min,
+  case when abs(highest) < 1e-307 then 0 when abs(highest) < 1e308 then highest::float8 else reading.value end as max
 from event
 -- The name of the whole data.
 cross join lateral (select coalesce(extensions ->> 'mqtttopic', '') as topic) mqtt
@@ -152,3 +150,16 @@ cross join lateral (
       then sent::numeric
   end as number
 ) parsed
+cross join lateral (
+  select case
+    when sent in ('true', 'false') then (sent = 'true')::int::float8
+    when abs(number) < 1e-307 then 0
+    when abs(number) < 1e308 then number::float8
+  end as value
+) reading
+-- The value of a summary is its mean, which hides the peaks.
+cross join lateral (select summarized -> leaf.name as summary) of_series
+cross join lateral (
+  select case when jsonb_typeof(summary -> 'min') = 'number' then (summary -> 'min')::numeric end as lowest,
+    case when jsonb_typeof(summary -> 'max') = 'number' then (summary -> 'max')::numeric end as highest
+) extremes

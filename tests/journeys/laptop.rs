@@ -1,0 +1,76 @@
+//! Commands on an operator's own machine do what they seem to say.
+
+use std::fs;
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use tidegate_support::binary;
+use tidegate_support::process::{output_file, run_as};
+use tidegate_support::server::Server;
+
+use crate::plant::{wait, words};
+
+/// Returns the exit code, and all that the command printed.
+fn on_laptop(server: &Server, line: &str) -> (i32, String) {
+    let (code, out, err) = run_as(binary(), &server.path("laptop"), &words(line));
+    (code, out + &err)
+}
+
+#[test]
+fn doctor_examines_the_cloud_after_a_login() {
+    let mut server = Server::init();
+    server.succeed(&words("alerts set too-warm --series tmep --above 30"));
+    let token = server.succeed(&words("operators add ben --role viewer"));
+    assert_eq!(on_laptop(&server, &format!("operators login {token}")).0, 0);
+    let (_, said) = on_laptop(&server, "doctor");
+    assert!(said.starts_with("cloud at https://"), "{said}");
+    wait(|| on_laptop(&server, "doctor").1, |said| said.contains("running version") && said.contains("too-warm"));
+    assert!(on_laptop(&server, "doctor support-bundle").1.contains("only on its server"));
+
+    let anonymous = format!("doctor --cloud {} --cloud-ca-file {}", server.url(), server.ca_file().display());
+    wait(|| on_laptop(&server, &anonymous), |(code, said)| *code == 1 && said.contains("responded with 401"));
+    server.stop();
+    wait(|| on_laptop(&server, "doctor"), |(code, said)| *code == 1 && said.contains("cannot reach the cloud"));
+}
+
+#[test]
+fn ca_file_of_a_receiver_is_saved_with_it() {
+    let server = Server::init();
+    let set = "alerts receivers set chat --url https://127.0.0.1:1";
+    let has_ca = || server.get("/v1/alerts/receivers").unwrap()["items"][0]["has_ca"].clone();
+    server.succeed(&words(&format!("{set} --ca-file {}", server.ca_file().display())));
+    assert_eq!(has_ca(), true);
+    server.succeed(&words(&format!("{set} --unset ca-file --cloud-ca-file {}", server.ca_file().display())));
+    assert_eq!(has_ca(), false);
+}
+
+#[test]
+fn publishing_shows_progress_while_the_cloud_works() {
+    let server = Server::init();
+    let model = server.path("limits.json");
+    let log = server.path("publish.log");
+    fs::write(&model, "{}").unwrap();
+    let line =
+        format!("model publish limits {} --config {} --cloud {}", model.display(), server.config(), slow_cloud());
+    let mut command = Command::new(binary());
+    let mut publishing = command.args(words(&line)).stdin(Stdio::null()).stderr(output_file(&log)).spawn().unwrap();
+    wait(|| fs::read_to_string(&log).unwrap(), |said| said.matches("the cloud is verifying the file").count() >= 2);
+    publishing.kill().unwrap();
+    publishing.wait().unwrap();
+}
+
+/// Returns the URL of a cloud that knows no model, and never finishes an upload.
+fn slow_cloud() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let (mut lookup, _) = listener.accept().unwrap();
+        assert!(BufReader::new(&lookup).lines().any(|line| line.unwrap().is_empty()));
+        let problem = r#"{"type":"about:blank","title":"Not Found","status":404,"detail":"no such model"}"#;
+        write!(lookup, "HTTP/1.1 404 Not Found\r\nconnection: close\r\n\r\n{problem}").unwrap();
+        drop(lookup);
+        let _ = io::copy(&mut listener.accept().unwrap().0, &mut io::sink());
+    });
+    url
+}
