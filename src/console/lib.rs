@@ -59,6 +59,8 @@ const CLOUD: &[File] = &[
     ("fleet.js", SCRIPT, gzipped!("cloud/fleet.js")),
     ("devices.js", SCRIPT, gzipped!("cloud/devices.js")),
     ("device-list.js", SCRIPT, gzipped!("cloud/device-list.js")),
+    ("naming.js", SCRIPT, gzipped!("cloud/naming.js")),
+    ("series-tables.js", SCRIPT, gzipped!("cloud/series-tables.js")),
     ("compare.js", SCRIPT, gzipped!("cloud/compare.js")),
     ("gateway.js", SCRIPT, gzipped!("cloud/gateway.js")),
     ("plot.js", SCRIPT, gzipped!("cloud/plot.js")),

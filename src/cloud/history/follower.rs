@@ -282,7 +282,8 @@ impl<'f> Follower<'f> {
             return Ok(());
         }
         self.enforce_size_limit()?;
-        if uncommitted_rows > COMMIT_ROWS || self.committed_at.elapsed() > COMMIT_INTERVAL {
+        let is_urgent = self.history.with_database(|database| Ok(database.needs_commit()))?;
+        if is_urgent || uncommitted_rows > COMMIT_ROWS || self.committed_at.elapsed() > COMMIT_INTERVAL {
             self.commit()?;
         }
         Ok(())

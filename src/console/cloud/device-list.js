@@ -1,9 +1,10 @@
 // The table of devices, with trouble first. The cloud filters and sorts the whole fleet, and sends one page.
 
 import { $, ago, ask, h, number, show, state, table } from "./common.js";
-import { again, button, field, link, notes, onAction } from "./actions.js";
+import { FOR_OPERATORS, again, button, field, link, notes, onAction } from "./actions.js";
 import { COMPARED_MAX } from "./compare.js";
 import { STATE_KINDS, clockError, deviceState, historyNotes, lastValue, pager, params } from "./devices.js";
+import { nameDevices } from "./naming.js";
 import { trend } from "./plot.js";
 
 const EXAMPLE =
@@ -30,12 +31,12 @@ function seriesTitle({ items }, name) {
 
 /**
  * @param {Api["Device"]} device
- * @param {Set<string>} [picked]
+ * @param {PickedDevices} [picked]
  */
 function nameCell(device, picked) {
   const { name, ...labels } = device.labels;
   const key = keyOf(device);
-  const box = { type: "checkbox", value: key, "aria-label": `Compare ${name ?? device.device}` };
+  const box = { type: "checkbox", value: key, "aria-label": `Select ${name ?? device.device}` };
   return h(
     "div",
     { class: "named" },
@@ -197,7 +198,7 @@ function drawFilters(page, filter) {
 /**
  * Offers a chart of the ticked devices, or else of the first ones in the list.
  * @param {DevicePage} page
- * @param {Set<string>} picked
+ * @param {PickedDevices} picked
  */
 function drawComparison(page, picked) {
   const names = new Set([...page.columns, ...page.items.flatMap((device) => device.series.map(({ name }) => name))]);
@@ -205,7 +206,7 @@ function drawComparison(page, picked) {
   offer($("compared"), options, $("compared").value);
   const name = $("compared").value;
   const having = page.items.filter((device) => device.series.some((series) => series.name === name));
-  const all = picked.size ? [...picked] : having.map(keyOf);
+  const all = picked.size ? [...picked.keys()] : having.map(keyOf);
   const keys = all.slice(0, COMPARED_MAX);
   const isPart = all.length > keys.length || (!picked.size && page.total > page.page);
   const text = `Compare ${isPart ? "the first " : ""}${keys.length}${picked.size ? " ticked" : ""}`;
@@ -254,6 +255,7 @@ const layout = (filter) =>
         h("select", { id: "compared", "aria-label": "Series to compare" }),
         h("span", { id: "compare" }),
       ),
+      button("names", "Names…", { ...FOR_OPERATORS, id: "name-devices", hidden: true }),
     ),
     h("div", { id: "notes" }),
     h("div", { id: "devices" }),
@@ -263,8 +265,8 @@ const layout = (filter) =>
 export function devices(view, _, query) {
   const filter = Object.fromEntries(["name", "group", "label", "state"].map((key) => [key, query.get(key) ?? ""]));
   filter.sort = query.get("sort") ?? "state";
-  /** @type {Set<string>} */
-  const picked = new Set();
+  /** @type {PickedDevices} */
+  const picked = new Map();
   /** @type {DevicePage} */
   let page = null;
   let offset = 0;
@@ -284,13 +286,14 @@ export function devices(view, _, query) {
   onAction(section, {
     back: () => turn(offset - page.page),
     on: () => turn(offset + page.page),
+    names: () => nameDevices(picked.size ? [...picked.values()] : page.items, asked()),
     state: ({ dataset }) => change({ state: dataset.state }),
     sort: ({ dataset: { sort } }) => change({ sort: sort === filter.sort ? `-${sort}` : sort }),
   });
   /** @param {Event} event */
   const read = (event) => {
     const { name, value, type, checked } = /** @type {HTMLInputElement} */ (event.target);
-    if (type === "checkbox" && checked) picked.add(value);
+    if (type === "checkbox" && checked) picked.set(value, page.items.find((device) => keyOf(device) === value));
     else if (type === "checkbox") picked.delete(value);
     if (!name) drawComparison(page, picked);
     else if (filter[name] !== value.trim()) change({ [name]: value.trim() });
@@ -307,6 +310,8 @@ export function devices(view, _, query) {
     if (offset > 0 && !page.items.length) return turn(0);
     const isEmptyFleet = !page.total && !(filter.name || filter.group || filter.label || filter.state);
     show($("shown"), page.total ? number(page.total) : "");
+    for (const device of page.items) if (picked.has(keyOf(device))) picked.set(keyOf(device), device);
+    $("name-devices").hidden = !page.items.length;
     drawFilters(page, filter);
     drawComparison(page, picked);
     drawNotes(page, isEmptyFleet);

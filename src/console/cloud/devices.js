@@ -35,6 +35,7 @@ import {
 } from "./actions.js";
 import { DAY, HOUR, MINUTE } from "./chart.js";
 import { extremes, last, marksKey, plot, totalIncrease } from "./plot.js";
+import { nameDevice } from "./naming.js";
 import { fetchRaw } from "./raw.js";
 import { addRule } from "./rule.js";
 import { showEvents } from "./stored.js";
@@ -43,7 +44,7 @@ import { showEvents } from "./stored.js";
  * The kind of mark for each state of a device.
  * @type {Record<string, string>}
  */
-export const STATE_KINDS = { critical: "bad", warning: "warn", stale: "off", info: "info", ok: "ok" };
+export const STATE_KINDS = { critical: "bad", warning: "warn", stale: "off", info: "info", ok: "ok", removed: "off" };
 /** @type {Record<string, number>} */
 const RANGES = { "1 hour": HOUR, "24 hours": DAY, "7 days": 7 * DAY, "30 days": 30 * DAY, "1 year": 365 * DAY };
 
@@ -80,7 +81,7 @@ export const clockError = (offset) => `${duration(Math.abs(offset) / 1000)} ${of
  * @type {(series: Series, device: Api["Device"] | Chart) => boolean}
  */
 const isOld = (series, device) =>
-  device.is_stale || serverNow - Math.min(device.seen_ms, device.reading_ms) > series.silent_after_ms;
+  device.is_stale || device.state === "removed" || serverNow - Math.min(device.seen_ms, device.reading_ms) > series.silent_after_ms;
 
 /**
  * @param {Series} series
@@ -100,8 +101,7 @@ const handling = (alert) => (alert.is_silenced ? " (silenced)" : alert.acknowled
  */
 export function deviceState(device) {
   const reasons = new Set(device.alerts.map((alert) => alert.rule + handling(alert)));
-  if (device.is_gateway_offline) reasons.add("gateway offline");
-  else if (device.is_stale) reasons.add("readings overdue");
+  if (device.is_stale) reasons.add(device.is_gateway_offline ? "gateway offline" : "readings overdue");
   return [state(STATE_KINDS[device.state], device.state), " ", h("small", { class: "why" }, [...reasons].join(", "))];
 }
 
@@ -204,6 +204,7 @@ export function device(view, [name], query) {
         "div",
         { class: "tools buttons" },
         button("fetch", "Fetch raw events…", { ...FOR_OPERATORS, id: "fetch", hidden: true }),
+        button("names", "Names…", FOR_OPERATORS),
         button("export", "Export…"),
         button("alert", "Alert…", FOR_OPERATORS),
       ),
@@ -239,6 +240,7 @@ export function device(view, [name], query) {
     back: () => turn(offset - chart.page),
     on: () => turn(offset + chart.page),
     export: () => chart && download(chart, $("filter").value.trim()),
+    names: () => chart && nameDevice(chart, $("filter").value.trim()),
     fetch: () => fetchRaw(chart),
     alert: () => chart && addRule(chart),
     command: () => sendCommand(chart.gateway, name, pending),
@@ -286,6 +288,7 @@ export function device(view, [name], query) {
     show(
       $("pages"),
       pager(offset, chart),
+      chart.hidden > 0 && hint(`${number(chart.hidden)} hidden series. A search finds them, and “Names…” shows them again.`),
       chart.total ? legend(chart.series, chart) : hint("No series to show. History reads JSON and text."),
     );
     if (isUrgent) revealFirstChart();
@@ -446,6 +449,7 @@ function drawHead(chart) {
     h("ul", { class: "troubles" }, chart.alerts.filter((alert) => !leading.includes(alert)).map(firing)),
     notes(
       chart.is_stale && [`${stale}. The last reading was `, ago(chart.reading_ms), "."],
+      chart.state === "removed" && ["This device was removed. Its last reading was ", ago(chart.reading_ms), "."],
       ...historyNotes(chart),
       clockNote(chart),
       omission,

@@ -34,6 +34,7 @@ import {
 } from "./actions.js";
 import { deviceTable } from "./device-list.js";
 import { configuration, named, presence, problems } from "./fleet.js";
+import { nameSite } from "./naming.js";
 import { stepTable } from "./changes.js";
 
 /**
@@ -119,6 +120,7 @@ export function gateway(view, [name]) {
         () => showAnswer($("answer"), () => askGateway(name, request).then(render)),
       ]),
     ),
+    names: () => nameSite(name),
     approve: confirmed("Approve", "It gets credentials, and the configuration of its groups.", false, () =>
       ask(`/v1/gateways/${path}/approve`, {}),
     ),
@@ -241,6 +243,7 @@ function actions(gateway) {
   const canApprove = gateway.standing === "pending" || gateway.claimed_by;
   return [
     canApprove && button("approve", "Approve…", FOR_ADMINS),
+    gateway.standing === "joined" && button("names", "Rename…", FOR_OPERATORS),
     gateway.present && button("restart", "Restart…", FOR_OPERATORS),
     gateway.standing !== "revoked" && button("revoke", "Revoke…", { ...FOR_ADMINS, class: "danger" }),
   ];
@@ -263,11 +266,12 @@ function assignment(change) {
 
 /** @param {Gateway} gateway */
 function about(gateway) {
-  const { name, machines, labels, rollout, key_conflict: conflict } = gateway;
+  const { name, machines, rollout, key_conflict: conflict } = gateway;
+  const { name: site, ...labels } = gateway.labels;
   return h(
     "section",
     {},
-    h("div", { class: "tools" }, h("h2", {}, name), actions(gateway)),
+    h("div", { class: "tools" }, h("h2", {}, site ? [site, " ", h("small", {}, name)] : name), actions(gateway)),
     gateway.present && gateway.health && figures(gateway),
     facts(
       [

@@ -62,7 +62,12 @@ type ShownRange = { from_ms: number; to_ms: number };
 type Line = { series: Series; name: string; color?: string };
 type ComparedLine = Line & { device: Api["Device"] };
 type DeviceColumn = { title: string; kind?: string; sort?: string; cell: (device: Api["Device"]) => Child };
-type DeviceTableOptions = { sort?: string; picked?: Set<string>; isOfOneGateway?: boolean };
+type PickedDevices = Map<string, Api["Device"]>;
+type DeviceTableOptions = { sort?: string; picked?: PickedDevices; isOfOneGateway?: boolean };
+
+type NamedDevice = Pick<Api["Device"], "gateway" | "device" | "labels" | "series" | "total">;
+type SeriesPatterns = Pick<Api["SeriesTable"], "gateway" | "device" | "series">;
+type SeriesKey = "label" | "unit" | "hidden";
 
 interface StreamListener {
   open(): void;

@@ -7,6 +7,7 @@ mod browser;
 mod charts;
 mod devices;
 mod journey;
+mod naming;
 mod pages;
 mod site;
 mod summaries;

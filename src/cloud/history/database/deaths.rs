@@ -36,11 +36,12 @@ pub struct DeviceDeaths<'d> {
 }
 
 impl Database {
-    /// Does nothing for an unknown device. The follower's next commit saves the removal.
-    pub fn note_removal(&self, gateway: &str, device: &str, at_ms: i64) -> Result<()> {
+    /// Does nothing for an unknown device. The follower commits the removal in its next round.
+    pub fn note_removal(&mut self, gateway: &str, device: &str, at_ms: i64) -> Result<()> {
         if let Some(device) = self.catalog().device(Some(gateway), device)? {
             let death = Death { at_ms, prefix: String::new(), notice: Some(REMOVAL.to_owned()) };
             self.shares().count(gateway, Level::HOURS, self.deaths(device.id).add(&death)?)?;
+            self.needs_commit = true;
         }
         Ok(())
     }

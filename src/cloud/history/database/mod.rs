@@ -166,6 +166,8 @@ pub struct Database {
     committed_changes: u64,
     unsaved_sum: UnsavedSum,
     was_frozen: bool,
+    /// Set after a change that a restart could not repeat from the stored events.
+    needs_commit: bool,
 }
 
 impl Database {
@@ -202,6 +204,7 @@ impl Database {
             committed_changes,
             unsaved_sum,
             was_frozen: false,
+            needs_commit: false,
         })
     }
 
@@ -212,6 +215,7 @@ impl Database {
     pub fn commit(&mut self) -> Result<()> {
         self.unsaved_sum.save(&self.sql)?;
         self.committed_changes = self.sql.total_changes();
+        self.needs_commit = false;
         self.sql.execute_batch("commit; begin")
     }
 
@@ -225,6 +229,10 @@ impl Database {
 
     pub fn was_frozen(&self) -> bool {
         self.was_frozen
+    }
+
+    pub fn needs_commit(&self) -> bool {
+        self.needs_commit
     }
 
     pub fn uncommitted_rows(&self) -> u64 {
