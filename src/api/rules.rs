@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use tidegate_config::receivers::Receiver;
-use tidegate_readings::rules::{Episode, Rule};
+use tidegate_readings::rules::{Episode, Rule, Severity};
 
 /// Maximum number of gateways that one list names.
 pub const NAMED_MAX: usize = 10;
@@ -25,6 +25,10 @@ pub struct RuleStatus {
     pub rule: Rule,
     /// The rule in words.
     pub condition: String,
+    /// Whether it has the name of a default rule, which applies again if this one is removed.
+    pub has_default: bool,
+    /// Whether an operator has set it. Only such a rule can be removed.
+    pub is_set: bool,
     /// Null if the rule is disabled, or if history cannot tell.
     pub watched: Option<Watched>,
     /// The number of joined gateways that should have the rule.
@@ -62,6 +66,49 @@ pub struct WatchView {
     pub series: String,
     /// The receivers that would be told, if no silence applies.
     pub receivers: Vec<String>,
+}
+
+/// Response of `GET /v1/alerts/watches`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct DeviceWatches {
+    /// The rules that watch the device, and then those that watch its gateway.
+    pub items: Vec<DeviceWatch>,
+    /// The series that no rule is known to watch.
+    pub unwatched: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// The watches of one rule that have the same receivers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct DeviceWatch {
+    pub rule: String,
+    /// The rule in words, without the devices and gateways that it selects.
+    pub condition: String,
+    pub severity: Severity,
+    pub is_local: bool,
+    /// Whether the gateway has yet to confirm the rule.
+    pub is_lacking: bool,
+    pub is_silenced: bool,
+    /// Whether the rule watches the gateway instead of the device.
+    pub is_of_gateway: bool,
+    /// Empty if the rule watches the whole device or the gateway.
+    pub series: Vec<String>,
+    pub receivers: Vec<String>,
+}
+
+/// Response of `POST /v1/alerts/preview`, which takes a change of the descriptions and does not make it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct CoveragePreview {
+    /// The reasons why the change needs `confirm=true`.
+    pub losses: Vec<String>,
+    /// The watches that begin, and the receivers that are told more or less.
+    pub changes: Vec<String>,
+    pub warnings: Vec<String>,
+    /// The reasons why these lists may be incomplete.
+    pub unknown: Vec<String>,
 }
 
 /// A reason why a rule cannot fire or tells nobody, or why a receiver gets nothing.

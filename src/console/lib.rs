@@ -73,6 +73,10 @@ const CLOUD: &[File] = &[
     ("changes.js", SCRIPT, gzipped!("cloud/changes.js")),
     ("raw.js", SCRIPT, gzipped!("cloud/raw.js")),
     ("rule.js", SCRIPT, gzipped!("cloud/rule.js")),
+    ("rules.js", SCRIPT, gzipped!("cloud/rules.js")),
+    ("receiver.js", SCRIPT, gzipped!("cloud/receiver.js")),
+    ("alert-forms.js", SCRIPT, gzipped!("cloud/alert-forms.js")),
+    ("watches.js", SCRIPT, gzipped!("cloud/watches.js")),
     ("stored.js", SCRIPT, gzipped!("cloud/stored.js")),
 ];
 

@@ -24,6 +24,12 @@ pub fn add_known_devices(history: &History, inputs: &mut CoverageInputs) {
     inputs.devices = Arc::new(devices);
 }
 
+/// Reads a single device, at a cost that does not depend on the size of the fleet.
+pub fn known_device(history: &History, gateway: &str, name: &str) -> Result<Option<KnownDevice>, HistoryError> {
+    let row = history.with_database(|database| database.catalog().device(Some(gateway), name))?;
+    row.map(|row| with_series(history, row)).transpose()
+}
+
 /// Returns whether it has read all. The follower can use the database between two devices.
 fn read_known_devices(history: &History, devices: &mut Vec<KnownDevice>) -> Result<bool, HistoryError> {
     let started = Instant::now();
@@ -37,13 +43,19 @@ fn read_known_devices(history: &History, devices: &mut Vec<KnownDevice>) -> Resu
         if !devices.is_empty() && (series_count >= SERIES_MAX || started.elapsed() >= TIME_MAX) {
             return Ok(false);
         }
-        for DeviceRow { id, gateway, name, seen_ms, .. } in page {
-            let rows = history.with_database(|database| database.catalog().series_as_sent(id))?;
-            series_count += rows.len();
-            last_id = id;
-            devices.push(KnownDevice { gateway, name, seen_ms, series: rows.into_iter().map(to_known).collect() });
+        for row in page {
+            last_id = row.id;
+            let device = with_series(history, row)?;
+            series_count += device.series.len();
+            devices.push(device);
         }
     }
+}
+
+fn with_series(history: &History, row: DeviceRow) -> Result<KnownDevice, HistoryError> {
+    let DeviceRow { id, gateway, name, seen_ms, .. } = row;
+    let rows = history.with_database(|database| database.catalog().series_as_sent(id))?;
+    Ok(KnownDevice { gateway, name, seen_ms, series: rows.into_iter().map(to_known).collect() })
 }
 
 fn to_known(SeriesRow { name, last, .. }: SeriesRow) -> KnownSeries {

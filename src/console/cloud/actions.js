@@ -11,6 +11,12 @@ export const FOR_ADMINS = { "data-needs": "admin" };
 /** Returns whether the user has at least the role operator. */
 export const mayChange = () => ["operator", "admin"].includes(document.body.dataset.role);
 
+/**
+ * Returns a list with the cell or the column for actions, which is empty for a viewer.
+ * @type {<T>(part: T) => T[]}
+ */
+export const ifMayChange = (part) => (mayChange() ? [part] : []);
+
 /** @type {Map<string, string>} */
 let names = new Map();
 /** @type {Map<string, string>} */
@@ -63,7 +69,7 @@ export const button = (action, label, more) =>
  * @param {Attributes} attributes
  */
 export const field = (label, attributes) =>
-  h("label", {}, `${label} `, h("input", { autocomplete: "off", spellcheck: "false", ...attributes }));
+  h("label", {}, `${label} `, h("input", { autocomplete: "off", autocapitalize: "none", spellcheck: "false", ...attributes }));
 
 /** @param {Values} labels */
 export const labelText = (labels) =>
@@ -96,7 +102,8 @@ export const explain = (error) =>
 
 /**
  * Asks for confirmation, and calls `send` with the values of `fields`. The dialog stays open to show what that
- * returns. With a `preview`, values are sent only after its result for them was shown.
+ * returns. With a `preview`, values are sent only after its result for them was shown. Without fields, the preview
+ * starts at once.
  * @param {Confirmation} confirmation
  */
 export function confirm({ title, text, label, danger, fields = [], preview, send }) {
@@ -114,7 +121,10 @@ export function confirm({ title, text, label, danger, fields = [], preview, send
   const nameButton = () => (give.textContent = needsPreview() ? preview.label : label);
   nameButton();
   form.oninput = () => {
-    if (needsPreview() && !give.disabled) answer.replaceChildren();
+    if (needsPreview() && !give.disabled) {
+      previewed = "";
+      answer.replaceChildren();
+    }
     nameButton();
   };
   /** @param {SubmitEvent} event */
@@ -132,6 +142,7 @@ export function confirm({ title, text, label, danger, fields = [], preview, send
       isDone = !isPreview;
     } catch (error) {
       result = explain(error);
+      previewed = "";
     }
     again();
     // The dialog may ask something else by now.
@@ -139,13 +150,18 @@ export function confirm({ title, text, label, danger, fields = [], preview, send
     show(answer, /** @type {Child} */ (result));
     nameButton();
     give.disabled = isDone;
+    if (preview) give.scrollIntoView({ block: "nearest" });
     if (!isDone) return;
     if (!result) dialog.close();
+    if (preview) for (const part of [$("request-text"), $("request-fields")]) part.replaceChildren();
     give.hidden = true;
     $("request-cancel").textContent = "Close";
   };
   form.onsubmit = submit;
+  // A field may hold a secret.
+  dialog.onclose = () => dialog.open || $("request-fields").replaceChildren();
   dialog.showModal();
+  if (preview && !fields.length) form.requestSubmit();
 }
 
 /**

@@ -1,7 +1,7 @@
-// Alerts with their silences and receivers.
+// Alerts with their silences.
 
 import { ago, ask, h, localTimes, moment, number, show, state, table } from "./common.js";
-import { FOR_OPERATORS, again, button, confirm, explain, field, link, mayChange, nameOf, onAction } from "./actions.js";
+import { FOR_OPERATORS, again, button, confirm, explain, field, ifMayChange, link, nameOf, notes, onAction } from "./actions.js";
 import { addRule } from "./rule.js";
 
 /** The severities, the most urgent first, and the mark of each. */
@@ -49,26 +49,11 @@ function silence({ rule, gateway, device }) {
   confirm({ title: `Silence ${rule}`, text: "Nobody is notified of it.", label: "Silence", fields, send });
 }
 
-/**
- * Returns a list with the cell or the column for actions, which is empty for a viewer.
- * @type {<T>(part: T) => T[]}
- */
-const ifMayChange = (part) => (mayChange() ? [part] : []);
-
-/**
- * @param {Api["ReceiverState"]} receiver
- * @param {Api["Flaw"][]} flaws
- */
-function receiverState({ name, error }, flaws) {
-  if (error) return [state("bad", "failing"), `: ${error}`];
-  const flaw = flaws.find((one) => one.receiver === name);
-  return flaw ? state("warn", flaw.text) : state("ok", "no errors");
-}
-
-function test() {
-  const send = async () =>
-    (await ask("/v1/alerts/test", {})).items.map(({ name, error }) => h("p", {}, `${name}: ${error ?? "sent"}`));
-  confirm({ title: "Send a sample", text: "Every receiver gets a sample alert.", label: "Send", send });
+/** @param {Api["ReceiverState"][]} receivers */
+function receiverNotes(receivers) {
+  const texts = receivers.filter(({ error }) => error).map(({ name, error }) => `The receiver ${name} fails: ${error}`);
+  if (!receivers.length) texts.push("Nobody is notified");
+  return notes(...texts.map((text) => [text, ". See the ", h("a", { href: "#/rules" }, "receivers"), "."]));
 }
 
 /** @type {OpenPage} */
@@ -81,23 +66,11 @@ export function alerts(view) {
     silence: (target) => silence(JSON.parse(target.dataset.alert ?? "")),
     unsilence: (target) => act(ask(`/v1/alerts/silences/${target.dataset.id}`, null, "DELETE")),
     ack: (target) => act(ask("/v1/alerts/ack", JSON.parse(target.dataset.alert ?? ""))),
-    test,
     rule: () => addRule(),
   });
-  /** @type {Api["Flaw"][]} */
-  let flaws = [];
-  let flawsDue = 0;
   /** @param {Status} status */
   const look = async ({ alerts: all }) => {
     if (all instanceof Error) throw all;
-    if (all.receivers.length && performance.now() >= flawsDue) {
-      // The coverage of a large fleet takes seconds, so the alerts do not wait for it.
-      flawsDue = performance.now() + 60_000;
-      ask("/v1/alerts/coverage?brief=true").then(
-        (coverage) => (flaws = coverage.flaws),
-        () => {},
-      );
-    }
     /**
      * @param {string} title
      * @param {Column[]} columns
@@ -145,20 +118,12 @@ export function alerts(view) {
       `${entry.by}${entry.reason && `: ${entry.reason}`}`,
       ...ifMayChange(button("unsilence", "End", { "data-id": entry.id })),
     ]);
-    const receivers = all.receivers.map((receiver) => [
-      receiver.name,
-      receiverState(receiver, flaws),
-      number(receiver.waiting),
-      number(receiver.dropped),
-    ]);
     const recent = all.recent
       .slice(0, 30)
       .map((alert) => [moment(alert.until_ms ?? alert.since_ms), alert.rule, mark(alert), localTimes(alert.summary)]);
-    const setup = receivers.length
-      ? button("test", "Send a sample…", FOR_OPERATORS)
-      : h("p", {}, "Nobody is notified. See ", h("code", { class: "name" }, "tidegate alerts --help"), ".");
     show(
       page,
+      receiverNotes(all.receivers),
       section(
         "Alerts",
         [["Rule"], ["Severity"], ["State"], ["About"], ["Summary", "wide"], ["Since"], ...ifMayChange(["Action"])],
@@ -173,7 +138,6 @@ export function alerts(view) {
           [["Rule"], ["Gateway"], ["Device"], ["Until"], ["By", "wide"], ...ifMayChange(["Action"])],
           silences,
         ),
-      section("Receivers", [["Name"], ["State", "wide"], ["Waiting", "num"], ["Dropped", "num"]], receivers, "", setup),
       section("Recent changes", [["Time"], ["Rule"], ["State"], ["Summary", "wide"]], recent, "None yet."),
     );
   };

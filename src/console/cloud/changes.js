@@ -6,8 +6,8 @@ import { link } from "./actions.js";
 /** Number of entries of each log that the page shows. */
 const ENTRIES_MAX = 200;
 
-/** This request is in the operator log, but changes nothing. */
-const DRY_RUN = "POST /v1/alerts/dry-run";
+/** These requests are in the operator log, but change nothing. */
+const DRY_RUNS = ["POST /v1/alerts/dry-run", "POST /v1/alerts/preview"];
 
 /** What each request does, by its method and its path after /v1/. Each `{name}` stands for a segment of the path. */
 const REQUESTS = {
@@ -92,7 +92,7 @@ export function changes(view) {
       ask(`/v1/operator-log?limit=${ENTRIES_MAX}`),
       ask(`/v1/rollout-log?limit=${ENTRIES_MAX}`),
     ]);
-    const rows = items.filter(({ request }) => request !== DRY_RUN).map(requestRow);
+    const rows = items.filter(({ request }) => !DRY_RUNS.includes(request)).map(requestRow);
     const columns = [["Time"], ["Changed by"], ["Change", "wide"], ["Result"]];
     show(
       requests,

@@ -26,6 +26,7 @@ import { fleet } from "./fleet.js";
 import { gateway } from "./gateway.js";
 import { models } from "./models.js";
 import { rollout, rollouts } from "./rollouts.js";
+import { rules } from "./rules.js";
 import { events } from "./events.js";
 import { audit } from "./audit.js";
 import { changes } from "./changes.js";
@@ -49,6 +50,7 @@ const PAGES = {
   devices: either(devices, device),
   compare,
   alerts,
+  rules,
   models,
   gateways: either(fleet, gateway),
   rollouts: either(rollouts, rollout),

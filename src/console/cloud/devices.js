@@ -39,6 +39,7 @@ import { nameDevice } from "./naming.js";
 import { fetchRaw } from "./raw.js";
 import { addRule } from "./rule.js";
 import { showEvents } from "./stored.js";
+import { watchesSection } from "./watches.js";
 
 /**
  * The kind of mark for each state of a device.
@@ -192,6 +193,7 @@ export function device(view, [name], query) {
     history.replaceState(null, "", `#/devices/${encodeURIComponent(name)}?${kept}`);
     again();
   });
+  const watches = watchesSection();
   const page = h(
     "div",
     {},
@@ -214,6 +216,7 @@ export function device(view, [name], query) {
       h("div", { id: "charts", class: "charts" }),
       h("div", { id: "pages" }),
     ),
+    watches.element,
     h("section", {}, h("h2", {}, "Events ", h("small", {}, "the last ones in this time")), h("div", { id: "events" })),
     h(
       "section",
@@ -247,7 +250,8 @@ export function device(view, [name], query) {
     pending,
   });
 
-  const look = async () => {
+  /** @param {Status} status */
+  const look = async (status) => {
     const mine = (serial += 1);
     const selected = new URLSearchParams({ device: name });
     if (query.has("gateway")) selected.set("gateway", query.get("gateway"));
@@ -274,6 +278,7 @@ export function device(view, [name], query) {
     if (isUrgent) $("device").classList.add("urgent");
     drawHead(chart);
     time.draw(chart);
+    watches.look(chart, status);
     // The charts keep their focus and pointer as long as the layout stays.
     const wanted = JSON.stringify(chart.series.map((series) => series.name));
     if (wanted !== layout)

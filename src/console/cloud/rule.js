@@ -1,138 +1,248 @@
-// The form for a new alert rule. It tries the rule on the stored events before it saves it.
+// The dialogs that add, change, try and remove an alert rule.
 
 import { ask, count, duration, h, hint, moment, number, state } from "./common.js";
 import { confirm, field, nameOf, notes } from "./actions.js";
-
-/** The cloud ends a dry run after 45 seconds, and then counts the series. */
-const DRY_RUN_PATIENCE_MS = 70e3;
-
-/** Maximum length of a rule's name. */
-const NAME_MAX = 32;
+import { NAME_MAX, PATIENCE_MS, choice, editing, enableFields, inputOf, labelsField, minutesField, moreFields, nameField, parseLabels, parseMinutes, previewThenSave, replace, reword } from "./alert-forms.js";
 
 /** Number of past episodes that the form lists. */
 const EPISODES_SHOWN = 3;
 
-const CONDITIONS = { above: "is above", below: "is below", equals: "equals", silent: "is silent" };
+/** The conditions that are limits of a value. Each other one is a value of `when`. */
+const LIMITS = /** @type {const} */ (["above", "below", "equals"]);
+const CONDITIONS = {
+  above: "is above",
+  below: "is below",
+  equals: "equals",
+  silent: "is silent",
+  alarm: "model alarm",
+  offline: "gateway offline",
+  unhealthy: "gateway unhealthy",
+  gap: "events missing",
+  "disk-full": "disk full",
+  "not-storing": "not storing",
+  "not-notifying": "receiver fails",
+};
 const SEVERITIES = { warning: "warning", critical: "critical", info: "info" };
 
+const TRY = "Try on the last week";
+const ON_GATEWAYS = "Gateways get the change when they are online.";
+
+/** @param {string} when */
+export const isAboutReadings = (when) => ["value", "silent", "alarm"].includes(when);
+/** @param {string} when */
+export const isAboutServer = (when) => ["disk-full", "not-storing", "not-notifying"].includes(when);
+/** @param {string} condition */
+const whenOf = (condition) => /** @type {Api["When"]} */ (LIMITS.some((key) => key === condition) ? "value" : condition);
+
+export const listRules = () => ask("/v1/alerts/rules", undefined, "GET", PATIENCE_MS);
+
 /**
- * @param {string} label
+ * Returns a rule of the fleet as it is now, which may be a default one.
  * @param {string} name
- * @param {Values} options
  */
-const choice = (label, name, options) =>
-  h(
-    "label",
-    {},
-    `${label} `,
-    h(
-      "select",
-      { name },
-      Object.entries(options).map(([value, text]) => h("option", { value }, text)),
-    ),
-  );
+async function findRule(name) {
+  const { items } = await listRules();
+  return items.find(({ rule, local_on }) => rule.name === name && !local_on.count);
+}
+
+/** @param {string} name */
+async function requireRule(name) {
+  const status = await findRule(name);
+  if (!status) throw new Error(`The rule ${name} no longer exists.`);
+  return status;
+}
 
 /**
  * Opens the form, filled in for a device if there is one.
  * @param {{ gateway?: string, device?: string, series?: { name: string }[] }} [about]
  */
 export function addRule({ gateway, device, series = [] } = {}) {
-  const names = series.map(({ name }) => h("option", { value: name }));
-  const fields = h(
-    "div",
-    { class: "pairs" },
-    field("Series", { name: "series", value: series[0]?.name, list: "series-names" }),
-    choice("Condition", "condition", CONDITIONS),
-    field("Value", { name: "limit", required: true }),
-    field("For, in minutes", { name: "minutes", type: "number", min: 0, step: "any", value: 5, required: true }),
-    field("Device", { name: "device", value: device || "*", required: true }),
-    field("Gateway", { name: "gateway", value: nameOf(gateway) || "*", required: true }),
-    field("Name of the rule", { name: "name", pattern: "[a-z0-9\\-]+", maxlength: NAME_MAX, required: true }),
-    choice("Severity", "severity", SEVERITIES),
-    h("datalist", { id: "series-names" }, names),
-  );
-  /** @type {(name: string) => HTMLInputElement} */
-  const input = (name) => fields.querySelector(`[name=${name}]`);
-  input("name").title = "Lower-case letters, digits and -";
+  const fields = ruleFields({ when: "value", gateway, device, series: series[0]?.name, for_ms: 5 * 60e3 }, series);
+  const name = inputOf(fields, "name");
   let suggested = "";
-  const adapt = () => {
-    const isSilence = input("condition").value === "silent";
-    input("limit").disabled = isSilence;
-    input("series").required = !isSilence;
-    if (input("name").value !== suggested) return;
-    suggested = suggestName([input("device").value, input("series").value], input("condition").value);
-    input("name").value = suggested;
+  const suggest = () => {
+    if (name.value !== suggested) return;
+    const subjects = ["device", "series"].map((key) => inputOf(fields, key).value);
+    suggested = suggestName(subjects, inputOf(fields, "condition").value);
+    name.value = suggested;
   };
-  fields.addEventListener("input", (event) => event.target === input("name") || adapt());
-  adapt();
-  confirm({
-    title: device ? `Alert for ${device}` : "Add an alert rule",
-    text: "In the names of series and device, and in the ID of a gateway, * matches any characters.",
-    fields: [fields],
-    preview: { label: "Try on the last week", run: (values) => tryRule(ruleOf(values)) },
-    label: "Save the rule",
-    send: (values) => save(ruleOf(values)),
-  });
+  fields.addEventListener("input", (event) => event.target === name || suggest());
+  suggest();
+  openForm(device ? `Alert for ${device}` : "Add an alert rule", fields);
+}
+
+/** @param {string} name */
+export async function changeRule(name) {
+  const status = await requireRule(name);
+  openForm(`Change the rule ${name}`, ruleFields(status.rule, []), status);
+}
+
+/** @param {string} name */
+export function tryRule(name) {
+  const run = async () => {
+    const { rule } = await requireRule(name);
+    const tried = await dryRun({ ...rule, enabled: true });
+    return [tried.outcome, notes(...tried.warnings.map(reword))];
+  };
+  confirm({ title: `The rule ${name} in the last week`, text: "This changes nothing.", preview: { label: TRY, run } });
 }
 
 /**
- * Returns a name such as "pump-pressure-above".
- * @param {string[]} subjects
- * @param {string} condition
+ * Removes a rule, or the changes to a default one.
+ * @param {string} name
  */
-function suggestName(subjects, condition) {
-  const text = subjects.join(" ").toLowerCase();
-  const words = text.slice(0, NAME_MAX - condition.length - 1).match(/[a-z0-9]+/g) ?? [];
-  return [...words, condition].join("-");
+export async function removeRule(name) {
+  const { rule, has_default } = await requireRule(name);
+  const propose = async () => ({
+    change: await changeOf(rule),
+    done: has_default ? `The default rule ${name} applies again.` : `Removed ${name}.`,
+    next: isAboutReadings(rule.when) && ON_GATEWAYS,
+  });
+  const label = has_default ? "Reset the rule" : "Remove the rule";
+  const text = has_default ? "It gets its default settings back." : "To keep it for later, change its state to off.";
+  confirm({ title: `${label} ${name}`, text, label, danger: !has_default, ...previewThenSave("Check", propose) });
+}
+
+/** @type {(stored?: Api["Rule"], rule?: Api["Rule"]) => Promise<AlertsProposal["change"]>} */
+async function changeOf(stored, rule) {
+  const { version, rules } = await ask("/v1/descriptions");
+  return { version, rules: replace("rule", rules, stored, rule) };
+}
+
+/**
+ * @param {string} title
+ * @param {HTMLElement} fields
+ * @param {Api["RuleStatus"]} [old]
+ */
+function openForm(title, fields, old) {
+  const parse = editing(old?.rule, fields, ruleOf);
+  /** @type {(values: Values) => Promise<AlertsProposal>} */
+  const propose = async (values) => {
+    const rule = parse(values);
+    if (!old && (await findRule(rule.name))) throw new Error(`The rule ${rule.name} exists. Choose another name.`);
+    return {
+      change: await changeOf(old?.is_set ? old.rule : undefined, rule),
+      dryRun: rule.enabled && isAboutReadings(rule.when) ? () => dryRun(rule) : undefined,
+      done: `Saved ${rule.name}.`,
+      next: isAboutReadings(rule.when) && ON_GATEWAYS,
+    };
+  };
+  const watches = old?.watched?.count;
+  const text = [
+    watches > 1 && h("b", {}, `A change applies to all ${watchedText(old)} that it watches. `),
+    "In names, and in the ID of a gateway, * matches any characters.",
+  ];
+  const steps = previewThenSave(!old || isAboutReadings(old.rule.when) ? TRY : "Check", propose);
+  confirm({ title, text, fields: [fields], label: "Save the rule", ...steps });
+}
+
+/** @param {Api["RuleStatus"]} _ */
+export function watchedText({ rule, watched }) {
+  if (!isAboutReadings(rule.when)) return count(watched.count, "gateway");
+  return rule.when === "silent" && !rule.series ? count(watched.count, "device") : `${number(watched.count)} series`;
+}
+
+/**
+ * @param {Partial<Api["Rule"]>} rule
+ * @param {{ name: string }[]} series The series to suggest.
+ */
+function ruleFields(rule, series) {
+  const [first = "above", ...further] = LIMITS.filter((key) => rule[key] !== undefined);
+  const names = series.map(({ name }) => h("option", { value: name }));
+  const main = [
+    field("Series", { name: "series", value: rule.series, list: "series-names" }),
+    choice("Condition", "condition", CONDITIONS, rule.when === "value" ? first : rule.when),
+    field("Value", { name: "limit", value: rule[first], required: true }),
+    minutesField("For, in minutes", "minutes", rule.for_ms),
+    field("Device", { name: "device", value: rule.device || "*", required: true }),
+    field("Gateway", { name: "gateway", value: nameOf(rule.gateway) || "*", required: true }),
+    nameField("Name of the rule", rule.name),
+    choice("Severity", "severity", SEVERITIES, rule.severity),
+    rule.name && choice("State", "enabled", { true: "on", false: "off" }, String(rule.enabled)),
+  ];
+  const more = [
+    LIMITS.map((key) => field(`Or ${key}`, { name: key, value: key !== first && rule[key] })),
+    field("Hysteresis", { name: "hysteresis", value: rule.hysteresis }),
+    field("Only in the group", { name: "group", value: rule.group }),
+  ];
+  const hasMore = Boolean(further.length || rule.hysteresis || rule.group || rule.labels);
+  const fields = h(
+    "div",
+    {},
+    h("div", { class: "pairs" }, main),
+    moreFields(hasMore, h("div", { class: "pairs" }, more), labelsField("kind=freezer", rule.labels)),
+    h("datalist", { id: "series-names" }, names),
+  );
+  inputOf(fields, "condition").addEventListener("change", () => adaptToCondition(fields));
+  adaptToCondition(fields);
+  return fields;
+}
+
+/** @param {HTMLElement} fields */
+function adaptToCondition(fields) {
+  const condition = inputOf(fields, "condition").value;
+  const when = whenOf(condition);
+  const isValue = when === "value";
+  enableFields(fields, {
+    ...Object.fromEntries(LIMITS.map((key) => [key, isValue && key !== condition])),
+    limit: isValue,
+    hysteresis: isValue,
+    series: isValue || when === "silent",
+    device: isAboutReadings(when),
+    gateway: !isAboutServer(when),
+    group: !isAboutServer(when),
+    labels: !isAboutServer(when),
+  });
+  fields.querySelector("details").hidden = !fields.querySelector("details label:not([hidden])");
+  inputOf(fields, "series").required = isValue;
+  inputOf(fields, "minutes").placeholder = isValue ? "0" : when === "silent" ? "60" : "5";
 }
 
 /**
  * @param {Values} values
  * @returns {Api["Rule"]}
  */
-function ruleOf({ name, series, condition, limit, minutes, device, gateway, severity }) {
-  const rule = {
-    name,
-    gateway,
-    device,
-    series: series || undefined,
-    for_ms: Math.round(Number(minutes) * 60e3),
-    severity: /** @type {Api["AlertSeverity"]} */ (severity),
-    enabled: true,
+function ruleOf(values) {
+  const limits = { ...values, [values.condition]: values.limit };
+  return {
+    name: values.name,
+    when: whenOf(values.condition),
+    gateway: values.gateway ?? "*",
+    group: values.group || undefined,
+    labels: parseLabels(values.labels),
+    device: values.device ?? "*",
+    series: values.series || undefined,
+    above: parseNumber(limits.above),
+    below: parseNumber(limits.below),
+    equals: limits.equals || undefined,
+    hysteresis: parseNumber(values.hysteresis),
+    for_ms: parseMinutes(values.minutes),
+    severity: /** @type {Api["AlertSeverity"]} */ (values.severity),
+    enabled: values.enabled !== "false",
   };
-  if (condition === "silent") return { ...rule, when: "silent" };
-  if (condition === "equals") return { ...rule, when: "value", equals: limit };
-  if (limit === "" || !Number.isFinite(Number(limit)))
-    throw new Error(`The value “${limit}” is not a number. Write it like -15.5.`);
-  return { ...rule, when: "value", [condition]: Number(limit) };
 }
 
-/**
- * Fails if a rule has this name, because saving would replace that rule.
- * @param {string} name
- * @param {Api["Rule"][]} rules
- */
-function requireNewName(name, rules) {
-  if (rules.some((rule) => rule.name === name)) throw new Error(`The rule ${name} exists. Choose another name.`);
+/** @param {string} [text] */
+function parseNumber(text) {
+  if (!text) return undefined;
+  if (!Number.isFinite(Number(text))) throw new Error(`The value “${text}” is not a number. Write it like -15.5.`);
+  return Number(text);
 }
 
 /** @param {Api["Rule"]} rule */
-async function tryRule(rule) {
-  // This list also has the default rules.
-  const { items } = await ask("/v1/alerts/rules");
-  const existing = items.map((item) => item.rule);
-  requireNewName(rule.name, existing);
+async function dryRun(rule) {
   try {
-    return outcome(await ask("/v1/alerts/dry-run", { rules: [rule] }, "POST", DRY_RUN_PATIENCE_MS));
+    const result = await ask("/v1/alerts/dry-run", { rules: [rule] }, "POST", PATIENCE_MS);
+    return { outcome: outcome(result), warnings: result.warnings };
   } catch (error) {
     // A cloud whose history is off or busy can still save the rule.
     if (error.status !== 404 && error.status < 500 && error.status !== 0) throw error;
-    return notes(`The rule could not be tried: ${error.message}`);
+    return { warnings: [`The rule could not be tried: ${error.message}`] };
   }
 }
 
 /** @param {Api["DryRun"]} _ */
-function outcome({ from_ms, to_ms, events, items: [{ episodes, devices, total_ms, longest }], warnings }) {
+function outcome({ from_ms, to_ms, events, items: [{ episodes, devices, total_ms, longest }] }) {
   const result = episodes
     ? state(
         "warn",
@@ -146,14 +256,16 @@ function outcome({ from_ms, to_ms, events, items: [{ episodes, devices, total_ms
     h("p", {}, result),
     episodes > 0 && h("ul", { "aria-label": "The longest alerts" }, longest.slice(0, EPISODES_SHOWN).map(item)),
     hint(`Tried on ${number(events)} stored events, from `, moment(from_ms), " to ", moment(to_ms), "."),
-    notes(...warnings),
   ];
 }
 
-/** @param {Api["Rule"]} rule */
-async function save(rule) {
-  const { version, rules } = await ask("/v1/descriptions");
-  requireNewName(rule.name, rules);
-  const { warnings } = await ask("/v1/descriptions", { version, rules: [...rules, rule] });
-  return [h("p", {}, state("ok", `Saved ${rule.name}.`), " Gateways get it when they are online."), notes(...warnings)];
+/**
+ * Returns a name such as "pump-pressure-above".
+ * @param {string[]} subjects
+ * @param {string} condition
+ */
+function suggestName(subjects, condition) {
+  const text = subjects.join(" ").toLowerCase();
+  const words = text.slice(0, NAME_MAX - condition.length - 1).match(/[a-z0-9]+/g) ?? [];
+  return [...words, condition].join("-");
 }

@@ -51,6 +51,15 @@ interface Confirmation {
   send?: (values: Values) => Promise<Child | void>;
 }
 
+/** A change of the rules or the receivers that a form proposes. */
+interface AlertsProposal {
+  change: Partial<Api["DescriptionsChange"]>;
+  dryRun?: () => Promise<{ outcome?: Child; warnings: string[] }>;
+  /** The two sentences to show once the change is saved. */
+  done: string;
+  next?: Child;
+}
+
 /** A summary of the readings in one step: time in milliseconds, minimum, mean, maximum and number of readings. */
 type Point = Api["Series"]["points"][number];
 /** A change of state: time in milliseconds, and the state's name. */

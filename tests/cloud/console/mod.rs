@@ -9,6 +9,7 @@ mod devices;
 mod journey;
 mod naming;
 mod pages;
+mod rules;
 mod site;
 mod summaries;
 mod work;

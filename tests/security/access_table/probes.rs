@@ -93,6 +93,7 @@ pub const ROWS: [(&str, &[Probe]); 26] = [
             Http(Cloud, "GET /v1/audit", ""),
             Http(Cloud, "GET /v1/alerts/rules", ""),
             Http(Cloud, "GET /v1/alerts/coverage", ""),
+            Http(Cloud, "GET /v1/alerts/watches?gateway=press-7&device=sensor-3", ""),
             Http(Cloud, "GET /v1/operator-log", ""),
             Http(Cloud, "GET /metrics", ""),
         ],
@@ -111,6 +112,7 @@ pub const ROWS: [(&str, &[Probe]); 26] = [
         &[
             Http(Cloud, "GET /v1/alerts/receivers", ""),
             Http(Cloud, "POST /v1/descriptions", r#"{"version":0,"receivers":[]}"#),
+            Http(Cloud, "POST /v1/alerts/preview", r#"{"version":0,"receivers":[]}"#),
         ],
     ),
     (

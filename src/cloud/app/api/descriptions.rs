@@ -15,8 +15,9 @@ use tidegate_config::fleet_rules::{NO_SWITCH, SWITCH_KEYS};
 use tidegate_config::receivers::Receiver;
 use tidegate_config::{fleet_rules, labels, series};
 use tidegate_control::state::alert_rules::Obstacle;
-use tidegate_control::state::descriptions::Descriptions;
+use tidegate_control::state::descriptions::{ChangeOrigin, Descriptions};
 use tidegate_control::state::parts::gateways_ahead;
+use tidegate_control::{RequestError, coverage};
 use tidegate_fleet::parts::Part;
 use tidegate_readings::rules::Rule;
 use tidegate_readings::series::{SeriesTable, SeriesTables};
@@ -41,10 +42,7 @@ pub async fn handle(
         };
         return Ok(json(StatusCode::OK, &view));
     }
-    let change: DescriptionsChange = parse_body(body)?;
-    if change.receivers.is_some() {
-        shared.access.require(Role::Admin, request)?;
-    }
+    let change = permitted_change(shared, request, body)?;
     confirmation::require(shared, authorized.query, Proposal::Descriptions(&change)).await?;
     let after = topic.change(&change, authorized.by).await?;
     let version = after.version;
@@ -75,6 +73,26 @@ pub async fn handle(
     parts.extend(devices.map(|(gateway, device, labels)| format!("{gateway}: {}", device_line(device, labels))));
     parts.truncate(1 + LOGGED_MAX);
     Ok(json_with_summary(StatusCode::OK, &changed, parts.join("; ")))
+}
+
+/// Answers `POST /v1/alerts/preview`.
+pub async fn preview(shared: &ApiContext, request: &Request, body: &[u8]) -> Result<Response, Problem> {
+    let change = permitted_change(shared, request, body)?;
+    let comparing = shared.monitoring.with_coverage(move |before| {
+        let mut after = before.clone();
+        let applied = after.descriptions.apply(&change, ChangeOrigin::default());
+        applied.map(|()| coverage::preview::preview(&before, &after))
+    });
+    let preview = comparing.await?.map_err(RequestError::from)?;
+    Ok(json_with_summary(StatusCode::OK, &preview, "changed nothing"))
+}
+
+fn permitted_change(shared: &ApiContext, request: &Request, body: &[u8]) -> Result<DescriptionsChange, Problem> {
+    let change: DescriptionsChange = parse_body(body)?;
+    if change.receivers.is_some() {
+        shared.access.require(Role::Admin, request)?;
+    }
+    Ok(change)
 }
 
 /// Parses a body that may have rules or receivers. The error is logged, so it quotes no receiver's value.

@@ -67,7 +67,13 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
     match (request.method, request.path) {
         ("GET", ["alerts"]) => Ok(json(StatusCode::OK, &monitoring.with_alerts(Alerts::view).await?)),
         ("POST", ["alerts", "test"]) => {
-            let receivers = shared.control.descriptions.current()?.receivers;
+            let mut receivers = shared.control.descriptions.current()?.receivers.to_vec();
+            if let Some(name) = request.query.get("receiver") {
+                receivers.retain(|receiver| receiver.name == name);
+                if receivers.is_empty() {
+                    return Err(Problem::not_found(format!("there is no receiver {name:?}; /v1/alerts lists them")));
+                }
+            }
             let audience = tidegate_alerts::Audience::of(&shared.config, &shared.control);
             let results =
                 tidegate_alerts::send_samples(&receivers, &audience, request.by, shared.clock.unix_ms()).await;

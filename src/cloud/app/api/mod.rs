@@ -437,7 +437,8 @@ async fn dispatch<B: Buf>(
         ["join" | "join-tokens" | "unknown-keys", ..] => {
             Box::pin(join::handle(shared, authorized, request.peer.from, bytes)).await
         }
-        ["alerts", "rules" | "coverage" | "receivers" | "dry-run"] => {
+        ["alerts", "preview"] => Box::pin(descriptions::preview(shared, request, bytes)).await,
+        ["alerts", "rules" | "coverage" | "watches" | "receivers" | "dry-run"] => {
             Box::pin(rules::handle(shared, authorized, bytes)).await
         }
         ["devices" | "series" | "comparison" | "events" | "exports" | "alerts", ..] => {

@@ -101,7 +101,7 @@ fn fields_of(route: &Route) -> Option<(&'static [&'static str], Accepts)> {
         "/v1/audit/accept" | "/v1/audit/close" | "/v1/alerts/ack" | "/v1/alerts/silences" => {
             Some((&["gateway"], Accepts::Pattern))
         }
-        "/v1/descriptions" | "/v1/alerts/dry-run" => {
+        "/v1/descriptions" | "/v1/alerts/preview" | "/v1/alerts/dry-run" => {
             Some((&["rules.gateway", "series.gateway", "receivers.labels.gateway", "labels"], Accepts::Pattern))
         }
         "/v1/replays" => Some((&["gateway"], Accepts::Filter)),

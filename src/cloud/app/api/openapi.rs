@@ -112,7 +112,7 @@ fn operator_operations() -> Vec<Operation> {
         Operation::new("GET /v1/alerts", "Lists the alerts, the silences, and how each receiver is doing")
             .returns::<alerts::AlertsView>(200)
             .fails(404),
-        Operation::new("POST /v1/alerts/test", "Sends a sample to every receiver")
+        Operation::new("POST /v1/alerts/test", "Sends a sample to one receiver, or to all")
             .returns::<List<alerts::ReceiverView>>(200),
         Operation::new("POST /v1/alerts/ack", "Stops the repeats of matching alerts that fire")
             .takes::<alerts::AckRequest>()
@@ -127,6 +127,12 @@ fn operator_operations() -> Vec<Operation> {
             .returns::<rules::FleetReceivers>(200),
         Operation::new("GET /v1/alerts/coverage", "Lists what each rule watches, and who would be told")
             .returns::<rules::CoverageView>(200),
+        Operation::new("GET /v1/alerts/watches", "Lists the rules that watch one device, and who would be told")
+            .returns::<rules::DeviceWatches>(200)
+            .fails(404),
+        Operation::new("POST /v1/alerts/preview", "Says what a change of the descriptions would do to the coverage")
+            .takes::<descriptions::DescriptionsChange>()
+            .returns::<rules::CoveragePreview>(200),
         Operation::new("POST /v1/alerts/dry-run", "Finds the episodes that rules would have had in the last week")
             .takes::<rules::DryRunRequest>()
             .returns::<rules::DryRun>(200),

@@ -6,15 +6,17 @@ use hyper::StatusCode;
 use warp::reply::Response;
 
 use super::descriptions::parse_body;
-use super::response::{Problem, json, json_with_summary};
+use super::response::{Problem, Query, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler};
 use crate::monitoring::Monitoring;
+use tidegate_alerts::Alerts;
 use tidegate_api::rules::{DryRunRequest, Flaw, FleetReceivers, ReceiverSettings};
 use tidegate_config::receivers::Receiver;
 use tidegate_control::RequestError;
 use tidegate_control::coverage::{Coverage, CoverageInputs};
 use tidegate_control::state::descriptions::{Descriptions, check_rules};
-use tidegate_control::views::rules::{all_rules, coverage_view};
+use tidegate_control::views::rules::{all_rules, coverage_view, device_watches};
+use tidegate_history::known_devices::known_device;
 use tidegate_readings::rules::Rule;
 
 /// Maximum number of watches in a response.
@@ -33,6 +35,7 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
             let view = shared.monitoring.with_coverage(move |inputs| coverage_view(&inputs, gateway.as_deref(), limit));
             Ok(json(StatusCode::OK, &view.await?))
         }
+        ["alerts", "watches"] => watches(shared, request.query).await,
         ["alerts", "receivers"] => {
             let Descriptions { version, receivers, .. } = shared.control.descriptions.current()?;
             Ok(json(StatusCode::OK, &FleetReceivers { version, items: receivers.iter().map(settings).collect() }))
@@ -76,6 +79,22 @@ fn warnings_about(inputs: &CoverageInputs, rules: &[Rule], receivers: &[String])
             .extend(coverage.unknown.map(|reason| format!("cannot count the series that the rules watch: {reason}")));
     }
     warnings
+}
+
+/// Covers only one device, because each open page of a device asks for this again and again.
+async fn watches(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
+    let [Some(gateway), Some(device)] = ["gateway", "device"].map(|name| query.get(name).map(str::to_owned)) else {
+        return Err(Problem::bad_request("the parameter gateway or device is missing; /v1/devices lists both"));
+    };
+    let silences = shared.monitoring.with_alerts(Alerts::view).await?.silences;
+    let topic = shared.control.descriptions.clone();
+    let listing = shared.monitoring.with_history(move |described| {
+        let mut inputs = topic.coverage_inputs()?;
+        inputs.gateways.retain(|id, _| *id == gateway);
+        inputs.devices = Arc::new(known_device(&described.history, &gateway, &device)?.into_iter().collect());
+        Ok(device_watches(topic.rule_targets()?, &inputs, &device, &silences))
+    });
+    Ok(json(StatusCode::OK, &listing.await?))
 }
 
 async fn dry_run(shared: &ApiContext, DryRunRequest { rules }: DryRunRequest) -> Result<Response, Problem> {

@@ -159,6 +159,17 @@ impl RuleCoverage {
         ))
     }
 
+    /// The text follows the rule's name.
+    pub(crate) fn describe_misfits(&self, inputs: &CoverageInputs) -> Option<String> {
+        let (Misfit { subject, text }, others) = self.misfits.split_first()?;
+        let remedy = match &self.rule.equals {
+            Some(wanted) => format!("{wanted:?} must be spelled as the device sends it, and not be in no_value"),
+            None => "above and below need numbers, so use equals for a word".to_owned(),
+        };
+        let subject = subject.describe(&inputs.names);
+        Some(format!("cannot fire for {subject} (which says {text:?}){}; {remedy}", and_more(others.len())))
+    }
+
     /// Each finding follows the rule's name.
     fn findings(&self, inputs: &CoverageInputs) -> Vec<String> {
         let mut findings = Vec::new();
@@ -170,15 +181,7 @@ impl RuleCoverage {
                 self.unreachable
             ));
         }
-        if let [Misfit { subject, text }, others @ ..] = self.misfits.as_slice() {
-            let remedy = match &self.rule.equals {
-                Some(wanted) => format!("{wanted:?} must be spelled as the device sends it, and not be in no_value"),
-                None => "above and below need numbers, so use equals for a word".to_owned(),
-            };
-            let subject = subject.describe(&inputs.names);
-            findings
-                .push(format!("cannot fire for {subject} (which says {text:?}){}; {remedy}", and_more(others.len())));
-        }
+        findings.extend(self.describe_misfits(inputs));
         if self.is_switch || receivers(inputs).next().is_none() {
             return findings;
         }
@@ -244,6 +247,6 @@ fn has_match(pattern: &str, names: &BTreeSet<&str>) -> bool {
     names.iter().any(|name| matches(pattern, name))
 }
 
-fn and_more(count: usize) -> String {
+pub(super) fn and_more(count: usize) -> String {
     if count == 0 { String::new() } else { format!(" and {count} more") }
 }

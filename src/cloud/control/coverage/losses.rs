@@ -31,9 +31,17 @@ struct Loss<'c> {
 
 /// Returns a line for each watch that ends, becomes less strict, or loses its switch or its last receiver.
 pub fn describe_losses(before: &CoverageInputs, after: &CoverageInputs) -> Vec<String> {
-    let old = Coverage::of(before);
-    let new = Coverage::of(after);
-    let mut losses = find_losses(&old, &new);
+    losses_between(before, after, &Coverage::of(before), &Coverage::of(after))
+}
+
+/// `old` and `new` are the coverages of `before` and `after`.
+pub(super) fn losses_between(
+    before: &CoverageInputs,
+    after: &CoverageInputs,
+    old: &Coverage,
+    new: &Coverage,
+) -> Vec<String> {
+    let mut losses = find_losses(old, new);
     // An operator who removes a gateway no longer wants to hear that it is offline.
     let is_removed = |id: &String| before.gateways.contains_key(id) && !after.gateways.contains_key(id);
     losses.retain(|loss| {

@@ -21,6 +21,7 @@ mod fit;
 mod flaws;
 pub mod layered;
 pub mod losses;
+pub mod preview;
 #[cfg(test)]
 mod tests;
 
@@ -168,7 +169,7 @@ impl Subject {
     }
 
     /// Returns the key of the alert that `rule` would raise.
-    fn key(&self, rule: &Rule) -> Key {
+    pub(crate) fn key(&self, rule: &Rule) -> Key {
         Key {
             rule: rule.name.clone(),
             gateway: self.gateway.clone(),

@@ -1,12 +1,14 @@
 //! Lists the alert rules, each with its coverage and the gateways that do not have it yet. `[pure]`
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::coverage::{Coverage, CoverageInputs, RuleCoverage, Subject};
 use crate::state::alert_rules::{Obstacle, RuleTarget, RuleTargets, SelectionSummary};
 use crate::state::descriptions::Descriptions;
-use tidegate_api::rules::{CoverageView, FleetRules, GatewayNames, RuleStatus, WatchView};
-use tidegate_readings::rules::Rule;
+use tidegate_api::alerts::Silence;
+use tidegate_api::rules::{CoverageView, DeviceWatch, DeviceWatches, FleetRules, GatewayNames, RuleStatus, WatchView};
+use tidegate_config::fleet_rules::default_rules;
+use tidegate_readings::rules::{Labels, Rule};
 
 const LOCAL_RULES_MAX: usize = 1000;
 
@@ -59,6 +61,64 @@ pub fn coverage_view(inputs: &CoverageInputs, only: Option<&str>, limit: usize) 
     CoverageView { items, omitted, flaws: coverage.flaws(inputs), unknown: coverage.unknowns(inputs) }
 }
 
+/// Lists the watches of `device`. `inputs` has no other device, and no other gateway than its own.
+pub fn device_watches(
+    mut targets: RuleTargets,
+    inputs: &CoverageInputs,
+    device: &str,
+    silences: &[Silence],
+) -> DeviceWatches {
+    targets.gateways.retain(|id, _| inputs.gateways.contains_key(id));
+    let FleetRules { items: statuses, mut warnings } = fleet_rules(&targets);
+    let lacked: BTreeSet<&String> =
+        statuses.iter().filter(|status| status.lacking.count > 0).map(|status| &status.rule.name).collect();
+    let coverage = Coverage::of(inputs);
+    let mut unwatched: BTreeSet<&String> =
+        inputs.devices.iter().flat_map(|known| &known.series).map(|series| &series.name).collect();
+    let mut items = Vec::new();
+    for covered in &coverage.rules {
+        let rule = &covered.rule;
+        let is_local = covered.local_to.is_some();
+        let is_of_gateway = !rule.when.is_about_readings();
+        let mut by_receivers = BTreeMap::new();
+        for watch in &covered.watches {
+            let subject = &watch.subject;
+            // This leaves out the server, and other devices that a rule about silence expects.
+            if subject.gateway.is_empty() || (!is_of_gateway && subject.device != device) {
+                continue;
+            }
+            let item = by_receivers.entry(&watch.receivers).or_insert_with(|| DeviceWatch {
+                rule: rule.name.clone(),
+                condition: describe_without_selection(rule),
+                severity: rule.severity,
+                is_local,
+                is_lacking: !is_local && lacked.contains(&rule.name),
+                is_silenced: silences.iter().any(|silence| silence.covers(&subject.key(rule))),
+                is_of_gateway,
+                series: Vec::new(),
+                receivers: watch.receivers.to_vec(),
+            });
+            if !subject.series.is_empty() {
+                item.series.push(subject.series.clone());
+                unwatched.remove(&subject.series);
+            }
+        }
+        items.extend(by_receivers.into_values());
+        warnings.extend(covered.describe_misfits(inputs).map(|text| format!("the rule {} {text}", rule.name)));
+    }
+    items.sort_by_key(|item| item.is_of_gateway);
+    if inputs.gateways.is_empty() {
+        warnings.push("the fleet's rules do not reach this device, because its gateway has not joined".to_owned());
+    }
+    warnings.extend(coverage.unknowns(inputs));
+    DeviceWatches { items, unwatched: unwatched.into_iter().cloned().collect(), warnings }
+}
+
+fn describe_without_selection(rule: &Rule) -> String {
+    let any = || "*".to_owned();
+    Rule { gateway: any(), device: any(), group: None, labels: Labels::new(), ..rule.clone() }.describe()
+}
+
 fn add_coverage(status: &mut RuleStatus, covered: &RuleCoverage, coverage: &Coverage) {
     let is_partial = coverage.unknown.is_some() && covered.rule.when.is_about_readings();
     if !covered.rule.enabled || (is_partial && covered.watches.is_empty()) {
@@ -80,6 +140,10 @@ fn fleet_rules(RuleTargets { descriptions, gateways }: &RuleTargets) -> FleetRul
     let rules = descriptions.rules_with_defaults();
     let indexes: BTreeMap<&str, usize> = rules.iter().enumerate().map(|(index, rule)| (&*rule.name, index)).collect();
     let mut items: Vec<RuleStatus> = rules.iter().map(initial_status).collect();
+    for (index, status) in items.iter_mut().enumerate() {
+        status.has_default = default_rules().any(|default| default.name == status.rule.name);
+        status.is_set = index < descriptions.rules.len();
+    }
     let mut held = GatewayNames::default();
     let mut too_large = GatewayNames::default();
     let mut outdated = GatewayNames::default();
@@ -117,6 +181,8 @@ fn initial_status(rule: &Rule) -> RuleStatus {
     RuleStatus {
         rule: rule.clone(),
         condition: rule.describe(),
+        has_default: false,
+        is_set: false,
         watched: None,
         gateways: 0,
         lacking: GatewayNames::default(),
