@@ -203,5 +203,6 @@ if __name__ == "__main__":
     parts = {"memory": lone_events, "batches": batches, "http": http, "mqtt": mqtt}
     if len(sys.argv) < 2 or sys.argv[1] not in parts:
         sys.exit(__doc__)
-    with rig.sandbox(in_memory=False):
+    # `memory` waits for each acknowledgment, so a busy disk would lower its rate.
+    with rig.sandbox(in_memory=sys.argv[1] == "memory"):
         parts[sys.argv[1]](Server(), *map(int, sys.argv[2:]))
