@@ -136,6 +136,8 @@ def drain(cloud, events=200_000, rounds=9):
         cloud.broker.terminate()
         cloud.broker.wait()
 
+    # These gateways do not join. Otherwise, each start would wait for the time of the stopped server.
+    cloud.ungranted.update(PROGRAMS)
     outages = {name: Outage(name, program, cloud) for name, program in PROGRAMS.items()}
     with concurrent.futures.ThreadPoolExecutor() as threads:
         list(threads.map(fill, outages.values()))
