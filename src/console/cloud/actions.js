@@ -69,7 +69,12 @@ export const button = (action, label, more) =>
  * @param {Attributes} attributes
  */
 export const field = (label, attributes) =>
-  h("label", {}, `${label} `, h("input", { autocomplete: "off", autocapitalize: "none", spellcheck: "false", ...attributes }));
+  h(
+    "label",
+    {},
+    `${label} `,
+    h("input", { autocomplete: "off", autocapitalize: "none", spellcheck: "false", ...attributes }),
+  );
 
 /** @param {Values} labels */
 export const labelText = (labels) =>

@@ -1,7 +1,19 @@
 // Alerts with their silences.
 
 import { ago, ask, h, localTimes, moment, number, show, state, table } from "./common.js";
-import { FOR_OPERATORS, again, button, confirm, explain, field, ifMayChange, link, nameOf, notes, onAction } from "./actions.js";
+import {
+  FOR_OPERATORS,
+  again,
+  button,
+  confirm,
+  explain,
+  field,
+  ifMayChange,
+  link,
+  nameOf,
+  notes,
+  onAction,
+} from "./actions.js";
 import { addRule } from "./rule.js";
 
 /** The severities, the most urgent first, and the mark of each. */

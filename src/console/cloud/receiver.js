@@ -3,7 +3,22 @@
 
 import { ask, h, hint, state } from "./common.js";
 import { confirm, field, nameOf } from "./actions.js";
-import { PATIENCE_MS, choice, editing, enableFields, inputOf, labelsField, linesField, minutesField, moreFields, nameField, parseLabels, parseMinutes, previewThenSave, replace } from "./alert-forms.js";
+import {
+  PATIENCE_MS,
+  choice,
+  editing,
+  enableFields,
+  inputOf,
+  labelsField,
+  linesField,
+  minutesField,
+  moreFields,
+  nameField,
+  parseLabels,
+  parseMinutes,
+  previewThenSave,
+  replace,
+} from "./alert-forms.js";
 
 const FORMATS = {
   webhook: "webhook",
@@ -105,7 +120,12 @@ function receiverFields({ receiver, has_token, has_ca }) {
     pair(nameField("Name", receiver.name), choice("Format", "format", FORMATS, receiver.format)),
     field("URL", { name: "url", value: receiver.url, inputmode: "url", required: true }),
     field("From", { name: "from", value: receiver.from, inputmode: "email", required: true }),
-    field("To, separated by commas", { name: "to", value: receiver.to?.join(", "), inputmode: "email", required: true }),
+    field("To, separated by commas", {
+      name: "to",
+      value: receiver.to?.join(", "),
+      inputmode: "email",
+      required: true,
+    }),
     // Without "new-password", a browser may fill in the operator's own token.
     field("Token or password", {
       name: "token",
@@ -114,7 +134,10 @@ function receiverFields({ receiver, has_token, has_ca }) {
       placeholder: has_token ? kept : "only if the receiver needs one",
     }),
     has_token && removal("remove_token", "Remove the stored token"),
-    pair(choice("Gets", "severity", GETS, receiver.severity), minutesField("Repeat, in minutes", "repeat", receiver.repeat_ms)),
+    pair(
+      choice("Gets", "severity", GETS, receiver.severity),
+      minutesField("Repeat, in minutes", "repeat", receiver.repeat_ms),
+    ),
     moreFields(
       has_ca || Object.keys(receiver.labels ?? {}).length > 0,
       labelsField("group=north", withGatewayName(receiver.labels)),

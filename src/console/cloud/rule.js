@@ -2,7 +2,23 @@
 
 import { ask, count, duration, h, hint, moment, number, state } from "./common.js";
 import { confirm, field, nameOf, notes } from "./actions.js";
-import { NAME_MAX, PATIENCE_MS, choice, editing, enableFields, inputOf, labelsField, minutesField, moreFields, nameField, parseLabels, parseMinutes, previewThenSave, replace, reword } from "./alert-forms.js";
+import {
+  NAME_MAX,
+  PATIENCE_MS,
+  choice,
+  editing,
+  enableFields,
+  inputOf,
+  labelsField,
+  minutesField,
+  moreFields,
+  nameField,
+  parseLabels,
+  parseMinutes,
+  previewThenSave,
+  replace,
+  reword,
+} from "./alert-forms.js";
 
 /** Number of past episodes that the form lists. */
 const EPISODES_SHOWN = 3;
@@ -32,7 +48,8 @@ export const isAboutReadings = (when) => ["value", "silent", "alarm"].includes(w
 /** @param {string} when */
 export const isAboutServer = (when) => ["disk-full", "not-storing", "not-notifying"].includes(when);
 /** @param {string} condition */
-const whenOf = (condition) => /** @type {Api["When"]} */ (LIMITS.some((key) => key === condition) ? "value" : condition);
+const whenOf = (condition) =>
+  /** @type {Api["When"]} */ (LIMITS.some((key) => key === condition) ? "value" : condition);
 
 export const listRules = () => ask("/v1/alerts/rules", undefined, "GET", PATIENCE_MS);
 

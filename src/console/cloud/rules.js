@@ -1,10 +1,30 @@
 // The page with the alert rules and the receivers.
 
 import { ask, duration, h, number, show, state, table } from "./common.js";
-import { FOR_ADMINS, FOR_OPERATORS, button, confirm, explain, ifMayChange, labelText, nameOf, notes, onAction } from "./actions.js";
+import {
+  FOR_ADMINS,
+  FOR_OPERATORS,
+  button,
+  confirm,
+  explain,
+  ifMayChange,
+  labelText,
+  nameOf,
+  notes,
+  onAction,
+} from "./actions.js";
 import { cached, reword } from "./alert-forms.js";
 import { GETS, addReceiver, changeReceiver, removeReceiver, testReceiver, withGatewayName } from "./receiver.js";
-import { addRule, changeRule, isAboutReadings, isAboutServer, listRules, removeRule, tryRule, watchedText } from "./rule.js";
+import {
+  addRule,
+  changeRule,
+  isAboutReadings,
+  isAboutServer,
+  listRules,
+  removeRule,
+  tryRule,
+  watchedText,
+} from "./rule.js";
 
 /**
  * Returns the handler of a `rowButton`.

@@ -65,7 +65,11 @@ function render({ items, unwatched, warnings }, alerts) {
     notes(...warnings),
     rows.length
       ? table("The rules of this device", columns, rows)
-      : h("p", {}, state("warn", warnings.length ? "No rule is known to watch this device." : "No rule watches this device.")),
+      : h(
+          "p",
+          {},
+          state("warn", warnings.length ? "No rule is known to watch this device." : "No rule watches this device."),
+        ),
     rows.length > 0 && unwatched.length > 0 && hint(`No rule watches ${seriesList(unwatched)}.`),
     ofGateway.length > 0 && hint("About its gateway, ", ofGateway, "."),
   ];
