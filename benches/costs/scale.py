@@ -1,6 +1,6 @@
-"""Measures how the cloud's costs grow with the fleet: a start, a commit, a second worker, and memory.
+"""Measures how the cloud's costs grow with the fleet: a start, a commit, a second worker, memory, the console.
 
-    sudo TIDEGATE=PROGRAM python3 -B scale.py start [BEFORE] | commit BEFORE | workers | memory
+    sudo TIDEGATE=PROGRAM python3 -B scale.py start [BEFORE] | commit BEFORE | workers | memory | page BEFORE
 
 BEFORE is a program to compare with. `workers` needs PostgreSQL and the control group `cpu`, and the others need the
 packages pulsar-client and cryptography.
@@ -16,8 +16,9 @@ import statistics
 import sys
 import time
 
+import rig
 from rig import TIDEGATE, Cloud, Gateway, Host, at_exit, consumer, ports, read, reading, request, run, sandbox
-from rig import start, table, usage, wait, wait_stored, write
+from rig import start, table, turns, usage, wait, wait_stored, write
 
 NO_HISTORY = {"enabled": False}
 # With these files of the control process, a worker checks the tag of each batch.
@@ -36,13 +37,13 @@ def producer(cloud, topic, **options):
     return client.create_producer(f"persistent://tidegate/{topic}", block_if_queue_full=True, **options)
 
 
-def report(gateway, key, count):
+def report(gateway, key, count, **more):
     """Returns a signed heartbeat of a gateway that has delivered `count` events."""
     runs = [{"id": "00ff00ff00ff00ff", "first": 1, "last": count}]
     present = {"uptime_s": count, "next_s": 60, "lanes": [{"name": "telemetry", "events": 0, "bytes": 0}]}
     fields = {"gateway": gateway, "incarnation": "00ff00ff00ff00ff", "process": "ff00ff00ff00ff00", "software": "0.3.0"}
     fields |= {"committed": {"number": 0}, "progress": [{"lane": "telemetry", "confirmed": count, "runs": runs}]}
-    line = json.dumps(fields | {"what": {"present": present}}).encode()
+    line = json.dumps(fields | {"what": {"present": present | more}}).encode()
     signature = key.sign(b"DSSEv1 %d %s %d %s" % (len(REPORT_TYPE), REPORT_TYPE, len(line), line))
     public, signature = (base64.b64encode(raw).decode() for raw in (key.public_key().public_bytes_raw(), signature))
     return line + b"\n" + json.dumps({"key": f"tidegate-pub-ed25519:{public}", "sig": signature}).encode()
@@ -168,6 +169,55 @@ def memory(cloud):
     table(["Gateways", "Resident MB", "Peak MB", "ms for a page of 100 gateways"], rows)
 
 
+def fill(cloud, gateways, devices_each):
+    """Gives the cloud gateways that are online, and devices with one event each."""
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    wait(cloud.http, "/v1/status", lambda status: status["ready"] and not status["control"]["reading"])
+    keys = {f"gw-{n:03}": Ed25519PrivateKey.generate() for n in range(gateways)}
+    register(cloud, cloud.http, keys)
+    reports = producer(cloud, "reports/gateways")
+    events = producer(cloud, "telemetry/telemetry-partition-0")
+    health = {"free_bytes": 10**10, "flash_bytes_per_day": 10**8, "link_bytes": 10**6, "restarts": 0}
+    for gateway, key in keys.items():
+        for seq in range(1, devices_each + 1):
+            properties = {"tg_stream": f"{gateway}.00ff00ff00ff00ff.telemetry", "tg_seq": str(seq)}
+            properties |= {"ce_subject": f"dev-{seq}", "ce_type": "reading", "content-type": "application/json"}
+            events.send_async(b'{"temperature":-19.5,"rssi":-70}', None, properties=properties)
+        reports.send_async(report(gateway, key, devices_each, next_s=900, health=health), None, partition_key=gateway)
+    wait(cloud.http, "/v1/devices", lambda page: page["total"] == gateways * devices_each, pause=2)
+    wait(cloud.http, "/v1/status", lambda status: status["control"]["present"] == gateways)
+
+
+def page_cost(cloud, before):
+    """Sends the requests of an open start page for three minutes. That of BEFORE is the list of gateways."""
+    os.mkdir("before")
+    os.chdir("before")
+    rig.SERVER = before
+    clouds = {"before": Cloud(), "now": cloud}
+    for each in clouds.values():
+        fill(each, gateways=500, devices_each=10)
+    time.sleep(10)
+    costs_ms = {name: [] for name in clouds}
+    for refresh, name in turns(list(clouds), 36):
+        paths = ["/v1/status", "/v1/alerts", "/v1/names"]
+        paths.append("/v1/sites?limit=50" if name == "now" else "/v1/gateways?limit=100")
+        if name == "before" and refresh % 12 == 0:
+            paths.append("/v1/forecast")
+        begun = usage(clouds[name].process)[0]
+        for path in paths:
+            request(clouds[name].http, path)
+        costs_ms[name].append((usage(clouds[name].process)[0] - begun) * 1000)
+        time.sleep(2.5)
+    sites = json.loads(request(cloud.http, "/v1/sites"))
+    assert not sites["unknown"] and sites["items"][0]["devices"]["total"] == 10, sites
+    rows = []
+    for title, pick in {"First": lambda costs: costs[0], "Median": statistics.median, "Mean": statistics.mean}.items():
+        old, new = pick(costs_ms["before"]), pick(costs_ms["now"])
+        rows.append([title, f"{old:.1f}", f"{new:.1f}", f"{new / old:.2f}"])
+    table(["Refresh", "Processor ms before", "now", "ratio"], rows)
+
+
 @contextlib.contextmanager
 def quarter_core(process):
     is_v1 = os.path.isdir("/sys/fs/cgroup/cpu")
@@ -232,4 +282,5 @@ def workers(cloud):
 
 others = list(map(os.path.abspath, sys.argv[2:]))
 with sandbox():
-    {"start": start_cost, "commit": commit_cost, "workers": workers, "memory": memory}[sys.argv[1]](Cloud(), *others)
+    parts = {"start": start_cost, "commit": commit_cost, "workers": workers, "memory": memory, "page": page_cost}
+    parts[sys.argv[1]](Cloud(), *others)

@@ -26,6 +26,7 @@ pub mod replays;
 pub mod requests;
 pub mod rollouts;
 pub mod rules;
+pub mod sites;
 pub mod status;
 
 /// A list that is short enough for one response.

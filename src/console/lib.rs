@@ -56,6 +56,7 @@ const EDGE: [File; 2] = [("", HTML, gzipped!("edge/index.html")), ("edge.js", SC
 const CLOUD: &[File] = &[
     ("", HTML, gzipped!("cloud/index.html")),
     ("cloud.js", SCRIPT, gzipped!("cloud/cloud.js")),
+    ("overview.js", SCRIPT, gzipped!("cloud/overview.js")),
     ("fleet.js", SCRIPT, gzipped!("cloud/fleet.js")),
     ("devices.js", SCRIPT, gzipped!("cloud/devices.js")),
     ("device-list.js", SCRIPT, gzipped!("cloud/device-list.js")),

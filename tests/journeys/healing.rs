@@ -26,7 +26,8 @@ fn missing_file_comes_back_from_the_backup_and_somebody_is_told() {
     fs::remove_file(&file).unwrap();
     wait(|| file.exists(), |exists| *exists);
     plant.assert_stored(0..5);
-    receiver.wait_line(&format!("healed damage in {}", file.display()));
+    let message = receiver.wait_line(&format!("healed damage in {}", file.display()));
+    assert!(!message.contains("not-storing"), "{message}");
 
     // No reader meets this bit, so it takes the command.
     flip_bit(&file);

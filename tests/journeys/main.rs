@@ -38,4 +38,5 @@ mod security;
 mod series;
 mod server;
 mod sinks;
+mod sites;
 mod units;

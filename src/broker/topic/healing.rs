@@ -54,11 +54,12 @@ fn segment_of(topic: &Topic, ledger: u64) -> Option<(Segment, Offset)> {
 pub(super) fn report_loss(topic: &Topic, file: &Path, entries: u64) {
     let text = format!("the broker has lost {entries} of the entries of {}", topic.name);
     let namespace = topic.name.namespace().rsplit('/').next().unwrap_or_default();
-    // Lanes, reports and inboxes only carry what their senders still have.
     if namespace == names::TELEMETRY && topic.name.index() >= 0 {
         let effect = "replays lack them, and gateways send again what \"tidegate audit\" counts as missing";
-        damage::healed(file, format!("{text}; {effect}"));
+        let remedy = "check the disk and the audit, and then run \"tidegate backup repair --accept-loss\"";
+        damage::report(file, format!("{text}; {effect}"), remedy);
     } else if namespace == names::REPORTS || namespace.starts_with(names::CONTROL) {
+        // Reports and inboxes only carry what their senders still have.
         damage::healed(file, format!("{text}; state and reports are sent again, and a command expires"));
     } else {
         damage::report(file, text, crate::ACCEPT_LOSS);

@@ -37,9 +37,8 @@ const HISTORY_AS_SINK: &str = "_history";
 const EPISODES_AS_SINK: &str = "_episodes";
 /// Does the same in the alert about a jump of the clock, which holds back the deletion in all sinks.
 const CLOCK_AS_SINK: &str = "_clock";
-/// Do the same in the alerts about damage. They are two, so that a healed file does not hide a later loss.
+/// Does the same in the alerts about damage.
 const DAMAGE_AS_SINK: &str = "_damage";
-const HEALED_AS_SINK: &str = "_healed";
 
 #[derive(Clone)]
 pub struct Conditions {
@@ -134,6 +133,8 @@ impl Conditions {
     /// Finds the sinks whose disk will soon be full, and those that cannot delete or compact their files.
     fn full_disks(&mut self, rule: &Rule, situation: &Situation<'_>) -> Findings {
         let mut findings = self.disks.check(rule, situation.history, situation.now_ms);
+        // Everything is still stored, so healed damage is only a warning about the disk.
+        add_damage(&mut findings, rule, |damage| damage.is_healed);
         for monitor in self.monitors.iter() {
             let status = monitor.status();
             if let Some(problem) = status.problems.get(retention::PART) {
@@ -154,7 +155,11 @@ impl Conditions {
     }
 
     fn stopped_storage(&self, rule: &Rule, situation: &Situation<'_>) -> Findings {
-        let mut findings = damaged_files(rule);
+        let mut findings = Findings::default();
+        add_damage(&mut findings, rule, |damage| !damage.is_healed);
+        if !damage::is_complete() {
+            findings.unknown.insert(DAMAGE_AS_SINK.to_owned());
+        }
         for status in self.monitors.iter().rev().map(LaneMonitor::status) {
             if !status.ready {
                 let reason = blocking_problem(&status).map_or("it is connecting", |problem| &problem.text);
@@ -223,22 +228,17 @@ pub(super) fn unhealthy_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
     findings
 }
 
-fn damaged_files(rule: &Rule) -> Findings {
-    let mut findings = Findings::default();
-    if !damage::is_complete() {
-        findings.unknown.insert(DAMAGE_AS_SINK.to_owned());
-    }
-    let (healed, damaged): (Vec<_>, Vec<_>) = damage::list().into_iter().partition(|damage| damage.is_healed);
-    for (sink, subject, files) in [(DAMAGE_AS_SINK, "damage", damaged), (HEALED_AS_SINK, "healed damage", healed)] {
-        let Some(Damage { file, text, remedy, .. }) = files.first() else { continue };
-        let others = match files.len() - 1 {
-            0 => String::new(),
-            count => format!(" and {count} more, which \"tidegate doctor\" lists"),
-        };
-        add_for_sink(&mut findings, rule, sink, &format!("{subject} in {file}{others}: {text}; {remedy}"));
-    }
-    findings.immediate = findings.active.keys().cloned().collect();
-    findings
+/// Adds one alert for all listed files that are `wanted`. It fires at once.
+fn add_damage(findings: &mut Findings, rule: &Rule, wanted: fn(&Damage) -> bool) {
+    let files: Vec<Damage> = damage::list().into_iter().filter(wanted).collect();
+    let Some(Damage { file, text, remedy, is_healed }) = files.first() else { return };
+    let subject = if *is_healed { "healed damage" } else { "damage" };
+    let others = match files.len() - 1 {
+        0 => String::new(),
+        count => format!(" and {count} more, which \"tidegate doctor\" lists"),
+    };
+    add_for_sink(findings, rule, DAMAGE_AS_SINK, &format!("{subject} in {file}{others}: {text}; {remedy}"));
+    findings.immediate.extend(findings.active.keys().filter(|key| key.series == DAMAGE_AS_SINK).cloned());
 }
 
 /// A failing destination is sent its own alert too. That tries it until it works, even if nothing else is due.

@@ -24,6 +24,7 @@ pub use self::audience::Audience;
 pub use self::conditions::Conditions;
 use self::conditions::{IntakeState, Situation};
 use self::destination::{Outcome, Outcomes, destinations_of, error_of, receiver_name};
+pub use self::engine::GatewayAlerts;
 use self::engine::{Check, Courses, Engine, Gateways, Now, SavedState, TooManySilencesError};
 use self::intake::{Intake, IntakeError};
 pub use self::marks::mark_episodes;
@@ -200,6 +201,27 @@ impl Alerts {
 
     pub fn firing_keys(&self) -> Vec<Key> {
         self.engine().firing_keys()
+    }
+
+    pub fn by_gateway(&self) -> BTreeMap<String, GatewayAlerts> {
+        self.engine().by_gateway()
+    }
+
+    /// Returns up to `limit` alerts of a gateway and its devices, the most severe first. The server has an empty ID.
+    pub fn firing_at(&self, gateway: &str, limit: usize) -> Vec<OpenAlert> {
+        self.engine().firing_at(gateway, limit, self.now())
+    }
+
+    /// Returns why an alert could be missing now.
+    pub fn reason_for_doubt(&self) -> Option<String> {
+        let health = self.health();
+        if health.checked_at.is_none_or(|at| at.elapsed() > STALLED_AFTER) {
+            return Some("the cloud does not receive the gateways' reports and episodes, or the rules".to_owned());
+        }
+        if !matches!(health.intake, IntakeState::CaughtUp(at) if at.elapsed() <= STALLED_AFTER) {
+            return Some("the stored episodes cannot be read".to_owned());
+        }
+        None
     }
 
     /// Returns up to `limit` alerts that fire for a device, the most severe first.
@@ -414,14 +436,11 @@ impl Alerts {
     }
 
     fn reason_to_withhold_heartbeat(&self) -> Option<String> {
+        if let Some(reason) = self.reason_for_doubt() {
+            return Some(reason);
+        }
         let engine = self.engine();
         let health = self.health();
-        if health.checked_at.is_none_or(|at| at.elapsed() > STALLED_AFTER) {
-            return Some("the cloud does not receive the gateways' reports and episodes, or the rules".to_owned());
-        }
-        if !matches!(health.intake, IntakeState::CaughtUp(at) if at.elapsed() <= STALLED_AFTER) {
-            return Some("the stored episodes cannot be read".to_owned());
-        }
         let is_stuck = |destination: &Receiver| {
             destination.format != NotifyFormat::Heartbeat
                 && matches!(health.outcomes.get(&destination.name), Some(Outcome::Failed(_)))

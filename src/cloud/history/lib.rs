@@ -36,6 +36,7 @@ pub mod context;
 pub mod course;
 mod database;
 mod device;
+pub mod device_counts;
 mod drawing;
 mod erasure;
 mod events;

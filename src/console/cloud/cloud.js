@@ -22,9 +22,10 @@ import { alerts } from "./alerts.js";
 import { compare } from "./compare.js";
 import { devices } from "./device-list.js";
 import { device } from "./devices.js";
-import { fleet } from "./fleet.js";
+import { fleet, forecast } from "./fleet.js";
 import { gateway } from "./gateway.js";
 import { models } from "./models.js";
+import { overview } from "./overview.js";
 import { rollout, rollouts } from "./rollouts.js";
 import { rules } from "./rules.js";
 import { events } from "./events.js";
@@ -46,7 +47,9 @@ let known = null;
 const either = (all, one) => (view, parts, query) => (parts.length ? one : all)(view, parts, query);
 /** @type {Record<string, OpenPage>} */
 const PAGES = {
+  overview,
   fleet,
+  forecast,
   devices: either(devices, device),
   compare,
   alerts,
@@ -177,18 +180,29 @@ function signIn(why, canCancel) {
   $("token-text").focus();
 }
 
+/**
+ * Marks the links that lead to a page, and returns its title. Only the pages of the fleet have a second row.
+ * @param {string} name
+ */
+function markNavigation(name) {
+  for (const link of document.querySelectorAll("nav [aria-current]")) link.removeAttribute("aria-current");
+  const inner = $("fleet-nav").querySelector(`[href="#/${name}"]`);
+  const outer = $("nav").querySelector(`[href="#/${inner ? "fleet" : name}"]`);
+  $("fleet-nav").hidden = !inner;
+  inner?.setAttribute("aria-current", "page");
+  outer.setAttribute("aria-current", inner ? "true" : "page");
+  return (inner ?? outer).firstChild.textContent.trim();
+}
+
 function go() {
   const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
   const [name, ...parts] = path.split("/").map(decodeURIComponent);
-  const is = Object.hasOwn(PAGES, name) ? name : "fleet";
+  const is = Object.hasOwn(PAGES, name) ? name : "overview";
   const first = page === null;
   leave(null);
   document.body.classList.remove("signed-out");
-  for (const link of /** @type {HTMLCollectionOf<HTMLAnchorElement>} */ ($("nav").children)) {
-    const own = link.hash === `#/${{ gateways: "fleet", compare: "devices" }[is] ?? is}`;
-    own ? link.setAttribute("aria-current", "page") : link.removeAttribute("aria-current");
-  }
-  document.title = `${parts[0] ?? $("nav").querySelector("[aria-current]").firstChild.textContent.trim()} – Tidegate`;
+  const title = markNavigation({ gateways: "fleet", compare: "devices" }[is] ?? is);
+  document.title = `${parts[0] ?? title} – Tidegate`;
   page = PAGES[is]($("view"), parts, new URLSearchParams(query));
   if (!first) $("view").focus({ preventScroll: true });
   again();

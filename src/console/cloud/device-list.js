@@ -7,7 +7,7 @@ import { STATE_KINDS, clockError, deviceState, historyNotes, lastValue, pager, p
 import { nameDevices } from "./naming.js";
 import { trend } from "./plot.js";
 
-const EXAMPLE =
+export const EXAMPLE =
   `curl -H 'content-type: application/json' -d '{"temperature":21.5}' ` +
   "http://127.0.0.1:8800/v1/devices/sensor-1/events";
 /** The number of values without a column that a row shows. */

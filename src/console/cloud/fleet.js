@@ -1,24 +1,12 @@
-// The paginated list of gateways.
+// The paginated list of gateways, the dialog that adds one, and the forecast.
 
-import {
-  $,
-  ago,
-  ask,
-  duration,
-  figure,
-  h,
-  localTimes,
-  moment,
-  number,
-  serverNow,
-  show,
-  state,
-  table,
-} from "./common.js";
+import { $, ago, ask, duration, figure, h, localTimes, moment, number, section, show, state, table } from "./common.js";
 import { FOR_ADMINS, again, button, confirm, field, link, onAction } from "./actions.js";
 
 /** Gateways per page. */
 const PAGE = 100;
+/** A forecast lists all stored files. */
+const FORECAST_EVERY_MS = 60e3;
 
 /** @type {(kind: string, text: string, detail?: Child) => Child} */
 const line = (kind, text, detail) => h("div", {}, state(kind, text), detail);
@@ -59,8 +47,9 @@ export function named(version) {
 /**
  * Renders a gateway's current configuration and any pending changes or problems.
  * @param {Gateway} gateway
+ * @param {boolean} [withDetail]
  */
-export function configuration(gateway) {
+export function configuration(gateway, withDetail) {
   const { assignment, committed, decided, machines, refused, trial } = gateway;
   const failed = decided && ["reverted", "refused", "fallback"].includes(decided.outcome);
   const isCloned = machines.length > 1;
@@ -68,8 +57,8 @@ export function configuration(gateway) {
     committed ? named(committed) : "unknown",
     trial && line("busy", `trial of ${named(trial)}`),
     !trial && assignment?.outstanding && line("busy", `waiting for ${named(assignment)}`),
-    failed && line("bad", decided.outcome, [" ", ago(decided.at), `: ${decided.reason}`]),
-    refused && line("bad", "rejected", [" ", ago(refused.at), `: ${refused.reason}`]),
+    failed && line("bad", decided.outcome, [" ", ago(decided.at), withDetail && `: ${decided.reason}`]),
+    refused && line("bad", "rejected", [" ", ago(refused.at), withDetail && `: ${refused.reason}`]),
     gateway.lacks_trust_bundle && line("warn", "lacks the newest trust bundle"),
     gateway.ahead && line("bad", "has changes that this cloud does not know"),
     isCloned && line("bad", "cloned", `: ${machines.length} machines use this name`),
@@ -100,14 +89,41 @@ const models = (gateway) =>
 /** @param {Api["Prediction"]} _ */
 const prediction = ({ text, remedy }) => h("li", {}, remedy ? state("warn", `${text}; ${remedy}`) : text);
 
-function add() {
+/** @type {OpenPage} */
+export function forecast(view) {
+  const list = h("ul", { id: "forecast" }, h("li", {}, "Measuring…"));
+  view.append(section("Forecast", list));
+  let dueAt = 0;
+  const look = async () => {
+    if (performance.now() < dueAt) return;
+    show(list, (await ask("/v1/forecast")).items.map(prediction));
+    dueAt = performance.now() + FORECAST_EVERY_MS;
+  };
+  return { look };
+}
+
+export function addGateway() {
   /** @param {Values} values */
-  const send = async ({ group, profile }) => {
-    const request = { groups: group ? [group] : [], metered: profile === "metered", uses: 1, expires_in: "7d" };
-    const { token } = await ask("/v1/join-tokens", request);
+  const send = async ({ site, group, profile }) => {
+    const { version } = await ask("/v1/status");
+    const { token } = await ask("/v1/join-tokens", {
+      groups: group ? [group] : [],
+      labels: site ? { name: site } : {},
+      metered: profile === "metered",
+      uses: 1,
+      expires_in: "7d",
+    });
     return [
       h("p", {}, "Run this on the gateway. It works once, within seven days."),
-      h("pre", {}, `sudo tidegate join ${token}`),
+      h("pre", { id: "join-command" }, `sudo tidegate join ${token}`),
+      h(
+        "details",
+        {},
+        h("summary", {}, "Tidegate is not installed there yet"),
+        h("p", {}, "Copy install.sh and the release’s archive for its processor to the gateway, and run:"),
+        h("pre", {}, `sudo sh install.sh --release tidegate-edge-${version}-*.tar.gz --join ${token}`),
+      ),
+      h("p", {}, "The site then appears on this page."),
     ];
   };
   const profiles = [
@@ -117,9 +133,13 @@ function add() {
   const choice = h("label", {}, "Link ", h("select", { name: "profile" }, profiles));
   confirm({
     title: "Add a gateway",
-    text: "This creates a join token for one machine.",
+    text: "You get a command with a token, which lets one Linux machine join the fleet.",
     label: "Create token",
-    fields: [field("Group (optional)", { name: "group" }), choice],
+    fields: [
+      field("Site’s name (optional)", { name: "site", placeholder: "Harbor Street" }),
+      field("Group (optional)", { name: "group" }),
+      choice,
+    ],
     send,
   });
 }
@@ -135,7 +155,6 @@ export function fleet(view, _, query) {
   let after = null;
   /** @type {string} */
   let next = null;
-  let forecastAt = 0;
   /** @param {string[]} choice */
   const option = ([value, text]) => h("option", { value, selected: query.get("state") === value }, text);
   /** @type {(name: string, size?: number) => Child} */
@@ -172,7 +191,6 @@ export function fleet(view, _, query) {
         h("span", { id: "place", role: "status" }),
       ),
     ),
-    h("section", {}, h("h2", {}, "Forecast"), h("ul", { id: "forecast" })),
   );
   const wanted = () => {
     const fields = new FormData($("search"));
@@ -180,7 +198,7 @@ export function fleet(view, _, query) {
       [...fields].map(([name, value]) => [name, String(value).trim()]).filter(([, value]) => value),
     );
   };
-  onAction($("search"), { add });
+  onAction($("search"), { add: addGateway });
   $("search").addEventListener("submit", (event) => event.preventDefault());
   $("search").addEventListener("input", () => {
     before.length = 0;
@@ -200,34 +218,17 @@ export function fleet(view, _, query) {
   });
 
   /** @param {Status} status */
-  const look = async (status) => {
-    const { control, lanes, alerts } = status;
-    const isStoring = lanes.every((lane) => lane.ready);
+  const look = async ({ control }) => {
     const all = control.gateways + control.unreported;
     const away = all - control.present;
     // The counts may be out of date while the cloud cannot receive reports.
     const deaf = control.reading ? "still loading" : control.problems.length ? "may be out of date" : "";
-    const { firing } = /** @type {Api["Alerts"]} */ (alerts);
     const fine = deaf || !all ? "none" : state("ok", "none");
     show(
       $("numbers"),
       figure("Gateways", control.reading ? "–" : number(all), deaf || "have joined"),
       figure("Online", control.reading ? "–" : number(control.present), deaf || "reported recently"),
       figure("Offline", control.reading ? "–" : away ? state("bad", number(away)) : fine, deaf || "out of contact"),
-      figure(
-        "Storage",
-        isStoring ? state("ok", "working") : state("bad", "stopped"),
-        isStoring ? "events are being stored" : "see above",
-      ),
-      figure(
-        "Alerts",
-        firing
-          ? h("a", { href: "#/alerts" }, state("bad", number(firing)))
-          : alerts instanceof Error
-            ? "–"
-            : state("ok", "none"),
-        alerts instanceof Error ? "unknown" : "firing",
-      ),
     );
     const filter = wanted();
     const from = after;
@@ -274,14 +275,6 @@ export function fleet(view, _, query) {
     const first = before.length * PAGE + 1;
     const of = filter.size ? "" : ` of ${number(Math.max(all, first + page.items.length - 1))}`;
     show($("place"), page.items.length ? `${number(first)}–${number(first + page.items.length - 1)}${of}` : "");
-    if (Math.abs(serverNow - forecastAt) < 60e3) return;
-    forecastAt = serverNow;
-    const list = $("forecast");
-    // A broker that does not answer must not hold up the page.
-    ask("/v1/forecast").then(
-      ({ items }) => show(list, items.map(prediction)),
-      (error) => show(list, error.message),
-    );
   };
   return { look };
 }

@@ -303,7 +303,7 @@ function about(gateway) {
           ),
         ),
       ],
-      ["Configuration", configuration(gateway)],
+      ["Configuration", configuration(gateway, true)],
       rollout && ["Rollout", link("rollouts", rollout)],
       gateway.key && ["Key", h("span", { class: "id" }, gateway.key)],
       conflict && [

@@ -8,6 +8,7 @@ mod charts;
 mod devices;
 mod journey;
 mod naming;
+mod overview;
 mod pages;
 mod rules;
 mod site;
@@ -68,12 +69,16 @@ fn check_gateway_page(site: &Site, browser: &Browser) {
 
 fn check_fleet_pages(site: &Site, browser: &Browser) {
     browser.open(&site.clouds[0].url());
+    browser.wait("#sites", |text| text.contains("press-7") && text.contains("2 devices"));
+    browser.click("#nav [href='#/fleet']");
     browser.wait("#gateways tbody", |text| ["press-7", "online", "plant-7"].iter().all(|word| text.contains(word)));
-    browser.wait("#forecast", |text| text.contains("the disk of the sink") && text.contains("hours for"));
     // A search without matches shows a notice and is kept in the URL.
     browser.type_in("#search [name=name]", "x");
     browser.wait("#gateways", |text| text.contains("No gateways match the filter."));
     assert!(browser.run("return location.hash").as_str().unwrap().ends_with("?name=x"));
+    browser.click("#fleet-nav [href='#/forecast']");
+    browser.wait("#forecast", |text| text.contains("the disk of the sink") && text.contains("hours for"));
+    browser.assert_accessible("the forecast");
 
     browser.open(&format!("{}/#/audit", site.clouds[0].url()));
     browser.wait("#totals", |text| text.starts_with("Stored\n4\n") && text.contains("Missing\nnone"));
@@ -189,4 +194,6 @@ fn check_outages(mut site: Site, browser: &Browser) {
     browser.assert_accessible("the stale page of a gateway");
     browser.open(&site.clouds[0].url());
     browser.wait("#troubles", |text| text.contains("Problem with lane telemetry"));
+    browser.wait("#view", |text| text.contains("Alerts may be missing") && text.contains("not storing"));
+    assert_eq!(browser.run("return document.querySelectorAll('#sites .ok, #verdict .ok').length"), 0);
 }

@@ -21,7 +21,7 @@ pub enum Outcome {
     Reported,
     /// The server named the damage. Nothing was missing after one command.
     NamedThenHealed,
-    /// The restore named the one file that it lacks.
+    /// The restore named the one file that it lacks, or the broker the entries that a lane has lost.
     NamedLoss,
 }
 
@@ -54,6 +54,16 @@ fn repair(original: &mut Original, fault: &Fault) -> Result<Outcome, String> {
 
     let line = ["backup", "repair", "--config", original.server.config()];
     let (code, out, err) = run_with_env(binary(), &original.server.env, &line);
+    // No copy has the entries of a lane. The sink has their events, so every answer must still be as before.
+    let mut unhealed = out.lines().filter(|line| line.starts_with("damaged ")).peekable();
+    let has_lost_replays = fault.file.kind.contains("broker/segments")
+        && unhealed.peek().is_some()
+        && unhealed.all(|line| line.contains("replays lack them"));
+    let (code, out, err) = if has_lost_replays {
+        run_with_env(binary(), &original.server.env, &[&line[..], &["--accept-loss"][..]].concat())
+    } else {
+        (code, out, err)
+    };
     if code != 0 {
         return Err(format!("the repair ends with {code}: {out}{err}"));
     }
@@ -72,6 +82,9 @@ fn repair(original: &mut Original, fault: &Fault) -> Result<Outcome, String> {
     let damage = retry(|| original.operator.damage())?;
     if let Some(left) = damage.iter().find(|damage| damage["is_healed"] != true) {
         return Err(format!("the repair has succeeded, but has left {left}"));
+    }
+    if has_lost_replays {
+        return Ok(Outcome::NamedLoss);
     }
     if !was_whole {
         return Ok(Outcome::NamedThenHealed);

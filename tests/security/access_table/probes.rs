@@ -89,6 +89,7 @@ pub const ROWS: [(&str, &[Probe]); 26] = [
         &[
             Http(Cloud, "GET /v1/gateways", ""),
             Http(Cloud, "GET /v1/status", ""),
+            Http(Cloud, "GET /v1/sites", ""),
             Http(Cloud, "GET /v1/forecast", ""),
             Http(Cloud, "GET /v1/audit", ""),
             Http(Cloud, "GET /v1/alerts/rules", ""),

@@ -144,6 +144,24 @@ fn entry_that_no_file_has_is_reported_once_it_is_read() {
 }
 
 #[test]
+fn lost_entry_of_a_lane_is_not_called_healed() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let namespace = format!("public/{}", tidegate_pulsar::names::TELEMETRY);
+    let server = Server::start(dir, MIB);
+    server.admin("PUT", &format!("namespaces/{namespace}"), "{}");
+    server.admin("PUT", &format!("persistent/{namespace}/lane/partitions"), "1");
+    server.stop();
+    start_filled(dir, &format!("{namespace}/lane-partition-0")).stop();
+    Fault::MiddleBit.hit(&first_file(dir, "segments"));
+    let server = Server::start(dir, MIB);
+    server.check_files();
+    let damage = damage_in(dir).remove(0);
+    assert!(!damage.is_healed && damage.text.contains("replays lack them"), "{damage:?}");
+    server.stop();
+}
+
+#[test]
 #[ignore = "needs root and mounts"]
 fn full_disk_delays_healing_but_not_reading() {
     let mount = Mount::tmpfs(4 * MIB);

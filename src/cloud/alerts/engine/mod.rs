@@ -61,6 +61,15 @@ pub struct Now {
     pub elapsed_ms: i64,
 }
 
+/// The alerts of one gateway and its devices, in numbers.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GatewayAlerts {
+    pub firing: usize,
+    pub worst: Option<Severity>,
+    /// Whether the gateway reports an episode that has not arrived.
+    pub lacks_episodes: bool,
+}
+
 #[derive(Debug)]
 pub struct Engine {
     saved: SavedState,
@@ -256,7 +265,26 @@ impl Engine {
 
     pub fn firing_for(&self, gateway: &str, device: &str, limit: usize, now: Now) -> Vec<OpenAlert> {
         let records = self.saved.tables.get(gateway).and_then(|table| table.devices.get(device));
-        let mut firing: Vec<&Record> = records.into_iter().flatten().filter(|record| record.is_firing()).collect();
+        self.most_severe(records.into_iter().flatten(), limit, now)
+    }
+
+    pub fn firing_at(&self, gateway: &str, limit: usize, now: Now) -> Vec<OpenAlert> {
+        self.most_severe(self.saved.tables.get(gateway).into_iter().flat_map(GatewayTable::records), limit, now)
+    }
+
+    pub fn by_gateway(&self) -> BTreeMap<String, GatewayAlerts> {
+        let mut all = BTreeMap::new();
+        for (gateway, table) in self.saved.tables.iter().filter(|(gateway, _)| !gateway.is_empty()) {
+            let firing = || table.records().filter(|record| record.is_firing());
+            let worst = firing().map(|record| record.alert.severity).max();
+            let lacks_episodes = table.unknown_since_ms.is_some();
+            all.insert(gateway.clone(), GatewayAlerts { firing: firing().count(), worst, lacks_episodes });
+        }
+        all
+    }
+
+    fn most_severe<'r>(&self, records: impl Iterator<Item = &'r Record>, limit: usize, now: Now) -> Vec<OpenAlert> {
+        let mut firing: Vec<&Record> = records.filter(|record| record.is_firing()).collect();
         firing.sort_by_key(|record| std::cmp::Reverse(record.alert.severity));
         let to_open = |record: &Record| OpenAlert {
             alert: self.wording.worded(record, false, now),

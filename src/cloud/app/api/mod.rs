@@ -83,6 +83,7 @@ mod response;
 mod roster;
 mod routes;
 mod rules;
+mod sites;
 mod stream;
 
 /// Maximum number of open API connections. When they are all taken, one without a credential gives way. Live stream
@@ -446,6 +447,7 @@ async fn dispatch<B: Buf>(
         }
         ["repair"] => request_repair(shared, bytes),
         ["forecast"] => Box::pin(forecast::handle(shared)).await,
+        ["sites"] => Box::pin(sites::handle(shared, authorized.query)).await,
         ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, bytes)).await,
         ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, bytes)).await,
         ["operators", ..] => Box::pin(roster::handle(shared, authorized, bytes)).await,

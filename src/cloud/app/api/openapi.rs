@@ -14,7 +14,7 @@ use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use tidegate_api::operators::Role;
 use tidegate_api::{
     List, Page, ProblemDocument, alerts, audit, damage, descriptions, device_configs, documents, erasures, exports,
-    gateways, history, in_use, members, models, operators, replays, requests, rollouts, rules, status,
+    gateways, history, in_use, members, models, operators, replays, requests, rollouts, rules, sites, status,
 };
 use tidegate_common::openapi::{self, AddSchema, reference};
 use tidegate_fleet::artifact::envelope::WireEnvelope;
@@ -195,6 +195,7 @@ fn gateway_operations() -> Vec<Operation> {
             .returns::<members::TokenRevocation>(200),
         Operation::new("GET /v1/unknown-keys", "Lists the keys that have asked this process, and are not registered")
             .returns::<members::UnknownKeyList>(200),
+        Operation::new("GET /v1/sites", "Lists the sites with their alerts, worst first").returns::<sites::Sites>(200),
         Operation::new("GET /v1/names", "Returns the names of gateways").returns::<gateways::Names>(200),
         Operation::new("POST /v1/gateways/{gateway}/devices/{device}/commands", "Sends a command to a device")
             .takes::<requests::CommandRequest>()

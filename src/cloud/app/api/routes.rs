@@ -128,6 +128,7 @@ pub static ROUTES: &[Route] = &[
     Route { query: &["gateways"], ..change(Admin, "DELETE", "/v1/join-tokens/{token}", BodyKind::Nothing) },
     view("/v1/unknown-keys", &[]),
     view("/v1/names", &[]),
+    view("/v1/sites", &["limit"]),
     view("/v1/gateways", &["group", "name", "state", "after", "limit"]),
     view("/v1/gateways/{gateway}", &[]),
     Route { query: &["reserve", CONFIRM], ..change(Admin, "DELETE", "/v1/gateways/{gateway}", BodyKind::Nothing) },

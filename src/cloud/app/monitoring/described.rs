@@ -14,6 +14,7 @@ use tidegate_control::DescriptionsTopic;
 use tidegate_control::state::descriptions::Descriptions;
 use tidegate_history::History;
 use tidegate_history::context::{FleetContext, GatewayContext};
+use tidegate_history::device_counts::{CountsByGateway, DeviceCounter};
 use tidegate_history::listing::DeviceQuery;
 use tidegate_history::query::Selection;
 use tidegate_readings::rules::Rule;
@@ -33,6 +34,7 @@ pub struct DescribedHistory {
     topic: Arc<DescriptionsTopic>,
     alerts: Arc<Alerts>,
     clock: Clock,
+    counter: Arc<DeviceCounter>,
     /// Allows one dry run at a time, so that other questions are still answered.
     dry_run_lock: Arc<Mutex<()>>,
 }
@@ -47,7 +49,7 @@ pub struct TablesOutcome {
 
 impl DescribedHistory {
     pub fn new(history: Arc<History>, topic: Arc<DescriptionsTopic>, alerts: Arc<Alerts>, clock: Clock) -> Self {
-        Self { history, topic, alerts, clock, dry_run_lock: Arc::default() }
+        Self { history, topic, alerts, clock, counter: Arc::default(), dry_run_lock: Arc::default() }
     }
 
     /// Passes the fleet's tables on. While they are not known, history keeps those that it has saved.
@@ -66,6 +68,10 @@ impl DescribedHistory {
         page.progress.cuts = self.history.cuts(query.gateway.as_deref())?;
         self.add_alerts(&mut page.items, LISTED_ALERTS_MAX);
         Ok(page)
+    }
+
+    pub fn count_devices(&self) -> Result<Arc<CountsByGateway>, QueryError> {
+        Ok(self.counter.count(&self.history)?)
     }
 
     pub fn chart(&self, selection: &Selection) -> Result<Option<Chart>, QueryError> {

@@ -27,6 +27,7 @@ pub struct SelectionCache(RefCell<BTreeMap<GatewayName, SelectionSummary>>);
 pub struct SelectionSummary {
     pub digest: Option<Fingerprint>,
     bytes: usize,
+    has_rules: bool,
 }
 
 /// The reason why a gateway is not sent the rules that it lacks.
@@ -72,6 +73,13 @@ impl AlertRuleCheck<'_> {
         (self.summary(gateway)?.bytes > BODY_BYTES_MAX).then_some(Obstacle::TooLarge)
     }
 
+    /// Returns whether a rule of the fleet selects `gateway`, and the gateway has confirmed its selection.
+    pub fn runs_any_rule(&self, gateway: &GatewayName) -> bool {
+        let confirmed = self.0.parts(gateway).reported(&Part::Rules).and_then(|stamp| stamp.digest);
+        confirmed.is_some()
+            && self.summary(gateway).is_some_and(|wanted| wanted.has_rules && wanted.digest == confirmed)
+    }
+
     /// Returns `None` unless `gateway` has joined.
     pub fn selection(&self, gateway: &GatewayName) -> Option<RuleSet> {
         let member = self.0.members.get(gateway).filter(|member| member.standing == Standing::Joined)?;
@@ -109,7 +117,11 @@ impl SelectionCache {
 impl SelectionSummary {
     pub fn of(selection: &RuleSet) -> Self {
         let body = Body::of(selection);
-        Self { digest: body.as_ref().map(Body::digest), bytes: body.map_or(0, |body| body.json().len()) }
+        Self {
+            digest: body.as_ref().map(Body::digest),
+            bytes: body.map_or(0, |body| body.json().len()),
+            has_rules: !selection.is_empty(),
+        }
     }
 }
 

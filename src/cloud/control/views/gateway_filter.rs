@@ -66,7 +66,7 @@ fn needs_attention(state: &ControlState, name: &GatewayName, now_ms: u64, presen
         || state.ahead().is_ahead(name, now_ms)
 }
 
-fn has_failed(reported: &ReportedState) -> bool {
+pub(super) fn has_failed(reported: &ReportedState) -> bool {
     let document = reported.decided.as_ref().map(|decided| decided.outcome);
     matches!(document, Some(Outcome::Reverted | Outcome::Refused | Outcome::Fallback))
         || reported

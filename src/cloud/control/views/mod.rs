@@ -10,6 +10,7 @@ pub(super) mod models;
 pub mod problems;
 mod rollouts;
 pub mod rules;
+mod sites;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use tidegate_api::device_configs::GatewayConfigsView;
 use tidegate_api::documents::DocumentPage;
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::rollouts::{RolloutLogView, RolloutView};
+use tidegate_api::sites::Site;
 use tidegate_api::status::{ControlStatus, Problem};
 use tidegate_fleet::artifact::Sha256Digest;
 
@@ -106,6 +108,12 @@ impl Views {
         let now_ms = self.replica.now_ms();
         self.replica
             .with(|state| state.is_known(&name).then(|| gateway_view(state, &name, now_ms, self.replica.present_ms)))
+    }
+
+    /// Returns the sites without their alerts, devices and state.
+    pub fn sites(&self) -> Vec<Site> {
+        let now_ms = self.replica.now_ms();
+        self.replica.with(|state| sites::all(state, now_ms, self.replica.present_ms))
     }
 
     /// Returns a page of the gateways whose devices have configurations, or of just the gateway `only`.

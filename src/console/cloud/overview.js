@@ -1,0 +1,264 @@
+// The start page: is anything wrong, and where? It shows the sites, worst first, and then the server.
+
+import { ago, ask, count, facts, h, hint, localTimes, number, serverNow, show, state } from "./common.js";
+import { FOR_ADMINS, again, button, link, notes, onAction } from "./actions.js";
+import { EXAMPLE } from "./device-list.js";
+import { addGateway } from "./fleet.js";
+
+/** The number of sites that are listed at first, and the most that the API returns. */
+const SITES_AT_FIRST = 50;
+const SITES_MAX = 1000;
+/** The server copies new events every ten minutes. */
+const BACKUP_LATE_MS = 30 * 60e3;
+
+/** The mark of each state of a site, and of each severity. */
+const MARKS = { critical: "bad", warning: "warn", unknown: "off", info: "info", unwatched: "off", ok: "ok" };
+
+/** @type {Record<string, string>} */
+const STANDINGS = {
+  free: "The gateway is not in the fleet",
+  retired: "The gateway has taken another ID",
+  pending: "The gateway has not joined yet",
+  revoked: "The gateway is revoked",
+  reserved: "The site waits for a new machine",
+};
+
+const BACKUP_SETTING = '[backup]\ndir = "/mnt/backup/tidegate"';
+const BACKUP_COMMANDS =
+  "sudo install -d -o tidegate -g tidegate /mnt/backup/tidegate\nsudo systemctl restart tidegate-cloud";
+
+/** @type {OpenPage} */
+export function overview(view) {
+  let limit = SITES_AT_FIRST;
+  const page = h("div", {}, h("section", {}, hint("Loading…")));
+  view.append(page);
+  const more = () => {
+    limit = SITES_MAX;
+    again();
+  };
+  onAction(page, { add: addGateway, more });
+
+  /** @param {Status} status */
+  const look = async (status) => {
+    const sites = await ask(`/v1/sites?limit=${limit}`);
+    const checks = { Storage: storage(status), Backup: backup(status.backup), Receivers: receivers(status.alerts) };
+    const isEmpty = !sites.items.length && !sites.unknown;
+    const step = nextStep(sites, status);
+    show(
+      page,
+      !isEmpty && sitesSection(sites, serverVerdict(Object.values(checks), sites.server_alerts)),
+      step && h("section", { id: "next", "data-key": "next" }, step),
+      h(
+        "section",
+        { id: "server", "data-key": "server" },
+        h("h2", {}, "Server"),
+        h("ul", { class: "findings" }, sites.server_alerts.map(serverAlert)),
+        facts(...Object.entries(checks).map(([name, { mark, word, text }]) => [name, [state(mark, word), " ", text]])),
+      ),
+    );
+  };
+  return { look };
+}
+
+// --- the sites ---
+
+/**
+ * @param {Api["Sites"]} sites
+ * @param {Child} server
+ */
+function sitesSection({ items, states, unknown }, server) {
+  const omitted = states.reduce((all, [, sites]) => all + sites, 0) - items.length;
+  const totals = states.map(([name, sites]) => state(MARKS[name], `${number(sites)} ${name}`));
+  return h(
+    "section",
+    { "data-key": "sites" },
+    h("div", { class: "heading" }, h("h2", {}, "Sites"), button("add", "Add gateway…", FOR_ADMINS)),
+    h("p", { id: "verdict" }, totals, server),
+    unknown && notes(`Alerts may be missing: ${unknown}.`),
+    h("ul", { id: "sites" }, items.map(siteRow)),
+    omitted > 0 &&
+      hint(
+        `${count(omitted, "more site")}, none of them worse. `,
+        items.length < SITES_MAX && button("more", "Show more"),
+      ),
+  );
+}
+
+/** @param {Api["Site"]} site */
+function siteRow(site) {
+  const { gateway, alerts, firing } = site;
+  // A problem becomes an alert after some minutes.
+  const problems = site.problems.filter((problem) => !alerts.some(({ summary }) => summary.includes(problem)));
+  const further = firing - alerts.length;
+  return h(
+    "li",
+    { "data-key": gateway, class: site.state },
+    link("gateways", gateway, undefined, site.name),
+    state(MARKS[site.state], site.state),
+    h(
+      "ul",
+      { class: "findings" },
+      alerts.map((alert) => siteAlert(alert, site)),
+      further > 0 && h("li", {}, h("a", { href: "#/alerts" }, count(further, "more alert"))),
+      problems.length > 0 && h("li", { class: "brief" }, problems.join(" · ")),
+      h("li", { class: "soft" }, knowledge(site)),
+    ),
+  );
+}
+
+/**
+ * @param {Api["OpenAlert"]} alert
+ * @param {Api["Site"]} site
+ */
+function siteAlert(alert, site) {
+  const { gateway, device, series } = alert;
+  const href = device
+    ? `#/devices/${encodeURIComponent(device)}?${new URLSearchParams({ gateway, series })}`
+    : `#/gateways/${encodeURIComponent(gateway)}`;
+  // The row has the site's name already.
+  return alertLine(alert, href, alert.summary.replace(` on ${site.name}: `, ": "));
+}
+
+/** @param {Api["OpenAlert"]} alert */
+const serverAlert = (alert) => alertLine(alert, "#/alerts", alert.summary);
+
+/**
+ * @param {Api["OpenAlert"]} alert
+ * @param {string} href
+ * @param {string} summary
+ */
+function alertLine(alert, href, summary) {
+  const remarks = [
+    [`${alert.rule}, ${alert.severity}, began `, ago(alert.since_ms)],
+    alert.stale_since_ms !== null && [", last known ", ago(alert.stale_since_ms)],
+    alert.acknowledged_by && `, acknowledged by ${alert.acknowledged_by}`,
+    alert.is_silenced && ", silenced",
+  ];
+  return h(
+    "li",
+    { class: alert.severity },
+    h("a", { href, class: "brief" }, localTimes(summary)),
+    h("small", { class: "soft" }, remarks),
+  );
+}
+
+/**
+ * Says how much is known about a site.
+ * @param {Api["Site"]} site
+ * @returns {Child}
+ */
+function knowledge(site) {
+  const { devices, last_seen_ms: seenMs } = site;
+  if (site.standing !== "joined") return STANDINGS[site.standing];
+  if (seenMs === null) return "The gateway has never reported";
+  if (!site.is_online) return ["Offline, last report ", ago(seenMs)];
+  const stale = `#/devices?${new URLSearchParams({ name: site.gateway, state: "stale" })}`;
+  return [
+    site.has_health ? "Online" : "Online, but without a recent heartbeat",
+    devices && ` · ${devices.total ? count(devices.total, "device") : "no device has sent yet"}`,
+    devices?.stale > 0 && [", ", h("a", { href: stale }, `${number(devices.stale)} stale`)],
+    !site.has_rules && " · no alert rule is confirmed",
+  ];
+}
+
+/**
+ * Returns the first thing that a new fleet lacks, or null.
+ * @param {Api["Sites"]} sites
+ * @param {Status} status
+ * @returns {Child}
+ */
+function nextStep({ items, unknown }, { alerts, control }) {
+  /** @type {(title: string, text: string, action?: Child) => Child} */
+  const step = (title, text, action) => [h("h2", {}, `Next step: ${title}`), h("p", {}, text), action];
+  const toRules = h("a", { href: "#/rules" }, "Go to rules and receivers");
+  if (unknown || items.length >= SITES_AT_FIRST) return null;
+  if (!items.length && !control.bundle)
+    return step("Let gateways join", "This server has no trust bundle. “tidegate init” sets one up.");
+  if (!items.length) {
+    const text = "A gateway is a small computer at a site, which collects its devices’ readings.";
+    const add = button("add", "Add gateway…", FOR_ADMINS);
+    return step("Add your first gateway", `${text} An administrator adds one with a single command.`, add);
+  }
+  if (items.every((site) => site.devices?.total === 0)) {
+    const text = "Devices send to their gateway by HTTP or MQTT. To try it, run this on the gateway:";
+    return step("Send a first reading", text, h("pre", {}, EXAMPLE));
+  }
+  if (!(alerts instanceof Error) && !alerts.receivers.length)
+    return step("Add a receiver", "A receiver sends the alerts to a phone, a chat or a mailbox.", toRules);
+  if (!items.some((site) => site.has_rules))
+    return step("Add a rule", "A rule raises an alert when a value passes a limit.", toRules);
+  return null;
+}
+
+// --- the server ---
+
+/**
+ * Sums the server up for the top of the page, because its section may be far down.
+ * @param {ServerCheck[]} checks
+ * @param {Api["OpenAlert"][]} alerts
+ */
+function serverVerdict(checks, alerts) {
+  const all = [...checks, ...alerts.map(({ severity, rule }) => ({ mark: MARKS[severity], word: `alert ${rule}` }))];
+  for (const mark of ["bad", "warn", "off", "info"]) {
+    const worst = all.find((check) => check.mark === mark);
+    if (worst) return state(mark, `Server: ${worst.word}`);
+  }
+  return state("ok", "Server: ok");
+}
+
+/**
+ * @param {Status} status
+ * @returns {ServerCheck}
+ */
+function storage({ ready, damage, lanes, problems, control, scrub }) {
+  const text = "The top of the page has the details.";
+  if (!ready) return { mark: "bad", word: "not storing", text };
+  if (damage.some((file) => !file.is_healed)) return { mark: "bad", word: "damaged files", text };
+  if (damage.length) return { mark: "warn", word: "healed damage", text };
+  if (problems.length || control.problems.length || lanes.some((lane) => Object.keys(lane.problems).length))
+    return { mark: "warn", word: "storing, with problems", text };
+  if (scrub?.problem) return { mark: "warn", word: "files not checked", text: localTimes(scrub.problem) };
+  return { mark: "ok", word: "storing", text: h("a", { href: "#/forecast" }, "How long does the disk last?") };
+}
+
+/**
+ * @param {Api["BackupStatus"] | null} status
+ * @returns {ServerCheck}
+ */
+function backup(status) {
+  if (!status) {
+    const text = h(
+      "details",
+      {},
+      h("summary", {}, "Set one up"),
+      h("p", {}, "Name a directory on another disk or machine in the server’s cloud.toml:"),
+      h("pre", {}, BACKUP_SETTING),
+      h("pre", {}, BACKUP_COMMANDS),
+    );
+    return { mark: "warn", word: "no backup", text };
+  }
+  const { problem, place, complete_ms: completeMs } = status;
+  if (problem) return { mark: "bad", word: "backup fails", text: localTimes(problem) };
+  if (completeMs === null) return { mark: "off", word: "backup unknown", text: "None has ended since the start." };
+  const text = [ago(completeMs), ", in ", h("code", {}, place)];
+  if (Math.abs(serverNow - completeMs) > BACKUP_LATE_MS) return { mark: "warn", word: "backup is old", text };
+  return { mark: "ok", word: "complete", text };
+}
+
+/**
+ * @param {Status["alerts"]} alerts
+ * @returns {ServerCheck}
+ */
+function receivers(alerts) {
+  if (alerts instanceof Error) return { mark: "off", word: "receivers unknown", text: alerts.message };
+  /** @param {string} text */
+  const toRules = (text) => h("a", { href: "#/rules" }, text);
+  /** @param {Api["ReceiverState"][]} some */
+  const names = (some) => toRules(some.map(({ name }) => name).join(", "));
+  const all = alerts.receivers;
+  if (!all.length) return { mark: "warn", word: "nobody is notified", text: toRules("Set up a receiver") };
+  const failing = all.filter(({ error }) => error);
+  if (failing.length)
+    return { mark: "bad", word: count(failing.length, "receiver fails", "receivers fail"), text: names(failing) };
+  return { mark: "ok", word: "no errors", text: names(all) };
+}
