@@ -44,6 +44,27 @@ pub struct OperatorView {
 pub struct OperatorToken {
     /// For `tidegate operators login`, and as a bearer token. The cloud keeps only its hash.
     pub token: String,
+    /// Null if the cloud could not save a link.
+    pub link: Option<SignInLink>,
+}
+
+/// A link that signs one browser in to the console. Response of `POST /v1/sign-in-links`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct SignInLink {
+    pub url: String,
+    /// The last part of the URL. The cloud keeps only its hash.
+    pub secret: String,
+    pub valid_seconds: i64,
+}
+
+/// Request of `POST /v1/session`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SignInRequest {
+    /// The secret of a sign-in link.
+    pub secret: String,
 }
 
 /// Response of `DELETE /v1/operators/{name}`.

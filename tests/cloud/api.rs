@@ -180,8 +180,9 @@ async fn local_cloud_api_changes_require_the_local_token() {
     };
     let description: Value = serde_json::from_str(&ask(running.address, "GET", "/openapi.json").2).unwrap();
     let mut changes = 0;
-    // A gateway signs its request to join.
-    for (path, operations) in description["paths"].as_object().unwrap().iter().filter(|(path, _)| *path != "/v1/join") {
+    // A gateway signs its request to join, and a browser signs in with a link.
+    let needs_token = |path: &str| !["/v1/join", "/v1/session"].contains(&path);
+    for (path, operations) in description["paths"].as_object().unwrap().iter().filter(|(path, _)| needs_token(path)) {
         let path = path.replace("{action}", "pause").replace(['{', '}'], "");
         for method in operations.as_object().unwrap().keys().filter(|method| *method != "get") {
             let method = method.to_uppercase();

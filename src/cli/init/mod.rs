@@ -32,8 +32,10 @@ use crate::shared::operators;
 use crate::shared::passphrase::Passphrase;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
 use crate::shared::server_files::{ADMIN_TOKEN, ARTIFACT_KEY, OFFLINE_DIR, RELEASE_KEY, ROOT_KEYS};
+use crate::shared::service::act_as_service;
 use crate::shared::terminal::print;
 use tidegate_backup::repository::{PASSWORD_FILE, Password};
+use tidegate_cloud::api::sessions;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -184,7 +186,10 @@ pub fn run(args: &InitArgs) -> Result<(), CliError> {
     let place = Place::of(args.dir.as_deref(), Path::new("/"))?;
     let secrets = create(args, &place, &Clock::system())?;
     let starts_service = place.has_running_systemd();
-    print(&summary(args, &place, &secrets, starts_service));
+    // The secrets are printed in any case.
+    let sign_in = create_link(args, &place, &secrets.login)
+        .unwrap_or_else(|error| format!("There is no sign-in link for the console yet: {}", error.message));
+    print(&summary(args, &place, &secrets, &sign_in, starts_service));
     if starts_service {
         start_service()?;
     }
@@ -279,6 +284,20 @@ fn create_administrator(dir: &Path, bundle: &SignedBundle, api_port: u16) -> Res
     Ok(login)
 }
 
+/// Saves a sign-in link for the owner of the token `login`. Returns the text to print.
+fn create_link(args: &InitArgs, place: &Place, login: &str) -> Result<String, CliError> {
+    let file = place.dir.join(CONFIG_FILE);
+    let (config, _warnings) = CloudConfig::load(Some(&file), &Env::empty()).map_err(CliError::usage)?;
+    let dir = &config.cloud.data_dir;
+    let failed = |error: io::Error| CliError::cannot_write(dir, &error);
+    place.create_service_dir(dir).map_err(failed)?;
+    let _service = act_as_service(dir)?;
+    let console = format!("https://{}", args.address(args.api_port()));
+    let link = sessions::create_first_link(dir, &console, login, &Clock::system()).map_err(failed)?;
+    let hours = link.valid_seconds / 3600;
+    Ok(format!("This link signs you in to the console. It works once, within {hours} hours:\n  {}", link.url))
+}
+
 /// Fails if two ports are the same, or if the service could not start because one is taken.
 fn check_ports(args: &InitArgs, place: &Place) -> Result<(), CliError> {
     let mut ports = vec![(args.api_port(), "--api-port")];
@@ -314,7 +333,7 @@ fn control_service(action: &str) -> Result<(), CliError> {
 }
 
 /// Returns the text that `init` prints: what it has created, the next steps, and the secrets.
-fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, starts_service: bool) -> String {
+fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, sign_in: &str, starts_service: bool) -> String {
     let config = place.dir.join(CONFIG_FILE).display().to_string();
     let offline = place.dir.join(OFFLINE_DIR).display().to_string();
     let sudo = if place.is_installed() { "sudo " } else { "" };
@@ -333,7 +352,9 @@ fn summary(args: &InitArgs, place: &Place, secrets: &Secrets, starts_service: bo
          Gateways connect to {gateways}. The console is at https://{api}/.\n{pulsar_notes}\n\
          Next:\n{start}  {sudo}tidegate gateways token create{option}\n  \
          Name a place for the backup below [backup] in {config}, and restart the server.\n\n\
-         To manage the fleet from another machine, run this there. The token is secret, and also opens the console:\n  \
+         {sign_in}\n\
+         \"{sudo}tidegate operators link{option}\" prints a new one.\n\n\
+         To manage the fleet from another machine, run this there. The token is secret:\n  \
          tidegate operators login {login}\n\n\
          Copy {offline} to your own machine. As long as its {ARTIFACT_KEY} is also here, pushes\n\
          from this server need no --sign, and a thief of the server can push too.\n\n\

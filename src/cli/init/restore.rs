@@ -26,6 +26,7 @@ use tidegate_backup::BackupError;
 use tidegate_backup::repository::Password;
 use tidegate_backup::restore::{ClaimedPaths, OpenBackup};
 use tidegate_backup::snapshot::CONFIG_FILE;
+use tidegate_cloud::api::sessions;
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_clusters::Sites;
 use tidegate_common::sys::{files, random};
@@ -104,6 +105,7 @@ pub fn run(args: &RestoreArgs) -> Result<(), CliError> {
         orders.apply_to_survivor(&config)?
     };
     backup.restore_data(&config, &|bytes| progress.add(bytes))?;
+    sessions::end_all(&config.cloud.data_dir).map_err(|error| CliError::cannot_write(&config.cloud.data_dir, &error))?;
     original_server::mark_as_restored(&config)?;
     drop(service);
     add_administrator(&config)?;
@@ -295,7 +297,8 @@ fn describe_limits(backup: &OpenBackup, config: &CloudConfig) -> String {
             that a gateway still has show in \"tidegate gateways list\"\n  \
             - later events of other producers, and of machines that never return. The audit names those machines\n  \
             - commands that waited for offline gateways, and the last state of those gateways\n\
-            It does not have:\n";
+            It does not have:\n  \
+            - the console's sessions and sign-in links; \"tidegate operators link\" prints a new link\n";
     if backup.snapshot().is_of_standalone() {
         out +=
             "  - the outbox of this standalone's gateway. Its later events are gone, and the audit cannot count them\n";

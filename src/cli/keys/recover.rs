@@ -18,6 +18,7 @@ use crate::shared::server_certificate::ServerCertificate;
 use crate::shared::server_files::ADMIN_TOKEN;
 use crate::shared::service::act_as_service;
 use tidegate_backup::repository::Password;
+use tidegate_cloud::api::sessions;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::local_token;
 use tidegate_common::sys::clock::Clock;
@@ -56,6 +57,7 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     signer.confirm(&plan, &["controller keys", "revoked keys"], &new)?;
 
     let review = review::describe(&config);
+    end_sessions(&config)?;
     let mut former_operators = end_operator_tokens(&config)?;
     former_operators.extend(added_operators(&config)?);
     let broker_secret = config.broker.secret_file.as_ref().filter(|_| config.is_embedded);
@@ -65,6 +67,7 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     replace(controller_file, controller.pem().as_bytes(), 0o600)?;
     let mut text = if has_own_ca { signer.save_with_new_ca(&new)? } else { signer.save(&new)? };
     text += "\nThe server has new secrets, and no earlier join token or operator's token is valid.\n";
+    text += "All sessions and sign-in links have ended; \"tidegate operators link\" prints a new link.\n";
     if let Some(file) = &config.control.operators_file {
         add_admin(&config, file)?;
         text += &format!("The new token of admin is in {}.\n", file.with_file_name(ADMIN_TOKEN).display());
@@ -103,6 +106,11 @@ fn replace_backup_password(config: &CloudConfig, clock: &Clock) -> Result<String
     };
     Password::generate(passphrase.reveal(), number).save(file).map_err(CliError::usage)?;
     Ok(text)
+}
+
+fn end_sessions(config: &CloudConfig) -> Result<(), CliError> {
+    let _service = act_as_service(&config.cloud.data_dir)?;
+    sessions::end_all(&config.cloud.data_dir).map_err(|error| CliError::cannot_write(&config.cloud.data_dir, &error))
 }
 
 /// Returns the names of the operators who have lost their token.

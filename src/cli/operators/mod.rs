@@ -1,12 +1,14 @@
 //! `tidegate operators`: the people who manage gateways, their logins and their log.
 
 mod file;
+mod link;
 mod log;
 mod login;
 mod roster;
 
 use clap::Subcommand;
 
+use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
 use crate::shared::terminal::print;
 
@@ -17,6 +19,9 @@ pub enum OperatorsCommand {
     /// Save an operator's address and token on this machine
     #[command(after_long_help = login::AFTER)]
     Login(login::LoginArgs),
+    /// Print a link that signs you in to the console
+    #[command(after_long_help = link::AFTER)]
+    Link(CloudArgs),
     /// Show who changed what in the cloud
     #[command(after_long_help = log::AFTER)]
     Log(log::OperatorLogArgs),
@@ -26,6 +31,7 @@ pub fn run(command: &OperatorsCommand) -> Result<(), CliError> {
     match command {
         OperatorsCommand::Roster(command) => roster::run(command).map(|text| print(&text)),
         OperatorsCommand::Login(args) => login::run(args),
+        OperatorsCommand::Link(at) => link::run(at).map(|text| print(&text)),
         OperatorsCommand::Log(args) => log::run(args).map(|text| print(&text)),
     }
 }

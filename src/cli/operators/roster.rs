@@ -25,14 +25,15 @@ The token is shown only once. Use it with \"tidegate operators login\", in the c
 may read, an operator may also push and send commands, and an admin may also decide which operators, keys and gateways
 are trusted.
 
---file needs no token and no running cloud. Use it on the server for the first administrator, or after a lockout.";
+--file needs no token and no running cloud, and prints no link. Use it on the server for the first administrator, or
+after a lockout.";
 
 const PATH: &str = "/v1/operators";
 const ROLES: [Role; 3] = [Role::Viewer, Role::Operator, Role::Admin];
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum RosterCommand {
-    /// Add an operator, and print the token
+    /// Add an operator, and print a sign-in link and the token
     #[command(after_long_help = AFTER)]
     Add {
         #[command(flatten)]
@@ -42,7 +43,7 @@ pub enum RosterCommand {
         #[arg(value_parser = PossibleValuesParser::new(ROLES.map(Role::text)).map(role))]
         role: Role,
     },
-    /// Remove an operator, whose token then stops working
+    /// Remove an operator, whose token and sessions then stop working
     #[command(after_long_help = AFTER)]
     Remove(OperatorArgs),
     /// List the operators and their roles
@@ -84,14 +85,17 @@ pub fn run(command: &RosterCommand) -> Result<String, CliError> {
     match command {
         RosterCommand::Add { who: OperatorArgs { name, file, at }, role } => {
             let operator = Operator { name: name.clone(), role: *role };
-            let token = match file {
-                Some(path) => file::add(path, &operator)?,
-                None => at.client()?.post_once::<OperatorToken>(PATH, &operator)?.token,
+            let OperatorToken { token, link } = match file {
+                Some(path) => OperatorToken { token: file::add(path, &operator)?, link: None },
+                None => at.client()?.post_once(PATH, &operator)?,
             };
-            let role = role.text();
-            eprintln!(
-                "added {name} with the role {role}; this token for `tidegate operators login` is shown only once:"
-            );
+            eprintln!("added {name} with the role {}", role.text());
+            if let Some(link) = link {
+                let hours = link.valid_seconds / 3600;
+                eprintln!("this link signs {name} in to the console; it works once, within {hours} hours:");
+                eprintln!("{}", link.url.escape_debug());
+            }
+            eprintln!("this token for `tidegate operators login` and for later sign-ins is shown only once:");
             Ok(format!("{token}\n"))
         }
         RosterCommand::Remove(OperatorArgs { name, file, at }) => {

@@ -31,7 +31,7 @@ impl Audience {
         let zone = config.cloud.time_zone.as_deref().and_then(|name| TimeZone::get(name).ok());
         Self {
             zone: zone.unwrap_or_else(TimeZone::system),
-            console_url: config.http.public_url.clone().unwrap_or_else(|| default_url(config, control)),
+            console_url: console_url(config, control),
             has_charts: config.history.enabled,
         }
     }
@@ -62,7 +62,11 @@ impl Audience {
     }
 }
 
-fn default_url(config: &CloudConfig, control: &Control) -> String {
+/// Returns the address under which people reach the console, without a final slash.
+pub fn console_url(config: &CloudConfig, control: &Control) -> String {
+    if let Some(url) = &config.http.public_url {
+        return url.clone();
+    }
     let scheme = if config.tls.certificate_file.is_some() { "https" } else { "http" };
     let listen = config.http.listen;
     match control.joining.server_host() {

@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-pub use self::audience::Audience;
+pub use self::audience::{Audience, console_url};
 pub use self::conditions::Conditions;
 use self::conditions::{IntakeState, Situation};
 use self::destination::{Outcome, Outcomes, destinations_of, error_of, receiver_name};

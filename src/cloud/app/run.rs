@@ -218,7 +218,7 @@ pub fn start(
             control: control.clone(),
             replays,
             bodies: Default::default(),
-            access: api::AccessControl::new(config, control.operators.clone()),
+            access: api::AccessControl::new(config, control.operators.clone(), clock.clone()),
             tls,
             operator_log,
             problems: lock_watch::start(tasks, config, clock, metrics),

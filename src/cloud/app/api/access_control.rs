@@ -11,17 +11,21 @@ use parking_lot::Mutex;
 use warp::http::{StatusCode, header};
 
 use super::Request;
-use super::operators::{self, AuthError, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role};
+use super::operators::{self, AuthError, Credential, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role};
 use super::response::Problem;
-use super::routes::{METRICS, Route, STREAM};
+use super::routes::{METRICS, Route, SESSION, STREAM};
+use super::sessions::http::{cookie_name, presented_session};
+use super::sessions::{Issuer, Sessions};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
 use tidegate_common::security::login_throttle::{self, LoginThrottle};
+use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::file_watch::FileWatcher;
 use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_control::joining::operators::FleetOperators;
+use tidegate_fleet::artifact::Sha256Digest;
 
 /// Number of invalid tokens from one address before that address is throttled.
 const GUESSES: u32 = 10;
@@ -46,6 +50,8 @@ pub struct AccessControl(Arc<Inner>);
 struct Inner {
     operators: Operators,
     added: Arc<FleetOperators>,
+    sessions: Sessions,
+    cookie_name: String,
     anonymous_view: Option<bool>,
     allowed_hosts: Vec<String>,
     is_encrypted: bool,
@@ -61,11 +67,13 @@ struct Inner {
 
 impl AccessControl {
     /// Reads the access settings from `config`, with blocking file I/O.
-    pub fn new(config: &CloudConfig, added: Arc<FleetOperators>) -> Self {
+    pub fn new(config: &CloudConfig, added: Arc<FleetOperators>, clock: Clock) -> Self {
         let full = TokenBucket::new(config.http.max_requests.into(), Duration::ZERO);
         Self(Arc::new(Inner {
             operators: Operators::of(config),
             added,
+            sessions: Sessions::open(config, clock),
+            cookie_name: cookie_name(config),
             anonymous_view: config.http.anonymous_view,
             allowed_hosts: config.http.allowed_hosts.clone(),
             is_encrypted: config.tls.certificate_file.is_some(),
@@ -81,6 +89,10 @@ impl AccessControl {
     /// Authorizes `request` for `route` and returns the operator's name. The name is empty if no credentials are
     /// needed.
     pub(super) fn authorize(&self, route: &Route, request: &Request) -> Result<String, Problem> {
+        if route.path == SESSION {
+            // No limit by address applies, because strangers behind the same proxy could use it up.
+            return self.check_own_page(request).map(|()| String::new());
+        }
         let is_public = route.role == Role::Guest;
         let audience = if is_public || route.path == METRICS { Audience::Monitors } else { Audience::Operators };
         let as_anonymous = self.source(request).check_anonymous(audience, &self.0.allowed_hosts);
@@ -92,7 +104,7 @@ impl AccessControl {
             self.check_rate_limit(request)?;
         }
         let allows_anonymous = route.role == Role::Viewer && self.allows_anonymous_view(request);
-        let has_token = request.headers.contains_key(header::AUTHORIZATION);
+        let has_token = request.headers.contains_key(header::AUTHORIZATION) || self.session(request).is_some();
         let admitted = match as_anonymous {
             Ok(()) if allows_anonymous => return Ok(String::new()),
             Err(error) if (allows_anonymous || is_public) && !has_token => Err(cross_site(&error)),
@@ -104,6 +116,49 @@ impl AccessControl {
             let reason = problem.detail();
             tracing::warn!(%from, path, reason, "denied an API request");
         })
+    }
+
+    pub(super) fn sessions(&self) -> &Sessions {
+        &self.0.sessions
+    }
+
+    /// Returns the credential that the request shows or stands for, without looking for its owner.
+    ///
+    /// A token takes precedence over a session, and a session over the connection's certificate.
+    pub(super) fn issuer(&self, request: &Request) -> Option<Issuer> {
+        let shown = presented(request);
+        if shown.token().is_none()
+            && let Some(id) = presented_session(&request.headers, &self.0.cookie_name)
+            && let Some(credential) = self.0.sessions.credential_of_session(id)
+        {
+            return Some(Issuer { credential, session: Some(id) });
+        }
+        shown.credential().map(|credential| Issuer { credential, session: None })
+    }
+
+    /// Returns the ID of the session in the request's cookie, unless that has expired or was signed out.
+    pub(super) fn session(&self, request: &Request) -> Option<Sha256Digest> {
+        let id = presented_session(&request.headers, &self.0.cookie_name)?;
+        self.0.sessions.credential_of_session(id).map(|_| id)
+    }
+
+    /// Returns the operator who has `credential`, or `None` if it has ended.
+    pub(super) fn owner(&self, credential: Credential, request: &Request) -> Result<Option<Operator>, Problem> {
+        match self.0.authenticate(Some(Issuer { credential, session: None }), None) {
+            Err(denied @ AuthError::File { .. }) => Err(Problem::unavailable(self.denial_text(&denied, request))),
+            found => Ok(found.ok()),
+        }
+    }
+
+    /// Refuses whatever a page of another origin has caused, even by a link. Only the console uses sessions.
+    fn check_own_page(&self, request: &Request) -> Result<(), Problem> {
+        let site = request.headers.get("sec-fetch-site");
+        if site.is_some_and(|site| site != "same-origin" && site != "none") {
+            return Err(cross_site(&CrossSiteError::OtherSite));
+        }
+        // Any host name passes, as with TLS: a page under a foreign name has neither a link nor the cookie.
+        let source = RequestSource { is_encrypted: true, ..self.source(request) };
+        source.check_anonymous(Audience::Operators, &[]).map_err(|error| cross_site(&error))
     }
 
     /// Returns the path of `control.operators_file`.
@@ -118,7 +173,7 @@ impl AccessControl {
 
     /// Returns whether the client may read the cloud's state. Public routes use this to decide how much they tell.
     pub(super) fn may_view(&self, request: &Request) -> bool {
-        let has_credential = request.headers.contains_key(header::AUTHORIZATION) || request.peer.certificate.is_some();
+        let has_credential = self.issuer(request).is_some();
         self.allows_anonymous_view(request) && !self.is_foreign_page(request)
             || has_credential && self.operator(request).is_ok()
     }
@@ -148,7 +203,11 @@ impl AccessControl {
             // The caller may not have rate-limited this request, and each attempt reads the operators file.
             self.check_rate_limit(request)?;
         }
-        let operator = authenticate_request(&self.0, request).map_err(|denied| {
+        let issuer = self.issuer(request);
+        let operator = self.0.authenticate(issuer, presented(request).claimed).map_err(|denied| {
+            if matches!(denied, AuthError::SessionEnded) {
+                self.remember(request, false);
+            }
             if matches!(denied, AuthError::UnknownToken | AuthError::UnknownCertificate) {
                 self.remember(request, false);
                 if let Some(wait) = wait {
@@ -160,12 +219,16 @@ impl AccessControl {
                 AuthError::NoToken
                 | AuthError::UnknownToken
                 | AuthError::UnknownCertificate
+                | AuthError::SessionEnded
                 | AuthError::NotLocal { .. } => StatusCode::UNAUTHORIZED,
                 AuthError::File { .. } => StatusCode::SERVICE_UNAVAILABLE,
             };
             Problem::new(status, self.denial_text(&denied, request))
         })?;
         self.remember(request, true);
+        if issuer.is_some_and(|issuer| issuer.session.is_some()) {
+            self.check_own_page(request)?;
+        }
         self.source(request).check_authenticated().map_err(|error| cross_site(&error))?;
         Ok(operator)
     }
@@ -192,24 +255,27 @@ impl AccessControl {
     /// responses.
     pub(super) fn credential_check(&self, request: &Request) -> impl FnMut() -> bool + Send + Sync + use<> {
         let access = self.0.clone();
-        let certificate = request.peer.certificate;
-        let authorization = request.headers.get(header::AUTHORIZATION).and_then(|text| text.to_str().ok());
-        let authorization = authorization.map(str::to_owned);
+        let issuer = self.issuer(request);
         // Always read the file on the first call, because it may have changed since the request was authorized.
         let mut watched = FileWatcher::new(access.operators.file().map(Path::to_owned));
         let mut is_first = true;
         let mut roster = access.added.subscribe();
-        let was_admitted = authenticate_request(&access, request).is_ok();
+        let was_admitted = access.authenticate(issuer, None).is_ok();
+        // Without an issuer, the session of a request that needed one has ended just now.
+        let has_ended = issuer.is_none() && !self.allows_anonymous_view(request);
         move || {
+            let session = issuer.and_then(|issuer| issuer.session);
+            if has_ended || session.is_some_and(|id| access.sessions.credential_of_session(id).is_none()) {
+                return false;
+            }
             let has_new_roster = roster.has_changed().unwrap_or(false);
             roster.mark_unchanged();
             if !watched.changed() && !has_new_roster && !std::mem::take(&mut is_first) {
                 return true;
             }
-            let shown = PresentedCredentials { authorization: authorization.as_deref(), certificate, claimed: None };
             // An unreadable operators file does not revoke anyone.
-            match access.authenticate(shown) {
-                Err(AuthError::UnknownToken | AuthError::UnknownCertificate) => false,
+            match access.authenticate(issuer, None) {
+                Err(AuthError::UnknownToken | AuthError::UnknownCertificate | AuthError::SessionEnded) => false,
                 Err(AuthError::NotLocal { .. }) => !was_admitted,
                 _ => true,
             }
@@ -218,7 +284,8 @@ impl AccessControl {
 
     /// Returns the entry in `verdicts` for the request's credential, and its hash with the validity bit cleared.
     fn verdict_slot(&self, request: &Request) -> (&AtomicU64, u64) {
-        let hash = self.0.hashes.hash_one((request.headers.get(header::AUTHORIZATION), request.peer.certificate));
+        let shown = (request.headers.get(header::AUTHORIZATION), request.peer.certificate, self.session(request));
+        let hash = self.0.hashes.hash_one(shown);
         (&self.0.verdicts[(hash % BUCKETS) as usize], hash & !1)
     }
 
@@ -233,7 +300,11 @@ impl AccessControl {
     fn was_valid(&self, request: &Request) -> Option<bool> {
         let (slot, hash) = self.verdict_slot(request);
         let verdict = slot.load(Ordering::Relaxed);
-        if verdict & !1 == hash { Some(verdict & 1 == 1) } else { None }
+        if verdict & !1 == hash {
+            return Some(verdict & 1 == 1);
+        }
+        // Strangers can displace a verdict, but they have no session.
+        self.issuer(request)?.session.map(|_| true)
     }
 
     /// Charges the request to its address. Valid, invalid and other credentials have separate allowances, so that a
@@ -263,16 +334,22 @@ impl AccessControl {
 }
 
 impl Inner {
-    fn authenticate(&self, shown: PresentedCredentials<'_>) -> Result<Operator, AuthError> {
-        operators::authenticate(&self.operators, &self.added.roster(), |sealed| self.added.is_valid(sealed), shown)
+    fn authenticate(&self, issuer: Option<Issuer>, claimed: Option<&str>) -> Result<Operator, AuthError> {
+        let credential = issuer.map(|issuer| issuer.credential);
+        let is_session = issuer.is_some_and(|issuer| issuer.session.is_some());
+        let roster = self.added.roster();
+        let found = operators::authenticate(&self.operators, &roster, |it| self.added.is_valid(it), credential, claimed);
+        match found {
+            Err(denied) if is_session && !matches!(denied, AuthError::File { .. }) => Err(AuthError::SessionEnded),
+            found => found,
+        }
     }
 }
 
-fn authenticate_request(access: &Inner, request: &Request) -> Result<Operator, AuthError> {
+fn presented(request: &Request) -> PresentedCredentials<'_> {
     let text = |name| request.headers.get(name).and_then(|value| value.to_str().ok());
     let authorization = text(header::AUTHORIZATION.as_str());
-    let shown = PresentedCredentials { authorization, certificate: request.peer.certificate, claimed: text(AUTHOR) };
-    access.authenticate(shown)
+    PresentedCredentials { authorization, certificate: request.peer.certificate, claimed: text(AUTHOR) }
 }
 
 /// Returns the operator's name if they have at least the role `required`.

@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use warp::Filter as _;
-use warp::http::{HeaderMap, Method, StatusCode};
+use warp::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 pub(super) use self::access_control::AccessControl;
 use self::body::{Body, BodyBudget};
@@ -83,6 +83,7 @@ mod response;
 mod roster;
 mod routes;
 mod rules;
+pub mod sessions;
 mod sites;
 mod stream;
 
@@ -279,9 +280,15 @@ fn routes(
             let shared = shared.clone();
             let held = slot.clone();
             async move {
+                let has_cookie = headers.contains_key(header::COOKIE);
                 let request = Request { method, path, query, headers, peer, upgrade, slot: held };
                 let answer = respond(shared, request, body).await;
-                answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response)
+                let mut response = answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response);
+                if has_cookie {
+                    // Unlike a token, a cookie does not keep a proxy from caching the response (RFC 9111 §3.5).
+                    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+                }
+                response
             }
         },
     );
@@ -351,7 +358,8 @@ async fn respond<B: Buf + Send + 'static>(
             Ok(()) => dispatch(&shared, &request, route, &authorized, body).await,
             Err(problem) => Err(problem),
         };
-        if route.method != "GET" && route.role != operators::Role::Guest {
+        // Signing in changes nothing in the fleet, and must not wait for the broker.
+        if route.method != "GET" && route.role != operators::Role::Guest && route.path != routes::SIGN_IN_LINKS {
             shared.operator_log.write(&request, &by, &answer).await;
         }
         answer
@@ -451,6 +459,7 @@ async fn dispatch<B: Buf>(
         ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, bytes)).await,
         ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, bytes)).await,
         ["operators", ..] => Box::pin(roster::handle(shared, authorized, bytes)).await,
+        ["session" | "sign-in-links"] => Box::pin(sessions::http::handle(shared, request, authorized, bytes)).await,
         ["erasures"] => Box::pin(erasures::handle(shared, authorized, bytes)).await,
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {

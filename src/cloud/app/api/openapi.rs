@@ -10,7 +10,7 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use super::response::{PAGE_MAX, PATHS};
-use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
+use super::routes::{BodyKind, OPERATOR, ROUTES, Route, SESSION};
 use tidegate_api::operators::Role;
 use tidegate_api::{
     List, Page, ProblemDocument, alerts, audit, damage, descriptions, device_configs, documents, erasures, exports,
@@ -136,8 +136,15 @@ fn operator_operations() -> Vec<Operation> {
         Operation::new("POST /v1/alerts/dry-run", "Finds the episodes that rules would have had in the last week")
             .takes::<rules::DryRunRequest>()
             .returns::<rules::DryRun>(200),
-        Operation::new("GET /v1/operator", "Returns the operator who owns this request's token or certificate")
+        Operation::new("GET /v1/operator", "Returns the operator who owns this request's token, session or certificate")
             .returns::<operators::Operator>(200),
+        Operation::new("POST /v1/sign-in-links", "Returns a link that signs the caller in to the console, once")
+            .returns::<operators::SignInLink>(201),
+        Operation::new("POST /v1/session", "Uses a sign-in link up, and sets the cookie of a new session")
+            .takes::<operators::SignInRequest>()
+            .returns::<operators::Operator>(201),
+        Operation::new("DELETE /v1/session", "Ends the cookie's session, and the links and sessions that came from it")
+            .returns_media(200, "application/json"),
         Operation::new("GET /v1/operators", "Lists the operators, ordered by name")
             .returns::<List<operators::OperatorView>>(200),
         Operation::new("POST /v1/operators", "Adds an operator, and returns the token")
@@ -464,7 +471,7 @@ fn parameters(route: &Route) -> Vec<Value> {
 /// Returns the error statuses that every route of this kind can respond with.
 fn common_statuses(route: &Route) -> BTreeSet<&'static str> {
     let mut all = BTreeSet::from(["400"]);
-    if route.role != Role::Guest || route.path == OPERATOR {
+    if route.role != Role::Guest || [OPERATOR, SESSION].contains(&route.path) {
         all.extend(["401", "403", "429", "503"]);
     }
     if route.path.contains('{') || route.query.contains(&"gateway") {

@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 
 use crate::scrub::config_files;
 use tidegate_api::operators::is_name;
 pub use tidegate_api::operators::{Operator, Role};
 use tidegate_cloud_config::CloudConfig;
-use tidegate_common::security::local_token::LocalToken;
-use tidegate_common::sys::digest::sha256;
+use tidegate_common::security::local_token::{self, LocalToken};
 use tidegate_common::sys::files;
 use tidegate_common::sys::hex::parse_hex;
 use tidegate_control::state::operators::{Roster, SealedOperator, credential_id};
@@ -30,7 +29,7 @@ pub enum Operators {
     /// The path from `control.operators_file`.
     File(PathBuf),
     /// A token stored on disk that only root and the service user can read. Used when no operators file is configured.
-    Local(LocalToken),
+    Local { hash: Option<Sha256Digest>, hint: String },
 }
 
 impl Operators {
@@ -38,8 +37,15 @@ impl Operators {
     pub fn of(config: &CloudConfig) -> Self {
         match &config.control.operators_file {
             Some(path) => Self::File(path.clone()),
-            None => Self::Local(LocalToken::load(&config.cloud.data_dir)),
+            None => Self::local(&config.cloud.data_dir),
         }
+    }
+
+    fn local(data_dir: &Path) -> Self {
+        // This creates the token, and logs a failure.
+        let hint = LocalToken::load(data_dir).hint();
+        let token = local_token::read(data_dir).ok().flatten();
+        Self::Local { hash: token.map(|token| Sha256Digest::of(token.as_bytes())), hint }
     }
 
     pub fn file(&self) -> Option<&Path> {
@@ -57,6 +63,35 @@ pub struct PresentedCredentials<'r> {
     pub claimed: Option<&'r str>,
 }
 
+/// The hash by which the cloud knows an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Credential {
+    Token(Sha256Digest),
+    Certificate(Sha256Digest),
+}
+
+impl Credential {
+    pub fn of_token(token: &str) -> Self {
+        Self::Token(Sha256Digest::of(token.as_bytes()))
+    }
+}
+
+impl PresentedCredentials<'_> {
+    pub fn token(&self) -> Option<&str> {
+        // The scheme is case-insensitive (RFC 9110 §11.1).
+        let bearer = self.authorization.and_then(|text| text.split_once(' '));
+        let token = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
+        token.filter(|token| !token.is_empty() && token.len() <= TOKEN_BYTES_MAX)
+    }
+
+    /// Returns the token's hash, or else that of the connection's certificate.
+    pub fn credential(&self) -> Option<Credential> {
+        let certificate = self.certificate.map(Sha256Digest::from_bytes).map(Credential::Certificate);
+        self.token().map(Credential::of_token).or(certificate)
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
     #[error(
@@ -68,6 +103,8 @@ pub enum AuthError {
     UnknownToken,
     #[error("the client certificate matches no operator in control.operators_file; ask your administrator for access")]
     UnknownCertificate,
+    #[error("the session has ended; sign in again")]
+    SessionEnded,
     #[error("control.operators_file is not set, so this request requires the local token: {hint}")]
     NotLocal { hint: String },
     #[error("cannot use control.operators_file: {}: {error}; {FILE_CONSEQUENCE}", path.display())]
@@ -110,13 +147,11 @@ pub fn authenticate(
     operators: &Operators,
     roster: &Roster,
     is_valid: impl Fn(&SealedOperator) -> bool,
-    credentials: PresentedCredentials<'_>,
+    credential: Option<Credential>,
+    claimed: Option<&str>,
 ) -> Result<Operator, AuthError> {
-    // The scheme is case-insensitive (RFC 9110 §11.1).
-    let bearer = credentials.authorization.and_then(|text| text.split_once(' '));
-    let token = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
-    let token = token.filter(|token| !token.is_empty() && token.len() <= TOKEN_BYTES_MAX);
-    if let Some(hash) = token.map(|token| sha256(token.as_bytes())) {
+    let token = if let Some(Credential::Token(hash)) = credential { Some(hash.bytes()) } else { None };
+    if let Some(hash) = token {
         let has_token = |sealed: &&SealedOperator| bool::from(sealed.operator.token.bytes().ct_eq(&hash));
         if let Some(SealedOperator { operator, .. }) = roster.added.iter().filter(has_token).find(|it| is_valid(it)) {
             return Ok(Operator { name: operator.name.clone(), role: operator.role });
@@ -124,17 +159,16 @@ pub fn authenticate(
     }
     let path = match operators {
         Operators::File(path) => path,
-        Operators::Local(local) if token.is_some_and(|token| local.matches(token.as_bytes())) => {
-            let name = credentials.claimed.filter(|name| is_name(name)).unwrap_or("somebody");
+        Operators::Local { hash: Some(hash), .. } if token.is_some_and(|token| token.ct_eq(&hash.bytes()).into()) => {
+            let name = claimed.filter(|name| is_name(name)).unwrap_or("somebody");
             return Ok(Operator { name: format!("{name} (unverified)"), role: Role::Admin });
         }
-        Operators::Local(local) => return Err(AuthError::NotLocal { hint: local.hint() }),
+        Operators::Local { hint, .. } => return Err(AuthError::NotLocal { hint: hint.clone() }),
     };
-    // A token takes precedence over the connection's certificate.
-    let (hash, unknown) = match (token, credentials.certificate) {
-        (Some(token), _) => (sha256(token.as_bytes()), AuthError::UnknownToken),
-        (None, Some(certificate)) => (certificate, AuthError::UnknownCertificate),
-        (None, None) => return Err(AuthError::NoToken),
+    let (hash, unknown) = match credential {
+        Some(Credential::Token(hash)) => (hash.bytes(), AuthError::UnknownToken),
+        Some(Credential::Certificate(hash)) => (hash.bytes(), AuthError::UnknownCertificate),
+        None => return Err(AuthError::NoToken),
     };
     let known = read(path).map_err(|error| AuthError::File { path: path.clone(), error })?;
     // Compare all entries, so that timing does not reveal the position of the match.
@@ -225,7 +259,7 @@ mod tests {
     use tidegate_control::state::operators::{AddedOperator, OperatorRecord};
 
     fn authenticate(operators: &Operators, shown: PresentedCredentials<'_>) -> Result<Operator, AuthError> {
-        super::authenticate(operators, &Roster::default(), |_| true, shown)
+        super::authenticate(operators, &Roster::default(), |_| true, shown.credential(), shown.claimed)
     }
 
     #[test]
@@ -244,7 +278,7 @@ mod tests {
     #[test]
     fn added_operator_needs_a_valid_seal_and_stays_removed_in_any_order() {
         let dir = tempfile::tempdir().unwrap();
-        let operators = Operators::Local(LocalToken::load(dir.path()));
+        let operators = Operators::local(dir.path());
         let token = Sha256Digest::of(b"t");
         let operator = AddedOperator { name: "anna".into(), role: Role::Viewer, token, by: "ben".into(), at_ms: 1 };
         let removed = OperatorRecord::Removed(operator.credential_id());
@@ -255,7 +289,7 @@ mod tests {
                 roster.apply(record);
             }
             let shown = PresentedCredentials { authorization: Some("Bearer t"), ..Default::default() };
-            super::authenticate(&operators, &roster, |_| is_valid, shown).is_ok()
+            super::authenticate(&operators, &roster, |_| is_valid, shown.credential(), None).is_ok()
         };
         assert!(is_admitted(&[&added], true) && !is_admitted(&[&added], false));
         assert!(!is_admitted(&[&added, &removed], true) && !is_admitted(&[&removed, &added], true));
@@ -264,7 +298,7 @@ mod tests {
     #[test]
     fn cloud_api_grants_admin_to_local_token_if_no_operators_are_configured() {
         let dir = tempfile::tempdir().unwrap();
-        let operators = Operators::Local(LocalToken::load(dir.path()));
+        let operators = Operators::local(dir.path());
         let token = tidegate_common::security::local_token::read(dir.path()).unwrap().unwrap();
         let right = format!("Bearer {token}");
         let ask = |authorization, claimed| {

@@ -6,7 +6,7 @@ use warp::reply::Response;
 use super::body::parse_json;
 use super::operators::{self, Operator, Role};
 use super::response::{Problem, json, json_with_summary};
-use super::{ApiContext, AuthorizedRequest, no_handler};
+use super::{ApiContext, AuthorizedRequest, no_handler, sessions};
 use tidegate_api::List;
 use tidegate_api::operators::{OperatorRemoval, OperatorToken, OperatorView, is_name};
 use tidegate_common::event::Timestamp;
@@ -72,7 +72,9 @@ async fn add(shared: &ApiContext, members: &[Member], operator: Operator, by: &s
     end_credentials(shared, members, name, by).await?;
     let summary = format!("added the operator {name} with the role {}", operator.role.text());
     let token = shared.control.operators.add(operator, by).await?;
-    Ok(json_with_summary(StatusCode::CREATED, &OperatorToken { token }, summary))
+    // The operator exists now, so the token must reach the client in any case.
+    let link = sessions::http::invite(shared, &token).await.ok();
+    Ok(json_with_summary(StatusCode::CREATED, &OperatorToken { token, link }, summary))
 }
 
 async fn remove(shared: &ApiContext, members: &[Member], name: &str, by: &str) -> Result<Response, Problem> {

@@ -23,8 +23,16 @@ const DESCRIPTIONS_BYTES_MAX: usize = 4 << 20;
 /// Maximum body size of a request to join, in bytes. It fits a receipt with the most groups and labels.
 const JOIN_BYTES_MAX: usize = 32 << 10;
 
+/// Maximum body size of a request to sign in, in bytes.
+const SIGN_IN_BYTES_MAX: usize = 1 << 10;
+
 /// Route that returns the operator who owns the presented credentials.
 pub const OPERATOR: &str = "/v1/operator";
+
+/// Route that signs a browser in and out.
+pub const SESSION: &str = "/v1/session";
+
+pub const SIGN_IN_LINKS: &str = "/v1/sign-in-links";
 
 pub const STREAM: &str = "/v1/stream";
 
@@ -115,6 +123,10 @@ pub static ROUTES: &[Route] = &[
     post("/v1/alerts/silences", ACTION_BYTES_MAX),
     change(Operator, "DELETE", "/v1/alerts/silences/{silence}", BodyKind::Nothing),
     open(OPERATOR),
+    change(Viewer, "POST", SIGN_IN_LINKS, BodyKind::Nothing),
+    // The link or the cookie proves these requests.
+    change(Guest, "POST", SESSION, BodyKind::Json(SIGN_IN_BYTES_MAX)),
+    change(Guest, "DELETE", SESSION, BodyKind::Nothing),
     Route { role: Admin, ..view("/v1/operators", &[]) },
     change(Admin, "POST", "/v1/operators", BodyKind::Json(ACTION_BYTES_MAX)),
     change(Admin, "DELETE", "/v1/operators/{name}", BodyKind::Nothing),
