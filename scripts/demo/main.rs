@@ -334,6 +334,9 @@ fn keep(mut system: System) {
     println!();
     println!("Everything is left running, and each device-N posts once per second. Press Ctrl-C to stop.");
     println!("See the devices' charts at {}/#/devices", system.cloud.url());
+    if let Ok(link) = succeed(binary(), &["operators", "link", "--config", system.cloud.config()]) {
+        println!("To make changes there, sign in within ten minutes: {}", link.trim());
+    }
     println!("Also try:");
     println!(
         "  curl -i -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' {}/v1/devices/sensor-1/events",

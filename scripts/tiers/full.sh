@@ -13,6 +13,7 @@ install_peers() {
   need chromium=chromium chromedriver=chromium-driver
   need_mosquitto
   need_postgres
+  has caddy || need_server caddy
   has pgbouncer || need_server pgbouncer
   is_installed libmodbus-dev || need_package libmodbus-dev
   need jq=jq tinyproxy=tinyproxy-bin faketime=faketime restic=restic

@@ -310,7 +310,7 @@ export class Refused extends Error {
   }
 }
 
-/** The operator token, stored until the tab is closed. */
+/** The token of a gateway's page, stored until the tab is closed. The cloud's console has a cookie instead. */
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
   set: (/** @type {string} */ text) => (text ? sessionStorage.setItem(TOKEN, text) : sessionStorage.removeItem(TOKEN)),
@@ -328,12 +328,12 @@ export let serverNow = Date.now();
  * @param {string} [method]
  * @returns {Promise<Answer<Url, Body>>}
  */
-export async function ask(path, body, method = body ? "POST" : "GET", patienceMs = PATIENCE_MS) {
+export async function ask(path, body, method = body ? "POST" : "GET", patienceMs = PATIENCE_MS, bearer = token.get()) {
   /** @type {Record<string, string>} */
   const headers = { accept: "application/json" };
-  if (token.get()) headers.authorization = `Bearer ${token.get()}`;
+  if (bearer) headers.authorization = `Bearer ${bearer}`;
   /** @type {RequestInit} */
-  const request = { method, headers, cache: "no-store", credentials: "omit", signal: AbortSignal.timeout(patienceMs) };
+  const request = { method, headers, cache: "no-store", signal: AbortSignal.timeout(patienceMs) };
   if (body) {
     request.body = JSON.stringify(body);
     headers["content-type"] = "application/json";

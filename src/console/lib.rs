@@ -70,6 +70,8 @@ const CLOUD: &[File] = &[
     ("actions.js", SCRIPT, gzipped!("cloud/actions.js")),
     ("rollouts.js", SCRIPT, gzipped!("cloud/rollouts.js")),
     ("events.js", SCRIPT, gzipped!("cloud/events.js")),
+    ("signin.js", SCRIPT, gzipped!("cloud/signin.js")),
+    ("qr.js", SCRIPT, gzipped!("cloud/qr.js")),
     ("audit.js", SCRIPT, gzipped!("cloud/audit.js")),
     ("changes.js", SCRIPT, gzipped!("cloud/changes.js")),
     ("raw.js", SCRIPT, gzipped!("cloud/raw.js")),

@@ -12,6 +12,7 @@ mod logs;
 mod pulsar_roles;
 mod root;
 mod server_keys;
+mod sessions;
 use crate::support::ports::address_in_network;
 
 /// Returns the address at which a test plays another machine.

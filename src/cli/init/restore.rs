@@ -105,7 +105,8 @@ pub fn run(args: &RestoreArgs) -> Result<(), CliError> {
         orders.apply_to_survivor(&config)?
     };
     backup.restore_data(&config, &|bytes| progress.add(bytes))?;
-    sessions::end_all(&config.cloud.data_dir).map_err(|error| CliError::cannot_write(&config.cloud.data_dir, &error))?;
+    sessions::end_all(&config.cloud.data_dir)
+        .map_err(|error| CliError::cannot_write(&config.cloud.data_dir, &error))?;
     original_server::mark_as_restored(&config)?;
     drop(service);
     add_administrator(&config)?;

@@ -93,7 +93,7 @@ pub fn run(command: &RosterCommand) -> Result<String, CliError> {
             if let Some(link) = link {
                 let hours = link.valid_seconds / 3600;
                 eprintln!("this link signs {name} in to the console; it works once, within {hours} hours:");
-                eprintln!("{}", link.url.escape_debug());
+                eprintln!("{}", link.url);
             }
             eprintln!("this token for `tidegate operators login` and for later sign-ins is shown only once:");
             Ok(format!("{token}\n"))

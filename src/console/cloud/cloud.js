@@ -15,7 +15,6 @@ import {
   show,
   showTimeZone,
   state,
-  token,
 } from "./common.js";
 import { loadNames } from "./actions.js";
 import { alerts } from "./alerts.js";
@@ -29,6 +28,7 @@ import { overview } from "./overview.js";
 import { rollout, rollouts } from "./rollouts.js";
 import { rules } from "./rules.js";
 import { events } from "./events.js";
+import { handleSignIn, isSignedIn, linkSecret, showForm, showOperator } from "./signin.js";
 import { audit } from "./audit.js";
 import { changes } from "./changes.js";
 
@@ -121,15 +121,13 @@ async function status() {
   return (known = answer);
 }
 
-/** Shows who the user is, which also shows the buttons of that role. Returns false if the cloud could not tell. */
+/** Shows who the user is. Returns false if the cloud could not tell. */
 async function identify() {
-  const asked = token.get();
+  const mine = page;
   /** @type {Partial<Api["Operator"] & Failure>} */
   const who = await ask("/v1/operator").catch((error) => error);
-  if (asked !== token.get() || (!who.role && who.status !== 401 && who.status !== 403)) return false;
-  document.body.dataset.role = who.role ?? "viewer";
-  const label = who.name === who.role ? who.name : `${who.name} · ${who.role}`;
-  show($("who"), who.role ? label : "Sign in to make changes");
+  if (mine !== page || (!who.role && who.status !== 401 && who.status !== 403)) return false;
+  showOperator(who);
   return true;
 }
 
@@ -146,7 +144,7 @@ async function look() {
     mine.shown = true;
   } catch (error) {
     if (mine !== page) return;
-    if (error.status === 401) return signIn(token.get() ? "The token is no longer valid." : "", false);
+    if (error.status === 401) return signIn(isSignedIn() ? "Your session has ended." : "", false);
     fresh.bad(error);
     // A page that has been shown has earlier data to fall back on.
     if (current) troubles(current, !mine.shown && error);
@@ -160,24 +158,15 @@ function leave(next) {
   page = next;
   $("request-form").close();
   $("view").replaceChildren();
-  $("token").textContent = token.get() ? "Sign out" : "Sign in";
 }
 
 /**
- * Shows the form instead of a page. `canCancel` says that viewing needs no token.
  * @param {string} why
  * @param {boolean} canCancel
  */
 function signIn(why, canCancel) {
-  token.set("");
-  delete document.body.dataset.role;
-  show($("who"));
   leave({ isSignIn: true });
-  document.body.classList.add("signed-out");
-  document.title = "Sign in – Tidegate";
-  $("token-cancel").hidden = !canCancel;
-  show($("token-error"), why);
-  $("token-text").focus();
+  showForm(why, canCancel);
 }
 
 /**
@@ -195,6 +184,7 @@ function markNavigation(name) {
 }
 
 function go() {
+  if (linkSecret()) return signIn("", false);
   const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
   const [name, ...parts] = path.split("/").map(decodeURIComponent);
   const is = Object.hasOwn(PAGES, name) ? name : "overview";
@@ -208,20 +198,7 @@ function go() {
   again();
 }
 
-$("token").addEventListener("click", () => (token.get() ? (token.set(""), go()) : signIn("", true)));
-$("token-cancel").addEventListener("click", go);
-$("token-form").addEventListener("submit", async (event) => {
-  event.preventDefault();
-  token.set($("token-text").value.trim());
-  try {
-    await ask("/v1/operator");
-    $("token-text").value = "";
-    go();
-  } catch (error) {
-    token.set("");
-    show($("token-error"), error.status === 401 ? "This token is not valid here." : error.message);
-  }
-});
+handleSignIn(go, () => signIn("", true));
 addEventListener("hashchange", () => {
   if (location.hash.startsWith("#/")) go();
 });

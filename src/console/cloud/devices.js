@@ -17,7 +17,6 @@ import {
   state,
   table,
   timeZone,
-  token,
 } from "./common.js";
 import {
   FOR_OPERATORS,
@@ -490,9 +489,7 @@ function download(chart, filter) {
       from: iso(chart.from_ms),
       to: iso(chart.to_ms),
     });
-    const answer = await fetch(`/v1/export?${asked}&partial=true`, {
-      headers: token.get() ? { authorization: `Bearer ${token.get()}` } : {},
-    });
+    const answer = await fetch(`/v1/export?${asked}&partial=true`);
     if (!answer.ok) throw new Error((await answer.json()).detail);
     const href = URL.createObjectURL(await answer.blob());
     h("a", { href, download: `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}` }).click();

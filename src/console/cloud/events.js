@@ -1,6 +1,6 @@
 // Shows live events, received as Server-Sent Events. Keeps the newest and redraws at most four times per second.
 
-import { $, count, h, moment, number, rate, show, state, token } from "./common.js";
+import { $, count, h, moment, number, rate, show, state } from "./common.js";
 import { nameOf } from "./actions.js";
 import { dataText, shorten } from "./stored.js";
 
@@ -12,8 +12,8 @@ const DRAW_EVERY_MS = 250;
 const RECONNECT_AFTER_MS = 2000;
 
 /**
- * Reads Server-Sent Events until `signal` aborts, and resumes after a lost connection. EventSource cannot send a
- * token.
+ * Reads Server-Sent Events until `signal` aborts, and resumes after a lost connection. EventSource does not say why
+ * it was rejected.
  * @param {string} url
  * @param {AbortSignal} signal
  * @param {StreamListener} on
@@ -24,7 +24,6 @@ async function listen(url, signal, on) {
     try {
       /** @type {Values} */
       const headers = id ? { "last-event-id": id } : {};
-      if (token.get()) headers.authorization = `Bearer ${token.get()}`;
       const answer = await fetch(url, { headers, signal, cache: "no-store" });
       if (!answer.ok) {
         on.rejected((await answer.json()).detail);
@@ -92,8 +91,6 @@ export function events(view, _, query) {
   /** @type {AbortController} */
   let source = null;
   let isOpen = false;
-  /** @type {string} */
-  let tokenUsed = null;
   /** @type {LogLine[]} */
   let rows = [];
   let [paused, fresh, total, serial, since] = [false, false, 0, 0, 0];
@@ -123,7 +120,8 @@ export function events(view, _, query) {
     [rows, total, fresh] = [[], 0, true];
     recent.length = 0;
     say("busy", "connecting");
-    [source, isOpen, tokenUsed] = [new AbortController(), false, token.get()];
+    source = new AbortController();
+    isOpen = false;
     /**
      * @param {string} word
      * @param {string} more
@@ -151,7 +149,6 @@ export function events(view, _, query) {
   const draw = setInterval(() => {
     const now = performance.now();
     while (recent.length && now - recent[0] > 5000) recent.shift();
-    if (token.get() !== tokenUsed) connect();
     if (isOpen) {
       const seconds = Math.min(5, Math.max(1, (now - since) / 1000));
       const received = `: ${rate(recent.length / seconds)}/s, ${count(total, "event")} received`;

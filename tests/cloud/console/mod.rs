@@ -11,6 +11,7 @@ mod naming;
 mod overview;
 mod pages;
 mod rules;
+mod sign_in;
 mod site;
 mod summaries;
 mod work;

@@ -83,7 +83,7 @@ impl Visit {
 
     fn sign_in(&self) {
         self.browser.open(&self.server.url());
-        self.browser.wait("body", |text| text.contains("The browser keeps it") && !text.contains("authorization"));
+        self.browser.wait("body", |text| text.contains("tidegate operators link") && !text.contains("authorization"));
         self.browser.assert_usable_at_both_sizes("console-sign-in");
         self.browser.type_in("#token-text", &format!("wrong{ENTER}"));
         self.browser.wait("#token-error", |text| text == "This token is not valid here.");

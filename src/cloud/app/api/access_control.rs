@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 use warp::http::{StatusCode, header};
 
 use super::Request;
-use super::operators::{self, AuthError, Credential, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role};
+use super::operators::{
+    self, AuthError, Credential, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role,
+};
 use super::response::Problem;
 use super::routes::{METRICS, Route, SESSION, STREAM};
 use super::sessions::http::{cookie_name, presented_session};
@@ -338,7 +340,8 @@ impl Inner {
         let credential = issuer.map(|issuer| issuer.credential);
         let is_session = issuer.is_some_and(|issuer| issuer.session.is_some());
         let roster = self.added.roster();
-        let found = operators::authenticate(&self.operators, &roster, |it| self.added.is_valid(it), credential, claimed);
+        let found =
+            operators::authenticate(&self.operators, &roster, |it| self.added.is_valid(it), credential, claimed);
         match found {
             Err(denied) if is_session && !matches!(denied, AuthError::File { .. }) => Err(AuthError::SessionEnded),
             found => found,

@@ -283,7 +283,8 @@ fn routes(
                 let has_cookie = headers.contains_key(header::COOKIE);
                 let request = Request { method, path, query, headers, peer, upgrade, slot: held };
                 let answer = respond(shared, request, body).await;
-                let mut response = answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response);
+                let mut response =
+                    answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response);
                 if has_cookie {
                     // Unlike a token, a cookie does not keep a proxy from caching the response (RFC 9111 §3.5).
                     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));

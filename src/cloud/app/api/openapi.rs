@@ -136,8 +136,11 @@ fn operator_operations() -> Vec<Operation> {
         Operation::new("POST /v1/alerts/dry-run", "Finds the episodes that rules would have had in the last week")
             .takes::<rules::DryRunRequest>()
             .returns::<rules::DryRun>(200),
-        Operation::new("GET /v1/operator", "Returns the operator who owns this request's token, session or certificate")
-            .returns::<operators::Operator>(200),
+        Operation::new(
+            "GET /v1/operator",
+            "Returns the operator who owns this request's token, session or certificate",
+        )
+        .returns::<operators::Operator>(200),
         Operation::new("POST /v1/sign-in-links", "Returns a link that signs the caller in to the console, once")
             .returns::<operators::SignInLink>(201),
         Operation::new("POST /v1/session", "Uses a sign-in link up, and sets the cookie of a new session")

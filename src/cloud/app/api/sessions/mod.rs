@@ -73,7 +73,8 @@ impl Sessions {
     pub(super) fn open(config: &CloudConfig, clock: Clock) -> Self {
         let file = config.cloud.data_dir.join(FILE);
         // A worker would not learn that a session has ended.
-        let mut table = if config.cloud.is_worker() { Table::default() } else { FORMAT.load(&file).unwrap_or_default() };
+        let mut table =
+            if config.cloud.is_worker() { Table::default() } else { FORMAT.load(&file).unwrap_or_default() };
         table.resume(now(&clock));
         Self { table: Mutex::new(table), file: Mutex::new(file), turn: tokio::sync::Mutex::default(), clock }
     }

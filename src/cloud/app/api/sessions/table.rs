@@ -146,7 +146,14 @@ impl Table {
         Some(found)
     }
 
-    fn add(&mut self, kind: Kind, id: Sha256Digest, issuer: Issuer, lifetime_ms: i64, now: Now) -> Result<(), TableError> {
+    fn add(
+        &mut self,
+        kind: Kind,
+        id: Sha256Digest,
+        issuer: Issuer,
+        lifetime_ms: i64,
+        now: Now,
+    ) -> Result<(), TableError> {
         if issuer.session.is_some_and(|session| self.find(Kind::Session, session, now).is_none()) {
             return Err(TableError::SessionEnded);
         }
