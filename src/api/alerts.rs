@@ -145,6 +145,48 @@ impl State {
     }
 }
 
+/// Response of `GET /v1/episodes`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct EpisodeList {
+    /// The episodes that reach into the range, oldest first.
+    pub items: Vec<EpisodeView>,
+    /// Describes the episodes that damage or a limit has left out.
+    pub missing: Vec<String>,
+    /// False if a part of the operator log is lost, too old, or not read yet.
+    pub has_all_acknowledgments: bool,
+}
+
+/// A past or present episode of a device. Its times are Unix milliseconds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct EpisodeView {
+    pub id: String,
+    #[serde(flatten)]
+    pub key: Key,
+    pub severity: Severity,
+    /// The finding with which it began, such as "temp is -5 °C, above -15".
+    pub summary: String,
+    pub state: State,
+    /// Whether it was found in readings that arrived late.
+    pub is_late: bool,
+    pub since_ms: i64,
+    /// Null while it fires, and if its end is not known.
+    pub until_ms: Option<i64>,
+    /// The number that was furthest beyond the limit. It is known once the episode has ended.
+    pub worst: Option<f64>,
+    /// The first one.
+    pub acknowledgment: Option<Acknowledgment>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct Acknowledgment {
+    pub by: String,
+    /// Null if the operator log does not have it.
+    pub at_ms: Option<i64>,
+}
+
 /// Keeps the alerts that match all three patterns from being sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]

@@ -74,6 +74,7 @@ const CLOUD: &[File] = &[
     ("qr.js", SCRIPT, gzipped!("cloud/qr.js")),
     ("audit.js", SCRIPT, gzipped!("cloud/audit.js")),
     ("changes.js", SCRIPT, gzipped!("cloud/changes.js")),
+    ("record.js", SCRIPT, gzipped!("cloud/record.js")),
     ("raw.js", SCRIPT, gzipped!("cloud/raw.js")),
     ("rule.js", SCRIPT, gzipped!("cloud/rule.js")),
     ("rules.js", SCRIPT, gzipped!("cloud/rules.js")),

@@ -3,7 +3,6 @@
 mod inputs;
 mod output;
 mod readings;
-mod spreadsheet;
 mod steps;
 mod zone;
 
@@ -32,8 +31,10 @@ pub const AFTER: &str = "\
 Events are selected by their own time. A spreadsheet (.xlsx) has local times, and one column per series. CSV and Parquet
 have one row per value, with the columns time (in UTC), gateway, device, series, value, text, unit, time_quality and
 summary_s, which marks the mean of a summary with the length of its window. NDJSON has the whole events.
+With --step, a spreadsheet is a record for an inspector, with names, a summary and the alarms.
 
   tidegate export --device 'freezer-*' --from 30d --step 1h --out freezers.xlsx
+  tidegate export --group shops --from 2026-12-01 --to 2026-12-31 --step 1h --out record.xlsx
   tidegate export --device press-7 --from 24h --out press.csv
   tidegate export --series pressure --from 2026-12-22 --to 2026-12-22 --out tuesday.csv
   tidegate export --from 30d --where '$.temperature>=70' --out hot.parquet
@@ -70,6 +71,9 @@ pub struct ExportArgs {
     /// Only events from this gateway
     #[arg(long)]
     gateway: Option<String>,
+    /// With --step, only the gateways of this group
+    #[arg(long, requires = "step")]
+    group: Option<String>,
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]
     ty: Option<String>,

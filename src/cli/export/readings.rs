@@ -6,12 +6,12 @@ use std::time::Duration;
 use parquet::errors::ParquetError;
 use parquet::file::serialized_reader::SerializedFileReader;
 use parquet::record::{Row, RowAccessor as _};
-use rusqlite::types::Value;
 
-use super::spreadsheet::{Cell, Column, Sheet, Spreadsheet, SpreadsheetError};
 use super::zone::Zone;
-use super::{ExportArgs, TimeRange, download, ensure_complete, print_rows};
+use super::{ExportArgs, TimeRange, download, ensure_complete, print_rows, save};
 use crate::shared::error::CliError;
+use crate::shared::progress::ProgressGuard;
+use tidegate_cloud::record::{Cell, Column, Limits, RecordError, Sheet, Spreadsheet, Value};
 use tidegate_config::units::format_duration;
 use tidegate_readings::series::TimeQuality;
 
@@ -30,30 +30,40 @@ const TIME_QUALITY: usize = 7;
 const SUMMARY_S: usize = 8;
 
 pub fn run(args: &ExportArgs, range: TimeRange, zone: &Zone) -> Result<(), CliError> {
-    let mut file = tempfile::tempfile().map_err(SpreadsheetError::from).map_err(CliError::usage)?;
+    let limits = Limits::default();
+    let mut file = tempfile::tempfile().map_err(RecordError::from)?;
     let end = download(args, "parquet", range, |bytes| {
         if io::copy(&mut bytes.take(DOWNLOAD_BYTES_MAX), &mut file)? == DOWNLOAD_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, SpreadsheetError::TooManyValues.to_string()));
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, RecordError::TooManyValues(limits.values_max).to_string()));
         }
         Ok(())
     })?;
     let unreadable = |error: ParquetError| CliError::temporary(format!("cannot read the cloud's export: {error}"));
-    let mut spreadsheet = Spreadsheet::new(zone, Sheet::Readings).map_err(CliError::usage)?;
+    let progress = ProgressGuard::start("writing the spreadsheet");
+    let mut spreadsheet = Spreadsheet::new(&zone.calendar, Sheet::Readings, limits)?;
     for row in SerializedFileReader::new(file).map_err(unreadable)? {
         let row = row.map_err(unreadable)?;
+        let parts = [GATEWAY, DEVICE, SERIES].map(|column| text(&row, column));
         let column = Column {
+ name: parts.strip_prefix(&[""]).unwrap_or(&parts).join(" / "),
             gateway: text(&row, GATEWAY).to_owned(),
             device: text(&row, DEVICE).to_owned(),
             series: text(&row, SERIES).to_owned(),
             unit: text(&row, UNIT).to_owned(),
+is_counter: false,
         };
         let time_ms = row.get_timestamp_micros(TIME).map_err(unreadable)?.div_euclid(1000);
         let summary = summary_remark(&row);
         let remarks: Vec<&str> = remark(text(&row, TIME_QUALITY)).into_iter().chain(summary.as_deref()).collect();
-        let cell = Cell { time_ms, value: value(&row), remarks: &remarks };
-        spreadsheet.add(Sheet::Readings, &column, &cell).map_err(CliError::usage)?;
+        let cell = Cell { time_ms, value: value(&row), remarks: &remarks, shade: None };
+        spreadsheet.add(Sheet::Readings, &column, &cell)?;
     }
-    print_rows(args, spreadsheet.save(args.out.as_deref()).map_err(CliError::usage)?.into());
+    let (mut file, rows) = spreadsheet.write()?;
+    drop(progress);
+    if rows > 0 {
+        save(args.out.as_deref(), |out| io::copy(&mut file, out).map(drop)).map_err(CliError::usage)?;
+    }
+    print_rows(args, rows.into());
     ensure_complete(&end.unwrap_or_default().missing)
 }
 
@@ -71,11 +81,10 @@ fn value(row: &Row) -> Value {
     }
 }
 
-/// Names the device, because a row of the sheet can also have the readings of others.
 fn summary_remark(row: &Row) -> Option<String> {
     let seconds = row.get_int(SUMMARY_S).ok()?;
     let length = format_duration(Duration::from_secs(seconds.unsigned_abs().into()));
-    Some(format!("{}: summary of {length}", text(row, DEVICE)))
+    Some(format!("summary of {length}"))
 }
 
 fn remark(time_quality: &str) -> Option<&'static str> {

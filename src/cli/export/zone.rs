@@ -1,46 +1,33 @@
 //! The time zone of an export.
 
-use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use jiff::{ToSpan as _, ZonedDateTime};
 
 use crate::shared::args::Bound;
 use crate::shared::error::CliError;
+use tidegate_cloud::record::Calendar;
 use tidegate_common::event::Timestamp;
 
 pub struct Zone {
-    /// The IANA name.
-    pub name: String,
-    rules: TimeZone,
+    pub calendar: Calendar,
 }
 
 impl Zone {
     /// Without a `name`, returns this machine's zone.
     pub fn named(name: Option<&str>) -> Result<Self, CliError> {
         let name = name.map_or_else(machine_zone, str::to_owned);
-        let rules = TimeZone::get(&name).map_err(|_| {
+        let calendar = Calendar::of_zone(&name).ok_or_else(|| {
             CliError::usage(format!("unknown time zone {name:?}; pass one such as --time-zone Europe/Berlin"))
         })?;
-        Ok(Self { name, rules })
+        Ok(Self { calendar })
     }
 
     pub fn resolve(&self, bound: Bound) -> Result<Timestamp, CliError> {
         match bound {
             Bound::Exact(time) => Ok(time),
             Bound::Civil(time) => {
-                Ok(Timestamp::from_unix_ms(self.rules.to_timestamp(time).map_err(CliError::usage)?.as_millisecond()))
+                Ok(Timestamp::from_unix_ms(self.calendar.unix_ms(time)?))
             }
         }
-    }
-
-    /// Returns the start of the local day that is `days_later` days after that of `at_ms`.
-    pub fn midnight_ms(&self, at_ms: i64, days_later: i64) -> Result<i64, CliError> {
-        let day: Date = self.local(at_ms)?.date().checked_add(days_later.days()).map_err(CliError::usage)?;
-        Ok(self.rules.to_timestamp(day.into()).map_err(CliError::usage)?.as_millisecond())
-    }
-
-    pub fn local(&self, at_ms: i64) -> Result<ZonedDateTime, CliError> {
-        Ok(jiff::Timestamp::from_millisecond(at_ms).map_err(CliError::usage)?.to_zoned_datetime(self.rules.clone()))
     }
 }
 

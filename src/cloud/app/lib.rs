@@ -4,6 +4,7 @@
 //! run                                  starts and stops the process
 //! api                                  all HTTP handlers
 //! stream  export  replay  migrate      live events, exports, replays, the move to another cluster
+//! record                               spreadsheets, also for `tidegate export`
 //! monitoring  scrub                    runs history and alerts, finds and heals damage
 //! ```
 //! A module imports only modules in the rows below it, or to its left. `tests/architecture.rs` checks
@@ -13,6 +14,7 @@ pub mod api;
 mod export;
 pub mod migrate;
 mod monitoring;
+pub mod record;
 mod replay;
 pub mod run;
 pub mod scrub;

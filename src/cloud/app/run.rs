@@ -201,6 +201,7 @@ pub fn start(
         api::ApiContext {
             monitors: monitors.clone(),
             live,
+            record_turn: Arc::default(),
             exports: Exports::new(
                 shared_config.clone(),
                 erasures.clone(),

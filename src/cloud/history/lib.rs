@@ -29,7 +29,7 @@ use tidegate_store::forecast::history::HistoryGrowth;
 use tidegate_store::stored::FileError;
 use tidegate_store::stored::scan::StoredEvents;
 
-mod axis;
+pub mod axis;
 pub mod batch;
 mod chart;
 pub mod context;

@@ -99,6 +99,15 @@ impl Engine {
         }
     }
 
+    /// Returns the alerts of the episodes that fire, with the episodes' IDs.
+    pub fn firing_episodes(&self) -> impl Iterator<Item = (u64, &Alert)> {
+        let records = self.saved.tables.values().flat_map(GatewayTable::records);
+        records.filter(|record| record.is_firing()).filter_map(|record| match &record.cause {
+            Cause::Episode(source) => Some((source.id, &record.alert)),
+            _ => None,
+        })
+    }
+
     /// Compares the alerts with each gateway's last status. `has_read_lane` says whether this process receives the
     /// episodes, and has read all that are stored.
     pub fn heal(&mut self, gateways: &Gateways, has_read_lane: bool, now: Now) {

@@ -8,6 +8,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use warp::reply::{Reply as _, Response};
 
 use super::body::parse_json;
+use super::operator_log::AcknowledgedEpisodes;
 use super::response::{Problem, Query, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, Request, no_handler, stream};
 use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
@@ -85,8 +86,13 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             let asked: AckRequest = parse_json(body)?;
             let about = describe_ack(&asked)?;
             let by = request.by.to_owned();
-            let result = monitoring.with_alerts(move |alerts| alerts.acknowledge(&asked, &by)).await??;
-            Ok(json_with_summary(StatusCode::OK, &result, about))
+            let acknowledging = monitoring.with_alerts(move |alerts| {
+                alerts.acknowledge(&asked, &by).map(|result| (result, alerts.acknowledged_episodes(&asked)))
+            });
+            let (result, episodes) = acknowledging.await??;
+            let mut response = json_with_summary(StatusCode::OK, &result, about);
+            response.extensions_mut().insert(AcknowledgedEpisodes(episodes));
+            Ok(response)
         }
         ("POST", ["alerts", "silences"]) => {
             let asked: SilenceRequest = parse_json(body)?;
@@ -163,7 +169,7 @@ fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silenc
     Ok(Silence { id, rule, gateway, device, until_ms: now_ms + time_ms as i64, by: by.to_owned(), reason })
 }
 
-fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {
+pub(super) fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {
     let time = |name| {
         query.get(name).map(Timestamp::parse).transpose().map_err(|why| Problem::bad_request(format!("{name}: {why}")))
     };

@@ -78,6 +78,7 @@ mod names;
 mod openapi;
 mod operator_log;
 pub mod operators;
+mod record;
 mod replays;
 mod response;
 mod roster;
@@ -118,6 +119,8 @@ pub(super) struct ApiContext {
     pub scrubber: Option<Arc<Scrubber>>,
     pub clusters: ClusterMonitor,
     pub exports: Exports,
+    /// Allows one record at a time, so that history still answers other questions.
+    pub record_turn: Arc<tokio::sync::Mutex<()>>,
     pub metrics: Metrics,
     /// Task group for connections and for requests that change state.
     pub tasks: Tasks,
@@ -406,7 +409,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[String], query: &Query) {
             shared.control.replica.is_starting()
         }
         ["device-configs" | "operators" | "names" | "repair", ..] => shared.control.replica.is_starting(),
-        ["descriptions" | "erasures" | "export"] | ["alerts", _] => shared.control.replica.is_starting(),
+        ["descriptions" | "erasures" | "export" | "record"] | ["alerts", _] => shared.control.replica.is_starting(),
         _ => query.get("gateway").is_some() && shared.control.replica.is_starting(),
     };
     let until = tokio::time::Instant::now() + WAIT_MAX;
@@ -454,6 +457,8 @@ async fn dispatch<B: Buf>(
         ["devices" | "series" | "comparison" | "events" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, bytes)).await
         }
+        ["record"] => Box::pin(record::download(shared, authorized.query)).await,
+        ["episodes"] => Box::pin(record::list_episodes(shared, authorized.query)).await,
         ["repair"] => request_repair(shared, bytes),
         ["forecast"] => Box::pin(forecast::handle(shared)).await,
         ["sites"] => Box::pin(sites::handle(shared, authorized.query)).await,

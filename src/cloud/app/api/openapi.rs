@@ -22,7 +22,7 @@ use tidegate_fleet::join::{Greeting, JoinReply};
 
 /// Returns the description of every route.
 fn operations() -> Vec<Operation> {
-    [event_operations(), operator_operations(), gateway_operations(), device_config_operations(), rollout_operations()]
+    [event_operations(), record_operations(), operator_operations(), gateway_operations(), device_config_operations(), rollout_operations()]
         .into_iter()
         .flatten()
         .collect()
@@ -97,6 +97,15 @@ fn event_operations() -> Vec<Operation> {
         Operation::new("POST /v1/erasures", "Erases the stored data of a gateway or a device, for good")
             .takes::<erasures::ErasureRequest>()
             .returns::<erasures::Erasure>(201),
+    ]
+}
+
+fn record_operations() -> Vec<Operation> {
+    vec![
+        Operation::new("GET /v1/record", "Returns the spreadsheet of a month, such as 2026-12, for a gateway or a group")
+            .returns_media(200, "*/*"),
+        Operation::new("GET /v1/episodes", "Lists the episodes between two times, with their acknowledgments")
+            .returns::<alerts::EpisodeList>(200),
     ]
 }
 

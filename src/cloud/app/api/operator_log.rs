@@ -3,15 +3,18 @@
 //! The operator log is a Pulsar topic. The API responds to a change only after writing
 //! its entry.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use warp::reply::Response;
 
 use super::Request;
 use super::response::{Problem, RequestSummary};
+use tidegate_alerts::EpisodeIds;
+use tidegate_api::alerts::{Acknowledgment, EpisodeList, EpisodeView};
 use tidegate_api::operators::{OperatorLogEntry, OperatorLogView};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::event::Timestamp;
@@ -22,6 +25,9 @@ use tidegate_topics::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, 
 
 /// Maximum number of operator log entries cached in memory. The complete log is stored in a Pulsar topic.
 const LINES_MAX: usize = 10_000;
+
+/// Maximum number of acknowledged episodes in memory. They take about 20 MB.
+const ACKNOWLEDGMENTS_MAX: usize = 100_000;
 
 /// Maximum length of a text field in an entry, in characters.
 const TEXT_MAX: usize = 300;
@@ -46,6 +52,50 @@ struct EntryCache {
     lines: VecDeque<OperatorLogEntry>,
     is_read: bool,
     problem: Option<String>,
+    /// Oldest first. They are kept for longer than the lines, because records need them.
+    acknowledgments: VecDeque<AcknowledgedEpisode>,
+    /// The time of the newest acknowledgment that was dropped.
+    dropped_ms: Option<i64>,
+    has_lost_entries: bool,
+}
+
+struct AcknowledgedEpisode {
+    gateway: String,
+    id: String,
+    acknowledgment: Acknowledgment,
+}
+
+/// The episodes that a request has acknowledged. It is attached to the response.
+#[derive(Clone)]
+pub struct AcknowledgedEpisodes(pub EpisodeIds);
+
+/// A message of the log's topic.
+#[derive(Serialize, Deserialize)]
+struct StoredEntry {
+    #[serde(flatten)]
+    line: OperatorLogEntry,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    acknowledged: EpisodeIds,
+}
+
+impl EntryCache {
+    fn add(&mut self, StoredEntry { line, acknowledged }: StoredEntry) {
+        let at_ms = Timestamp::parse(&line.at).ok().map(Timestamp::unix_ms);
+        for (gateway, ids) in acknowledged {
+            for id in ids {
+                let acknowledgment = Acknowledgment { by: line.by.clone(), at_ms };
+                self.acknowledgments.push_back(AcknowledgedEpisode { gateway: gateway.clone(), id, acknowledgment });
+            }
+        }
+        let surplus = self.acknowledgments.len().saturating_sub(ACKNOWLEDGMENTS_MAX);
+        for dropped in self.acknowledgments.drain(..surplus) {
+            self.dropped_ms = self.dropped_ms.max(dropped.acknowledgment.at_ms);
+        }
+        self.lines.push_back(line);
+        if self.lines.len() > LINES_MAX {
+            self.lines.pop_front();
+        }
+    }
 }
 
 impl OperatorLog {
@@ -73,17 +123,16 @@ impl OperatorLog {
         match event {
             TopicEvent::Message(entry) => {
                 // Skip unreadable entries, such as those of a newer version. No decision depends on them.
-                let line = entry.payload.and_then(|payload| serde_json::from_slice(&payload).ok());
-                cache.lines.extend::<Option<OperatorLogEntry>>(line);
-                if cache.lines.len() > LINES_MAX {
-                    cache.lines.pop_front();
+                if let Some(entry) = entry.payload.and_then(|payload| serde_json::from_slice(&payload).ok()) {
+                    cache.add(entry);
                 }
             }
             TopicEvent::CaughtUp => {
                 cache.is_read = true;
                 cache.problem = None;
             }
-            TopicEvent::Skipped => tracing::warn!("the broker has lost entries of the operator log"),
+            TopicEvent::Skipped => { cache.has_lost_entries = true;
+ tracing::warn!("the broker has lost entries of the operator log"); }
             TopicEvent::Rewound => *cache = EntryCache::default(),
             TopicEvent::Problem(reason) => cache.problem = Some(reason),
         }
@@ -114,8 +163,10 @@ impl OperatorLog {
             what = line.what,
             "an operator requested a change"
         );
+        let acknowledged = answer.as_ref().ok().and_then(|response| response.extensions().get::<AcknowledgedEpisodes>());
+        let entry = StoredEntry { line, acknowledged: acknowledged.map(|ids| ids.0.clone()).unwrap_or_default() };
         // Serializing strings and numbers cannot fail.
-        let payload = serde_json::to_vec(&line).unwrap_or_default().into();
+        let payload = serde_json::to_vec(&entry).unwrap_or_default().into();
         let message = OutgoingMessage { key: "request".to_owned(), properties: Vec::new(), payload };
         match tokio::time::timeout(WRITE_MAX, self.0.writer.write(message)).await {
             Ok(Ok(())) => {}
@@ -130,6 +181,23 @@ impl OperatorLog {
                 "timed out recording an operator's request in the operator log in the broker; it might be recorded \
                  only in this process's log"
             ),
+        }
+    }
+
+    /// Gives each episode its first acknowledgment.
+    pub(super) fn add_acknowledgments(&self, list: &mut EpisodeList) {
+        let cache = self.cache();
+        let mut first = BTreeMap::new();
+        for AcknowledgedEpisode { gateway, id, acknowledgment } in &cache.acknowledgments {
+            first.entry((id, gateway)).or_insert(acknowledgment);
+        }
+        list.has_all_acknowledgments = true;
+        for EpisodeView { id, key, since_ms, acknowledgment, .. } in &mut list.items {
+            if let Some(logged) = first.get(&(&*id, &key.gateway)) {
+                *acknowledgment = Some(Acknowledgment::clone(logged));
+            } else if !cache.is_read || cache.has_lost_entries || cache.dropped_ms >= Some(*since_ms) {
+                list.has_all_acknowledgments = false;
+            }
         }
     }
 
@@ -153,6 +221,6 @@ mod tests {
 
     #[test]
     fn entry_matches_its_sample() {
-        Sample::named("operator-log.json").check_json::<OperatorLogEntry>(Unknown::FieldsIgnored);
+        Sample::named("operator-log.json").check_json::<StoredEntry>(Unknown::FieldsIgnored);
     }
 }

@@ -115,6 +115,8 @@ pub static ROUTES: &[Route] = &[
     post("/v1/alerts/dry-run", DESCRIPTIONS_BYTES_MAX),
     view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", "partial", PATHS]),
     view("/v1/exports/{export}", &[]),
+    view("/v1/record", &["gateway", "group", "month", "time_zone"]),
+    view("/v1/episodes", &["gateway", "group", "device", "from", "to"]),
     view("/v1/erasures", &["id"]),
     change(Admin, "POST", "/v1/erasures", BodyKind::Json(ACTION_BYTES_MAX)),
     view("/v1/alerts", &[]),

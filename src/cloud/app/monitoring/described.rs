@@ -1,12 +1,14 @@
 //! Gives history the fleet's `[[series]]` tables, adds labels and alerts to its answers, and applies alert rules to what
 //! it has.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{QueryError, dry_run};
 use parking_lot::Mutex;
-use tidegate_alerts::{Alerts, mark_episodes};
+use tidegate_alerts::{Alerts, EpisodeQuery, mark_episodes};
+use tidegate_api::alerts::EpisodeList;
 use tidegate_api::history::{Chart, Comparison, DevicePage, DeviceView};
 use tidegate_api::rules::DryRun;
 use tidegate_common::sys::clock::Clock;
@@ -89,6 +91,19 @@ impl DescribedHistory {
         self.add_alerts(&mut chart.items, CHARTED_ALERTS_MAX);
         chart.has_all_episodes = mark_episodes(self.history.stored(), &mut chart.items, &(chart.from_ms..chart.to_ms));
         Ok(chart)
+    }
+
+    /// `devices` is a pattern.
+    pub fn episodes(&self, gateway: Option<&str>, group: Option<&str>, devices: &str, range_ms: Range<i64>) -> Result<EpisodeList, QueryError> {
+        let mut gateways = gateway.map(|gateway| vec![gateway.to_owned()]);
+        if let Some(group) = group {
+            let targets = self.topic.rule_targets()?.gateways.into_iter();
+            let members = targets.filter(|(_, target)| target.profile.groups.iter().any(|name| name == group));
+            gateways = Some(members.map(|(id, _)| id).filter(|id| gateway.is_none_or(|gateway| gateway == id)).collect());
+        }
+        let gateways: Option<Vec<&str>> = gateways.as_ref().map(|ids| ids.iter().map(String::as_str).collect());
+        let query = EpisodeQuery { gateways: gateways.as_deref(), devices, range_ms };
+        Ok(self.alerts.episodes(self.history.stored(), &query))
     }
 
     /// Waits until history applies this `version` of the descriptions, which has added or changed `new_tables`.
