@@ -33,6 +33,7 @@ mod messages;
 mod models;
 mod names;
 mod plant;
+mod records;
 mod rollouts;
 mod security;
 mod series;

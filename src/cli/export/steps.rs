@@ -83,7 +83,7 @@ pub fn run(args: &ExportArgs, format: &str, step: StepLength, range: TimeRange, 
         let record = Record::read(&reader, &range_ms, Limits::default())?;
         missing.extend_from_slice(record.missing_alarms());
         if !record.is_empty() {
-            history.progress.set("writing the spreadsheet".to_owned());
+            history.progress.set("writing the spreadsheet");
             let (mut file, rows) = record.write()?;
             save(args.out.as_deref(), |out| io::copy(&mut file, out).map(drop)).map_err(CliError::usage)?;
             // A record without values has the row of an alarm.
@@ -215,7 +215,7 @@ impl Source for RemoteHistory {
             ("step", &selection.step.map(|step| step.to_string())),
             ("time_zone", &selection.time_zone),
         ]);
-        let path = format!("/v1/series?device={}&name={}&offset={offset}{others}", encode(device), encode(name));
+        let path = format!("/v1/series?device={}&name={}&offset={offset}&hidden=true{others}", encode(device), encode(name));
         let chart: Chart = self.cloud.get(&path)?;
         let steps: usize = chart.device.series.iter().map(|series| series.points.len()).sum();
         self.steps_read.set(self.steps_read.get() + steps);

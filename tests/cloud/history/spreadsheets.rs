@@ -1,11 +1,9 @@
 //! Tests `tidegate export` to `.xlsx`, and its patterns for devices.
 
-use std::process::Command;
-
 use serde_json::{Value, json};
 
 use super::{HOUR_MS, MINUTE_MS, start_site};
-use crate::support::python::python;
+use crate::support::python::read_sheets;
 use crate::support::site::Site;
 
 /// 2025-10-26T02:00:00+02:00. An hour later, it is 02:00 again in Berlin.
@@ -15,10 +13,7 @@ fn export(site: &Site, options: &str) -> Value {
     let file = site.path("export.xlsx");
     let line = format!("export --device freezer-* --time-zone Europe/Berlin {options} --out {}", file.display());
     assert_eq!(site.cli(0, &line.split_whitespace().collect::<Vec<_>>()).0, 0);
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cloud/history/sheets.py");
-    let output = Command::new(python()).arg(script).arg(file).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).unwrap()
+    read_sheets(&file)
 }
 
 #[test]
@@ -55,13 +50,16 @@ fn spreadsheet_has_local_times_and_a_column_for_each_series() {
 
     let hours = |second_hour: f64| {
         json!([
-            [time, "UTC offset", "Remarks", first, second],
+            [time, "UTC offset", "Remarks", "freezer-1 / t (°C)", "freezer-2 / t"],
             ["2025-10-26 02:00:00.000", "+02:00", null, 1.234, null],
             ["2025-10-26 02:00:00.000", "+01:00", null, second_hour, -20.0],
         ])
     };
-    let expected = json!({ "Mean": hours(-17.5), "Minimum": hours(-18.0), "Maximum": hours(-17.0) });
-    assert_eq!(export(&site, "--step 1h --from 2025-10-26 --to 2025-10-26T03:00"), expected);
-    let silent_hour = export(&site, "--step 1h --from 2025-10-26T03:00 --to 2025-10-26T04:00")["Mean"][1].take();
-    assert!(silent_hour[2].as_str().is_some_and(|remark| remark.contains("no new reading")), "{silent_hour}");
+    let sheets = export(&site, "--step 1h --series t --from 2025-10-26 --to 2025-10-26T03:00");
+    for (sheet, second_hour) in [("Values", -17.5), ("Minimum", -18.0), ("Maximum", -17.0)] {
+        assert_eq!(sheets[sheet], hours(second_hour));
+    }
+    let silent_hour = export(&site, "--step 1h --series t --from 2025-10-26 --to 2025-10-26T04:00")["Values"][3].take();
+    let remark = "no reading: freezer-1 / t, freezer-2 / t";
+    assert_eq!(silent_hour, json!(["2025-10-26 03:00:00.000", "+01:00", remark, null, null]));
 }

@@ -58,6 +58,8 @@ pub struct Lists<'r> {
     progress: &'r Progress,
     names: Names,
     totals: BTreeMap<Column, Total>,
+    /// The labels of the series that are left out.
+    hidden: BTreeSet<String>,
 }
 
 /// One series over the whole range.
@@ -97,7 +99,7 @@ impl<'r> Lists<'r> {
             devices,
             progress,
             names: source.names()?,
-            totals: BTreeMap::new(),
+            totals: BTreeMap::new(), hidden: BTreeSet::new(),
         })
     }
 
@@ -127,6 +129,19 @@ impl<'r> Lists<'r> {
     pub fn total(&mut self, column: &Column, series: &SeriesView) -> &mut Total {
         let new = || Total { label: label_of(series).to_owned(), first_ms: series.first_ms, ..Total::default() };
         self.totals.entry(column.clone()).or_insert_with(new)
+    }
+
+    /// Returns whether the series is left out. A hidden one stays if it was asked for, or had an alarm.
+    pub fn leave_out_if_hidden(&mut self, device: &DeviceView, series: &SeriesView) -> bool {
+        if !series.is_hidden || self.scope.series != "*" {
+            return false;
+        }
+        let episodes = self.episodes_of(&device.gateway, &device.device, &series.name);
+        if episodes.iter().any(|episode| episode.key.series == series.name) {
+            return false;
+        }
+        self.hidden.insert(label_of(series).to_owned());
+        true
     }
 
     /// Returns the times in which a series had an alarm.
@@ -181,6 +196,10 @@ impl<'r> Lists<'r> {
         ];
         if self.scope.devices != "*" || self.scope.series != "*" {
             lines.push(format!("Only the devices {} and the series {}.", self.scope.devices, self.scope.series));
+        }
+        if !self.hidden.is_empty() {
+            let labels = Vec::from_iter(self.hidden.iter().map(String::as_str)).join(", ");
+            lines.push(format!("Hidden series that are left out: {labels}."));
         }
         Ok(lines)
     }

@@ -91,7 +91,7 @@ impl<'r, S: Source> StepReader<'r, S> {
             to_ms: Some(range_ms.end),
             step: Some(self.scope.step),
             time_zone: Some(self.calendar.name.clone()),
-            ..Selection::default()
+            offset: 0, includes_hidden: true,
         };
         let mut all = Vec::new();
         loop {

@@ -68,7 +68,7 @@ impl<'r> Record<'r> {
     /// `units` has the views of one series, which are several if its unit has changed.
     fn add_series(&mut self, device: &DeviceView, units: &[SeriesView], steps_ms: &[Range<i64>]) -> Result<(), RecordError> {
         let shown = units.iter().find(|series| series.readings > 0).unwrap_or(&units[0]);
-        if shown.first_ms >= self.lists.range_ms.end {
+        if shown.first_ms >= self.lists.range_ms.end || self.lists.leave_out_if_hidden(device, shown) {
             return Ok(());
         }
         let alarms_ms = self.lists.alarms_ms(device, &shown.name);
