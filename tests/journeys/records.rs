@@ -5,7 +5,7 @@ use jiff::{Timestamp, ToSpan as _, ZonedDateTime};
 use serde_json::{Value, json};
 
 use crate::plant::Plant;
-use SUPPORT::python::read_sheets;
+use tidegate_support::python::read_sheets;
 
 const ZONE: &str = "Asia/Tokyo";
 const HOUR_S: i64 = 3600;
@@ -80,6 +80,7 @@ fn record_keeps_the_acknowledgment_of_an_ended_alarm() {
     plant.post("cellar", json!({ "t": 10 }));
     phone.wait_line("t is 10, above 8");
     plant.wait_chart("cellar", "t", "10");
+    plant.server.stop();
     plant.server.restart();
     let list = plant.server.wait_until("/v1/episodes", |list| {
         let states = [0, 1].map(|index| &list["items"][index]["state"]);

@@ -10,7 +10,7 @@ pub fn python() -> PathBuf {
 
 /// Returns the rows of each sheet of an `.xlsx` file, by the sheet's name.
 pub fn read_sheets(file: &std::path::Path) -> serde_json::Value {
-    let output = Command::new(python()).args(["-c", include_str!("sheets.py")]).arg(file).output().unwrap();
+    let output = std::process::Command::new(python()).args(["-c", include_str!("sheets.py")]).arg(file).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }

@@ -38,7 +38,7 @@ export function record(view, parts, query) {
     if (isBusy) return;
     isBusy = true;
     show(answer, state("busy", "Making the record…"), " A large group can take a few minutes.");
-    const name = `record-${place.selectedOptions[0].text.replace(/[^\p{L}\p{M}\p{N}]+/gu, "-")}-${month.value}.xlsx`;
+    const name = `record-${place.selectedOptions[0].text.replace(/[^\p{L}\p{M}\p{N}]+/gu, "-").toLowerCase()}-${month.value}.xlsx`;
     try {
       const file = await fetchRecord(`${place.value}&${new URLSearchParams({ month: month.value, time_zone: timeZone })}`);
       saveFile(file, name);
@@ -95,7 +95,7 @@ async function allGateways() {
 }
 
 /**
- * @param {{ id: string, groups: string[] }[]} gateways
+ * @param {{ gateway: string, groups: string[] }[]} gateways
  * @param {URLSearchParams} query
  */
 function placeOptions(gateways, query) {
@@ -109,7 +109,7 @@ function placeOptions(gateways, query) {
       h("option", { value: `${kind}=${encodeURIComponent(id)}`, selected: query.get(kind) === id }, textOf(id));
     return sorted.length > 0 && h("optgroup", { label }, sorted.map(option));
   };
-  const ids = gateways.map((gateway) => gateway.id);
+  const ids = gateways.map(({ gateway }) => gateway);
   const groups = gateways.flatMap((gateway) => gateway.groups);
   return [options("Groups", "group", groups, String), options("Sites", "gateway", ids, siteOf)];
 }

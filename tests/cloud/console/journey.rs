@@ -175,7 +175,7 @@ impl Journey {
         eventually("the download", || fs::metadata(&file).is_ok_and(|file| file.len() > 0));
         self.assert_usable("record");
 
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cloud/history/sheets.py");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/sheets.py");
         let output = Command::new(python()).arg(script).arg(file).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let sheets = String::from_utf8(output.stdout).unwrap();
