@@ -25,6 +25,7 @@ import { fleet, forecast } from "./fleet.js";
 import { gateway } from "./gateway.js";
 import { models } from "./models.js";
 import { overview } from "./overview.js";
+import { record } from "./record.js";
 import { rollout, rollouts } from "./rollouts.js";
 import { rules } from "./rules.js";
 import { events } from "./events.js";
@@ -52,6 +53,7 @@ const PAGES = {
   forecast,
   devices: either(devices, device),
   compare,
+  record,
   alerts,
   rules,
   models,

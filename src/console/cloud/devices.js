@@ -36,6 +36,7 @@ import { DAY, HOUR, MINUTE } from "./chart.js";
 import { extremes, last, marksKey, plot, totalIncrease } from "./plot.js";
 import { nameDevice } from "./naming.js";
 import { fetchRaw } from "./raw.js";
+import { saveFile } from "./record.js";
 import { addRule } from "./rule.js";
 import { showEvents } from "./stored.js";
 import { watchesSection } from "./watches.js";
@@ -468,7 +469,7 @@ function drawHead(chart) {
  * @param {string} filter
  */
 function download(chart, filter) {
-  const formats = { csv: "CSV, for a spreadsheet", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
+  const formats = { csv: "CSV, for programs", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
   const choice = h(
     "label",
     {},
@@ -491,15 +492,17 @@ function download(chart, filter) {
     });
     const answer = await fetch(`/v1/export?${asked}&partial=true`);
     if (!answer.ok) throw new Error((await answer.json()).detail);
-    const href = URL.createObjectURL(await answer.blob());
-    h("a", { href, download: `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}` }).click();
-    setTimeout(() => URL.revokeObjectURL(href), 60e3);
+    saveFile(await answer.blob(), `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}`);
     const path = /** @type {`/v1/exports/${string}`} */ (answer.headers.get("location"));
     const { note, missing } = await ask(path).catch(() => /** @type {Partial<Api["Export"]>} */ ({}));
     return missing?.length ? `The file may lack ${missing.join("; ")}` : note;
   };
   const [from, to] = [chart.from_ms, chart.to_ms].map((ms) => local(ms).replace("T", " "));
-  const text = `Every reading from ${from} to ${to}, your time. The file has its times in UTC.`;
+  const text = [
+    `Every reading from ${from} to ${to}, your time. The file has its times in UTC. For people, download `,
+    h("a", { href: `#/record?${params({ gateway: chart.gateway })}` }, "a month's record"),
+    " as a spreadsheet.",
+  ];
   confirm({
     title: `Export ${chart.device}`,
     text,

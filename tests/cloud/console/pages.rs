@@ -13,13 +13,14 @@ use crate::support::server::Server;
 const MINUTE_MS: i64 = 60_000;
 
 /// Each page, and a text that it shows once it has its data.
-const PAGES: [(&str, &str); 11] = [
+const PAGES: [(&str, &str); 12] = [
     ("fleet", "press-7"),
     ("gateways/press-7", "Link usage"),
     ("devices", "oven-9"),
     ("devices/pump", "\"pressure\":3.5"),
     ("alerts", "pump on press-7: pressure is 3.5, above 3"),
     ("rules", "high-pressure"),
+    ("record", "press-7"),
     ("models", "anomaly"),
     ("rollouts", "Rollouts"),
     ("events", "listening"),
