@@ -49,6 +49,8 @@ def read_cells(row):
 def read_sheets(path, shown_numbers):
     """Yields the sheet, the time, the column's title and the value of each filled cell."""
     for sheet in ElementTree.parse(path).iter(f"{TABLE}table"):
+        if sheet.get(f"{TABLE}name") in ("Summary", "Alarms"):
+            continue
         heading, *rows = [list(read_cells(row)) for row in sheet.iter(f"{TABLE}table-row")]
         for (time, _), (offset, _), _, *cells in (row for row in rows if row[0][0]):
             instant = datetime.fromisoformat(time.isoformat() + offset)
@@ -65,18 +67,26 @@ def read_export(path):
         if "time" in row:
             value = float(row["value"]) if row["value"] else row["text"].removeprefix("'")
             yield "Readings", datetime.fromisoformat(row["time"]), title, value
-        else:
-            for sheet, column in [("Mean", "mean"), ("Minimum", "min"), ("Maximum", "max")]:
-                yield sheet, datetime.fromisoformat(row["start"]), title, float(row[column])
+        elif row["count"] != "0":
+            for sheet, column in [("Values", "mean"), ("Minimum", "min"), ("Maximum", "max")]:
+                yield sheet, datetime.fromisoformat(row["start"]), title.split(" / ", 1)[1], float(row[column])
 
 
 def compare(locale):
     shown_numbers = {}
     for name in ["readings", "1h", "1d"]:
-        found = Counter(read_sheets(f"{locale}/{name}.fods", shown_numbers))
-        wanted = Counter(read_export(f"{name}.csv"))
-        assert wanted and found == wanted, f"{name}: only in the sheet {found - wanted}, only in the CSV {wanted - found}"
-        print(f"ok: {locale}: {found.total()} values of {name}.xlsx equal the export")
+        found = list(read_sheets(f"{locale}/{name}.fods", shown_numbers))
+        wanted = list(read_export(f"{name}.csv"))
+        if name == "readings":
+            assert wanted and Counter(found) == Counter(wanted), f"only in one of the files: {set(found) ^ set(wanted)}"
+        else:
+            # A record also has states, and rounds its means.
+            found = sorted(cell for cell in found if not isinstance(cell[3], str))
+            assert wanted and len(found) == len(wanted), f"{name}: {len(found)} numbers instead of {len(wanted)}"
+            for cell, step in zip(found, sorted(wanted)):
+                tolerance = 0.00501 if cell[0] == "Values" else 0
+                assert cell[:3] == step[:3] and abs(cell[3] - step[3]) <= tolerance, f"{name}: {cell} is not {step}"
+        print(f"ok: {locale}: {len(found)} values of {name}.xlsx match the export")
     assert shown_numbers[1.234] == {"de-DE": "1,234", "en-US": "1.234"}[locale], "the locale is not in effect"
 
 
