@@ -84,7 +84,9 @@ fn record_keeps_the_acknowledgment_of_an_ended_alarm() {
     plant.server.restart();
     let list = plant.server.wait_until("/v1/episodes", |list| {
         let states = [0, 1].map(|index| &list["items"][index]["state"]);
-        list["has_all_acknowledgments"] == true && states == ["resolved", "firing"] && list["items"][1]["summary"] == "t is 10, above 8"
+        list["has_all_acknowledgments"] == true
+            && states == ["resolved", "firing"]
+            && list["items"][1]["summary"] == "t is 10, above 8"
     });
     plant.wait_chart("cellar", "t", "10");
 

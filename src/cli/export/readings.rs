@@ -34,7 +34,10 @@ pub fn run(args: &ExportArgs, range: TimeRange, zone: &Zone) -> Result<(), CliEr
     let mut file = tempfile::tempfile().map_err(RecordError::from)?;
     let end = download(args, "parquet", range, |bytes| {
         if io::copy(&mut bytes.take(DOWNLOAD_BYTES_MAX), &mut file)? == DOWNLOAD_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, RecordError::TooManyValues(limits.values_max).to_string()));
+            return Err(io::Error::new(
+                io::ErrorKind::FileTooLarge,
+                RecordError::TooManyValues(limits.values_max).to_string(),
+            ));
         }
         Ok(())
     })?;
@@ -45,12 +48,12 @@ pub fn run(args: &ExportArgs, range: TimeRange, zone: &Zone) -> Result<(), CliEr
         let row = row.map_err(unreadable)?;
         let parts = [GATEWAY, DEVICE, SERIES].map(|column| text(&row, column));
         let column = Column {
- name: parts.strip_prefix(&[""]).unwrap_or(&parts).join(" / "),
+            name: parts.strip_prefix(&[""]).unwrap_or(&parts).join(" / "),
             gateway: text(&row, GATEWAY).to_owned(),
             device: text(&row, DEVICE).to_owned(),
             series: text(&row, SERIES).to_owned(),
             unit: text(&row, UNIT).to_owned(),
-is_counter: false,
+            is_counter: false,
         };
         let time_ms = row.get_timestamp_micros(TIME).map_err(unreadable)?.div_euclid(1000);
         let summary = summary_remark(&row);

@@ -17,7 +17,7 @@ use tidegate_api::exports::spreadsheet_text;
 use tidegate_api::gateways::Names;
 use tidegate_api::history::{Chart, DevicePage, DeviceView, SeriesView, StepLength};
 use tidegate_cloud::record::{
-    DeviceQuery, Limits, Record, RecordError, Scope, Selection, Source, Step, StepReader, missing_in, steps_of,
+    DeviceQuery, Limits, Record, Scope, Selection, Source, Step, StepReader, missing_in, steps_of,
 };
 use tidegate_common::event::Timestamp;
 
@@ -63,13 +63,13 @@ pub fn run(args: &ExportArgs, format: &str, step: StepLength, range: TimeRange, 
     if !matches!(format, "csv" | "xlsx") {
         return Err(CliError::usage(format!("--step cannot write {format}; use xlsx or csv")));
     }
-        if let StepLength::Millis(step_ms) = step
-            && (!(MINUTE_MS..=STEP_MS_MAX).contains(&step_ms) || (DAY_MS % step_ms != 0 && step_ms % DAY_MS != 0))
-        {
-            return Err(CliError::usage(
-                "--step is neither an even part of a day from 1min, nor whole days up to 366d; use 1h, 1d or 1mo",
-            ));
-        }
+    if let StepLength::Millis(step_ms) = step
+        && (!(MINUTE_MS..=STEP_MS_MAX).contains(&step_ms) || (DAY_MS % step_ms != 0 && step_ms % DAY_MS != 0))
+    {
+        return Err(CliError::usage(
+            "--step is neither an even part of a day from 1min, nor whole days up to 366d; use 1h, 1d or 1mo",
+        ));
+    }
     let cloud = args.at.client()?;
     let history = RemoteHistory { cloud, progress: ProgressGuard::start("reading history"), steps_read: Cell::new(0) };
     wait_for_history(&history.cloud)?;
@@ -108,78 +108,85 @@ pub fn run(args: &ExportArgs, format: &str, step: StepLength, range: TimeRange, 
         ));
     }
     if totals.rows == 0 {
-        print_error("tidegate: no series has numbers in this time, so nothing was written; check the range, and the names in \
-             the console\n");
+        print_error(
+            "tidegate: no series has numbers in this time, so nothing was written; check the range, and the names in \
+             the console\n",
+        );
     } else if let Some(out) = &args.out {
         print_error(&format!("wrote {} to {}\n", pluralize(totals.rows, "row"), out.display()));
     }
     ensure_complete(&missing)
 }
 
-    /// An open range starts with the day or month of the first reading, and ends with the day of the last one.
-    fn choose_range(reader: &Reader<'_>, TimeRange { from, to }: TimeRange) -> Result<Range<i64>, CliError> {
-        if from.zip(to).is_some_and(|(from, to)| from >= to) {
-            return Err(CliError::usage("the time range is empty; let it start before its end"));
+/// An open range starts with the day or month of the first reading, and ends with the day of the last one.
+fn choose_range(reader: &Reader<'_>, TimeRange { from, to }: TimeRange) -> Result<Range<i64>, CliError> {
+    if from.zip(to).is_some_and(|(from, to)| from >= to) {
+        return Err(CliError::usage("the time range is empty; let it start before its end"));
+    }
+    let mut first_ms = i64::MAX;
+    let mut last_ms = i64::MIN;
+    for device in &reader.devices {
+        for series in reader.fetch(device, &(0..MINUTE_MS))? {
+            first_ms = first_ms.min(series.first_ms);
+            last_ms = last_ms.max(series.at_ms);
         }
-        let mut first_ms = i64::MAX;
-        let mut last_ms = i64::MIN;
+    }
+    if first_ms == i64::MAX {
+        return Ok(0..0);
+    }
+    let days_back = match reader.scope.step {
+        StepLength::Millis(_) => 0,
+        StepLength::Month => i64::from(reader.calendar.local(first_ms)?.date().day()) - 1,
+    };
+    let from_ms = from.map_or_else(|| reader.calendar.midnight_ms(first_ms, -days_back), |from| Ok(from.unix_ms()))?;
+    let to_ms = to.map_or_else(|| reader.calendar.midnight_ms(last_ms, 1), |to| Ok(to.unix_ms()))?;
+    Ok(from_ms..to_ms)
+}
+
+/// A [`CliError`] is wrapped in the error.
+fn write_csv(reader: &Reader<'_>, range_ms: &Range<i64>, out: &mut dyn Write, totals: &mut Totals) -> io::Result<()> {
+    out.write_all(format!("{}\n", COLUMNS.join(",")).as_bytes())?;
+    for part_ms in reader.divide(range_ms).map_err(io::Error::other)? {
         for device in &reader.devices {
-            for series in reader.fetch(device, &(0..MINUTE_MS))? {
-                first_ms = first_ms.min(series.first_ms);
-                last_ms = last_ms.max(series.at_ms);
-            }
-        }
-        if first_ms == i64::MAX {
-            return Ok(0..0);
-        }
-        let days_back = match reader.scope.step {
-            StepLength::Millis(_) => 0,
-            StepLength::Month => i64::from(reader.calendar.local(first_ms)?.date().day()) - 1,
-        };
-        let from_ms = from.map_or_else(|| reader.calendar.midnight_ms(first_ms, -days_back), |from| Ok(from.unix_ms()))?;
-        let to_ms = to.map_or_else(|| reader.calendar.midnight_ms(last_ms, 1), |to| Ok(to.unix_ms()))?;
-        Ok(from_ms..to_ms)
-    }
-
-    /// A [`CliError`] is wrapped in the error.
-    fn write_csv(reader: &Reader<'_>, range_ms: &Range<i64>, out: &mut dyn Write, totals: &mut Totals) -> io::Result<()> {
-        out.write_all(format!("{}\n", COLUMNS.join(",")).as_bytes())?;
-        for part_ms in reader.divide(range_ms).map_err(io::Error::other)? {
-            for device in &reader.devices {
-                let mut csv = csv::Writer::from_writer(Vec::new());
-                for series in reader.fetch(device, &part_ms).map_err(io::Error::other)? {
-                    for step in steps_of(&series) {
-                        csv.write_record(csv_row(reader, device, &series, &step).map_err(io::Error::other)?)?;
-                        totals.rows += 1;
-                        totals.approximate_steps += usize::from(step.is_approximate);
-                    }
+            let mut csv = csv::Writer::from_writer(Vec::new());
+            for series in reader.fetch(device, &part_ms).map_err(io::Error::other)? {
+                for step in steps_of(&series) {
+                    csv.write_record(csv_row(reader, device, &series, &step).map_err(io::Error::other)?)?;
+                    totals.rows += 1;
+                    totals.approximate_steps += usize::from(step.is_approximate);
                 }
-                csv.flush()?;
-                out.write_all(csv.get_ref())?;
             }
+            csv.flush()?;
+            out.write_all(csv.get_ref())?;
         }
-        if totals.rows == 0 { Err(NO_ROWS.into()) } else { Ok(()) }
     }
+    if totals.rows == 0 { Err(NO_ROWS.into()) } else { Ok(()) }
+}
 
-    fn csv_row(reader: &Reader<'_>, device: &DeviceView, series: &SeriesView, step: &Step) -> Result<[String; COLUMNS.len()], CliError> {
-        // `{:?}` writes 21 as 21.0, as the other exports do.
-        let text = |number: Option<f64>| number.map(|number| format!("{number:?}")).unwrap_or_default();
-        Ok([
-            reader.calendar.local(step.start_ms)?.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
-            spreadsheet_text(&device.gateway).into_owned(),
-            spreadsheet_text(&device.device).into_owned(),
-            spreadsheet_text(&series.name).into_owned(),
-            text(step.min),
-            text(step.mean),
-            text(step.max),
-            step.count.to_string(),
-            text(step.increase),
-            spreadsheet_text(series.unit.as_deref().unwrap_or_default()).into_owned(),
-            step.is_approximate.to_string(),
-            step.has_uncertain_time.to_string(),
-            step.is_summarized.to_string(),
-        ])
-    }
+fn csv_row(
+    reader: &Reader<'_>,
+    device: &DeviceView,
+    series: &SeriesView,
+    step: &Step,
+) -> Result<[String; COLUMNS.len()], CliError> {
+    // `{:?}` writes 21 as 21.0, as the other exports do.
+    let text = |number: Option<f64>| number.map(|number| format!("{number:?}")).unwrap_or_default();
+    Ok([
+        reader.calendar.local(step.start_ms)?.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
+        spreadsheet_text(&device.gateway).into_owned(),
+        spreadsheet_text(&device.device).into_owned(),
+        spreadsheet_text(&series.name).into_owned(),
+        text(step.min),
+        text(step.mean),
+        text(step.max),
+        step.count.to_string(),
+        text(step.increase),
+        spreadsheet_text(series.unit.as_deref().unwrap_or_default()).into_owned(),
+        step.is_approximate.to_string(),
+        step.has_uncertain_time.to_string(),
+        step.is_summarized.to_string(),
+    ])
+}
 
 /// Waits until history has caught up once.
 fn wait_for_history(cloud: &CloudClient) -> Result<(), CliError> {
@@ -215,7 +222,8 @@ impl Source for RemoteHistory {
             ("step", &selection.step.map(|step| step.to_string())),
             ("time_zone", &selection.time_zone),
         ]);
-        let path = format!("/v1/series?device={}&name={}&offset={offset}&hidden=true{others}", encode(device), encode(name));
+        let path =
+            format!("/v1/series?device={}&name={}&offset={offset}&hidden=true{others}", encode(device), encode(name));
         let chart: Chart = self.cloud.get(&path)?;
         let steps: usize = chart.device.series.iter().map(|series| series.points.len()).sum();
         self.steps_read.set(self.steps_read.get() + steps);
@@ -227,15 +235,6 @@ impl Source for RemoteHistory {
         let [from, to] = [range_ms.start, range_ms.end].map(Timestamp::from_unix_ms);
         let filters = parameters(&[("gateway", &scope.gateway), ("group", &scope.group)]);
         self.cloud.get(&format!("/v1/episodes?device={}&from={from}&to={to}{filters}", encode(&scope.devices)))
-    }
-}
-
-impl From<RecordError> for CliError {
-    fn from(error: RecordError) -> Self {
-        match error {
-            RecordError::Sorting(_) | RecordError::TemporaryFile(_) => Self::usage(format!("{error}, or set TMPDIR")),
-            other => Self::usage(other),
-        }
     }
 }
 

@@ -24,9 +24,7 @@ impl Zone {
     pub fn resolve(&self, bound: Bound) -> Result<Timestamp, CliError> {
         match bound {
             Bound::Exact(time) => Ok(time),
-            Bound::Civil(time) => {
-                Ok(Timestamp::from_unix_ms(self.calendar.unix_ms(time)?))
-            }
+            Bound::Civil(time) => Ok(Timestamp::from_unix_ms(self.calendar.unix_ms(time)?)),
         }
     }
 }

@@ -12,6 +12,9 @@ use tidegate_provision::ProvisionError;
 #[cfg(feature = "cloud")]
 use tidegate_pulsar::admin_error::ErrorClass;
 
+#[cfg(feature = "cloud")]
+use tidegate_cloud::record::RecordError;
+
 /// Exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h).
 pub const EXIT_USAGE: u8 = 64;
 
@@ -115,5 +118,15 @@ pub fn provision_exit_code(error: &ProvisionError) -> u8 {
         ErrorClass::Refuse => EXIT_USAGE,
         ErrorClass::Fatal => EXIT_INTERNAL,
         ErrorClass::Retry => EXIT_TEMPORARY,
+    }
+}
+
+#[cfg(feature = "cloud")]
+impl From<RecordError> for CliError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Sorting(_) | RecordError::TemporaryFile(_) => Self::usage(format!("{error}, or set TMPDIR")),
+            other => Self::usage(other),
+        }
     }
 }

@@ -39,7 +39,8 @@ impl Alerts {
     /// Returns the episodes that `request` has just acknowledged.
     pub fn acknowledged_episodes(&self, request: &AckRequest) -> EpisodeIds {
         let engine = self.engine();
-        let is_acknowledged = |(_, alert): &(u64, &Alert)| alert.acknowledged_by.is_some() && request.selects(&alert.key);
+        let is_acknowledged =
+            |(_, alert): &(u64, &Alert)| alert.acknowledged_by.is_some() && request.selects(&alert.key);
         let mut ids = EpisodeIds::new();
         for (id, alert) in engine.firing_episodes().filter(is_acknowledged).take(EPISODES_MAX) {
             ids.entry(alert.key.gateway.clone()).or_default().push(format!("{id:016x}"));
@@ -120,7 +121,12 @@ fn view_of_episode(gateway: String, episode: &Episode) -> EpisodeView {
     let bounded = |text: &str| truncate(text, TEXT_BYTES_MAX).to_owned();
     EpisodeView {
         id: bounded(&episode.id),
-        key: Key { rule: bounded(&episode.rule), gateway, device: bounded(&episode.device), series: bounded(&episode.series) },
+        key: Key {
+            rule: bounded(&episode.rule),
+            gateway,
+            device: bounded(&episode.device),
+            series: bounded(&episode.series),
+        },
         severity: episode.severity,
         summary: bounded(&episode.summary),
         state: if episode.state == EpisodeState::Resolved { State::Resolved } else { State::Unwatched },

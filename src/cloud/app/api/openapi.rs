@@ -22,10 +22,17 @@ use tidegate_fleet::join::{Greeting, JoinReply};
 
 /// Returns the description of every route.
 fn operations() -> Vec<Operation> {
-    [event_operations(), record_operations(), operator_operations(), gateway_operations(), device_config_operations(), rollout_operations()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        event_operations(),
+        record_operations(),
+        operator_operations(),
+        gateway_operations(),
+        device_config_operations(),
+        rollout_operations(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 /// The process and its events.
@@ -102,8 +109,11 @@ fn event_operations() -> Vec<Operation> {
 
 fn record_operations() -> Vec<Operation> {
     vec![
-        Operation::new("GET /v1/record", "Returns the spreadsheet of a month, such as 2026-12, for a gateway or a group")
-            .returns_media(200, "*/*"),
+        Operation::new(
+            "GET /v1/record",
+            "Returns the spreadsheet of a month, such as 2026-12, for a gateway or a group",
+        )
+        .returns_media(200, "*/*"),
         Operation::new("GET /v1/episodes", "Lists the episodes between two times, with their acknowledgments")
             .returns::<alerts::EpisodeList>(200),
     ]

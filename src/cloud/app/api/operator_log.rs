@@ -131,8 +131,10 @@ impl OperatorLog {
                 cache.is_read = true;
                 cache.problem = None;
             }
-            TopicEvent::Skipped => { cache.has_lost_entries = true;
- tracing::warn!("the broker has lost entries of the operator log"); }
+            TopicEvent::Skipped => {
+                cache.has_lost_entries = true;
+                tracing::warn!("the broker has lost entries of the operator log");
+            }
             TopicEvent::Rewound => *cache = EntryCache::default(),
             TopicEvent::Problem(reason) => cache.problem = Some(reason),
         }
@@ -163,7 +165,8 @@ impl OperatorLog {
             what = line.what,
             "an operator requested a change"
         );
-        let acknowledged = answer.as_ref().ok().and_then(|response| response.extensions().get::<AcknowledgedEpisodes>());
+        let acknowledged =
+            answer.as_ref().ok().and_then(|response| response.extensions().get::<AcknowledgedEpisodes>());
         let entry = StoredEntry { line, acknowledged: acknowledged.map(|ids| ids.0.clone()).unwrap_or_default() };
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(&entry).unwrap_or_default().into();

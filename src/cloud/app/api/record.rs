@@ -161,7 +161,9 @@ impl Source for LocalHistory<'_> {
 impl From<RecordError> for Problem {
     fn from(error: RecordError) -> Self {
         match error {
-            RecordError::NoDevice(_) => Self::not_found("no device has sent readings there; choose another site or group"),
+            RecordError::NoDevice(_) => {
+                Self::not_found("no device has sent readings there; choose another site or group")
+            }
             RecordError::TooManyValues(limit) => too_large(&format!("has more than {limit} values")),
             RecordError::TooManySeries(limit) => too_large(&format!("has more than {limit} series")),
             RecordError::Calendar(_) | RecordError::TooManyRows(_) => Self::bad_request(error.to_string()),

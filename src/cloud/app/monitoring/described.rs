@@ -94,12 +94,19 @@ impl DescribedHistory {
     }
 
     /// `devices` is a pattern.
-    pub fn episodes(&self, gateway: Option<&str>, group: Option<&str>, devices: &str, range_ms: Range<i64>) -> Result<EpisodeList, QueryError> {
+    pub fn episodes(
+        &self,
+        gateway: Option<&str>,
+        group: Option<&str>,
+        devices: &str,
+        range_ms: Range<i64>,
+    ) -> Result<EpisodeList, QueryError> {
         let mut gateways = gateway.map(|gateway| vec![gateway.to_owned()]);
         if let Some(group) = group {
             let targets = self.topic.rule_targets()?.gateways.into_iter();
             let members = targets.filter(|(_, target)| target.profile.groups.iter().any(|name| name == group));
-            gateways = Some(members.map(|(id, _)| id).filter(|id| gateway.is_none_or(|gateway| gateway == id)).collect());
+            gateways =
+                Some(members.map(|(id, _)| id).filter(|id| gateway.is_none_or(|gateway| gateway == id)).collect());
         }
         let gateways: Option<Vec<&str>> = gateways.as_ref().map(|ids| ids.iter().map(String::as_str).collect());
         let query = EpisodeQuery { gateways: gateways.as_deref(), devices, range_ms };

@@ -97,7 +97,10 @@ mod tests {
                 };
                 assert_eq!(rows(StepLength::Month), Axis::months(&range_ms, zone).unwrap().bounds);
                 for step_ms in [DAY_MS / 24, DAY_MS / 3, DAY_MS, 7 * DAY_MS] {
-                    assert_eq!(rows(StepLength::Millis(step_ms)), Axis::local(&range_ms, step_ms, zone).unwrap().bounds);
+                    assert_eq!(
+                        rows(StepLength::Millis(step_ms)),
+                        Axis::local(&range_ms, step_ms, zone).unwrap().bounds
+                    );
                 }
             }
         }

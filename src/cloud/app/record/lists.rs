@@ -88,7 +88,8 @@ enum Field<'f> {
 impl<'r> Lists<'r> {
     pub fn new<S: Source>(reader: &'r StepReader<'r, S>, range_ms: &Range<i64>) -> Result<Self, S::Error> {
         let StepReader { source, scope, calendar, devices, progress } = reader;
-        let mut episodes = if range_ms.is_empty() { EpisodeList::default() } else { source.episodes(scope, range_ms)? };
+        let mut episodes =
+            if range_ms.is_empty() { EpisodeList::default() } else { source.episodes(scope, range_ms)? };
         episodes.items.retain(|episode| episode.key.series.is_empty() || matches(&scope.series, &episode.key.series));
         Ok(Self {
             range_ms: range_ms.clone(),
@@ -99,7 +100,8 @@ impl<'r> Lists<'r> {
             devices,
             progress,
             names: source.names()?,
-            totals: BTreeMap::new(), hidden: BTreeSet::new(),
+            totals: BTreeMap::new(),
+            hidden: BTreeSet::new(),
         })
     }
 
@@ -188,7 +190,10 @@ impl<'r> Lists<'r> {
         let mut lines = vec![
             format!("From {from} to {to}. All times are local times of {}.", self.calendar.name),
             format!("Made by Tidegate from the readings that had arrived by {}.", self.calendar.text(self.known_ms)?),
-            format!("Alarms: {}, acknowledged: {acknowledged}. The sheet Alarms lists them.", self.episodes.items.len()),
+            format!(
+                "Alarms: {}, acknowledged: {acknowledged}. The sheet Alarms lists them.",
+                self.episodes.items.len()
+            ),
             format!(
                 "A row of the sheet Values covers the {step} from its time on. It has the mean, a meter's increase, or \
                  the states. Gray cells had no reading, and red cells had an alarm."
@@ -223,7 +228,8 @@ impl<'r> Lists<'r> {
             && stored_ms > first_ms.max(self.range_ms.start)
         {
             let time = self.calendar.text(stored_ms)?;
-            lines.push(format!("Alarms before {time} may be missing: the server has no events that it stored earlier."));
+            lines
+                .push(format!("Alarms before {time} may be missing: the server has no events that it stored earlier."));
         }
         if !self.episodes.has_all_acknowledgments {
             lines.push("Acknowledgments may be missing: the server does not have its whole operator log.".to_owned());

@@ -165,7 +165,15 @@ impl<'z> Spreadsheet<'z> {
         let number = self.value_count as i64;
         let shade = cell.shade.map(|shade| shade as u32);
         let mut insert = self.values.prepare_cached("insert into cell values (?, ?, ?, ?, ?, ?, ?)")?;
-        insert.execute(params![sheet as u8, cell.time_ms, number, column_id, cell.value, cell.remarks.join("\n"), shade])?;
+        insert.execute(params![
+            sheet as u8,
+            cell.time_ms,
+            number,
+            column_id,
+            cell.value,
+            cell.remarks.join("\n"),
+            shade
+        ])?;
         Ok(())
     }
 
@@ -232,7 +240,8 @@ impl<'z> Spreadsheet<'z> {
     fn write_rows(&self, worksheet: &mut Worksheet, sheet: Sheet, places: &[Place<'_>]) -> Result<u32, RecordError> {
         let pattern = if self.has_milliseconds { "yyyy-mm-dd hh:mm:ss.000" } else { "yyyy-mm-dd hh:mm:ss" };
         let time_format = Format::new().set_num_format(pattern);
-        let select = "select time_ms, column_id, value, remarks, shade from cell where sheet = ? order by time_ms, number";
+        let select =
+            "select time_ms, column_id, value, remarks, shade from cell where sheet = ? order by time_ms, number";
         let mut select = self.values.prepare(select)?;
         let mut cells = select.query([sheet as u8])?;
         let mut row = Row::default();
@@ -269,7 +278,13 @@ impl<'z> Spreadsheet<'z> {
 }
 
 impl<'c> Row<'c> {
-    fn write_value(&mut self, worksheet: &mut Worksheet, place: Place<'c>, value: Value, format: &Format) -> Result<(), XlsxError> {
+    fn write_value(
+        &mut self,
+        worksheet: &mut Worksheet,
+        place: Place<'c>,
+        value: Value,
+        format: &Format,
+    ) -> Result<(), XlsxError> {
         self.filled_columns.insert(place.position);
         match value {
             Value::Real(number) => worksheet.write_number_with_format(self.number, place.position, number, format)?,
@@ -280,7 +295,9 @@ impl<'c> Row<'c> {
                 }
                 worksheet.write_string_with_format(self.number, place.position, kept, format)?
             }
-            Value::Null | Value::Integer(_) | Value::Blob(_) => worksheet.write_blank(self.number, place.position, format)?,
+            Value::Null | Value::Integer(_) | Value::Blob(_) => {
+                worksheet.write_blank(self.number, place.position, format)?
+            }
         };
         Ok(())
     }
@@ -337,7 +354,13 @@ pub fn number_format(format: Format, number: f64) -> Format {
     if number == 0.0 || (1e-3..1e7).contains(&number.abs()) { format.set_num_format("0.00#####") } else { format }
 }
 
-pub fn write_time(worksheet: &mut Worksheet, row: u32, column: u16, local: &ZonedDateTime, format: &Format) -> Result<(), XlsxError> {
+pub fn write_time(
+    worksheet: &mut Worksheet,
+    row: u32,
+    column: u16,
+    local: &ZonedDateTime,
+    format: &Format,
+) -> Result<(), XlsxError> {
     let local_ms = local.timestamp().as_millisecond() + i64::from(local.offset().seconds()) * 1000;
     let days = UNIX_EPOCH_DAYS + local_ms as f64 / DAY_MS;
     if days >= DAYS_MIN {
@@ -358,8 +381,7 @@ mod tests {
     use super::*;
 
     fn add(spreadsheet: &mut Spreadsheet<'_>, series: usize, time_ms: i64) -> Result<(), RecordError> {
-        let column =
-            Column { series: series.to_string(), ..Column::default() };
+        let column = Column { series: series.to_string(), ..Column::default() };
         spreadsheet.add(Sheet::Readings, &column, &Cell { time_ms, value: Value::Real(1.0), remarks: &[], shade: None })
     }
 

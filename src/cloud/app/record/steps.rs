@@ -91,7 +91,8 @@ impl<'r, S: Source> StepReader<'r, S> {
             to_ms: Some(range_ms.end),
             step: Some(self.scope.step),
             time_zone: Some(self.calendar.name.clone()),
-            offset: 0, includes_hidden: true,
+            offset: 0,
+            includes_hidden: true,
         };
         let mut all = Vec::new();
         loop {

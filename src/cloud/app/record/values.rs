@@ -33,7 +33,11 @@ struct Entry {
 }
 
 impl<'r> Record<'r> {
-    pub fn read<S: Source>(reader: &'r StepReader<'r, S>, range_ms: &Range<i64>, limits: Limits) -> Result<Self, S::Error> {
+    pub fn read<S: Source>(
+        reader: &'r StepReader<'r, S>,
+        range_ms: &Range<i64>,
+        limits: Limits,
+    ) -> Result<Self, S::Error> {
         let mut record = Self {
             spreadsheet: Spreadsheet::new(reader.calendar, Sheet::Values, limits)?,
             lists: Lists::new(reader, range_ms)?,
@@ -66,7 +70,12 @@ impl<'r> Record<'r> {
     }
 
     /// `units` has the views of one series, which are several if its unit has changed.
-    fn add_series(&mut self, device: &DeviceView, units: &[SeriesView], steps_ms: &[Range<i64>]) -> Result<(), RecordError> {
+    fn add_series(
+        &mut self,
+        device: &DeviceView,
+        units: &[SeriesView],
+        steps_ms: &[Range<i64>],
+    ) -> Result<(), RecordError> {
         let shown = units.iter().find(|series| series.readings > 0).unwrap_or(&units[0]);
         if shown.first_ms >= self.lists.range_ms.end || self.lists.leave_out_if_hidden(device, shown) {
             return Ok(());
@@ -126,7 +135,13 @@ impl<'r> Record<'r> {
         Ok(())
     }
 
-    fn add_entry(&mut self, column: &Column, time_ms: i64, entry: Entry, shade: Option<Shade>) -> Result<(), RecordError> {
+    fn add_entry(
+        &mut self,
+        column: &Column,
+        time_ms: i64,
+        entry: Entry,
+        shade: Option<Shade>,
+    ) -> Result<(), RecordError> {
         let remarks: Vec<&str> = entry.remarks.iter().map(String::as_str).collect();
         let cell = |value| Cell { time_ms, value, remarks: &remarks, shade };
         self.spreadsheet.add(Sheet::Values, column, &cell(entry.value))?;
@@ -286,7 +301,9 @@ mod tests {
             let series = SeriesView { points, silent_after_ms, step_ms: 10, ..SeriesView::default() };
             let steps_ms = [0..10, 10..20, 20..30];
             let entries = entries_of(&series, &steps_ms);
-            Vec::from_iter(entries.iter().map(|(step_ms, entry)| format!("{} {}", step_ms.start, entry.remarks.concat())))
+            Vec::from_iter(
+                entries.iter().map(|(step_ms, entry)| format!("{} {}", step_ms.start, entry.remarks.concat())),
+            )
         };
         assert_eq!(remarks(SILENT_AFTER_MS_DEFAULT), ["0 ", "20 may include the value from before the gap"]);
         assert_eq!(remarks(7_200_000), ["0 ", "10 no reading, last value repeated", "20 "]);
