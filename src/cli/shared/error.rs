@@ -5,15 +5,14 @@ use std::process::ExitCode;
 
 #[cfg(feature = "cloud")]
 use tidegate_backup::{BackupError, repository::RepositoryError};
+#[cfg(feature = "cloud")]
+use tidegate_cloud::record::RecordError;
 use tidegate_common::sys::run::AppError;
 use tidegate_config::ConfigErrors;
 #[cfg(feature = "cloud")]
 use tidegate_provision::ProvisionError;
 #[cfg(feature = "cloud")]
 use tidegate_pulsar::admin_error::ErrorClass;
-
-#[cfg(feature = "cloud")]
-use tidegate_cloud::record::RecordError;
 
 /// Exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h).
 pub const EXIT_USAGE: u8 = 64;

@@ -160,9 +160,9 @@ impl Total {
     fn add(&mut self, step: &Step, length_ms: i64) {
         self.min = self.min.into_iter().chain(step.min).reduce(f64::min);
         self.max = self.max.into_iter().chain(step.max).reduce(f64::max);
+        self.gaps += usize::from(step.count == 0 && !step.is_summarized);
         if let Some(increase) = step.increase {
             *self.increase.get_or_insert(0.0) += increase;
-            self.gaps += usize::from(step.count == 0 && !step.is_summarized);
         } else if let Some(mean) = step.mean {
             self.measured_ms += length_ms;
             let share = length_ms as f64 / self.measured_ms as f64;
@@ -177,11 +177,16 @@ fn entries_of<'s>(series: &SeriesView, steps_ms: &'s [Range<i64>]) -> Vec<(&'s R
     let mut entries = Vec::new();
     // The number that has only held through the previous step.
     let mut stale = None;
+    // The latest time that the series' last reading can have.
+    let mut read_ms = steps_ms.first().map_or(series.at_ms, |first_ms| first_ms.start.min(series.at_ms));
     for step_ms in steps_ms {
         let step = numbers.remove(&step_ms.start);
-        let held = step.as_ref().filter(|step| !is_known(series, step)).and_then(|step| step.mean);
+        if step.as_ref().is_some_and(|step| step.count > 0) {
+            read_ms = step_ms.end;
+        }
+        let held = step.as_ref().filter(|step| !is_known(series, step, read_ms)).and_then(|step| step.mean);
         let states = states_in(series, step_ms);
-        let mut entry = match step.filter(|step| is_known(series, step)) {
+        let mut entry = match step.filter(|step| is_known(series, step, read_ms)) {
             Some(step) if is_boolean(series) => Some(entry_of_text(describe_boolean(&step))),
             Some(step) => Some(entry_of_numbers(step, stale, &states)),
             None => (!states.is_empty()).then(|| entry_of_text(states)),
@@ -198,11 +203,12 @@ fn entries_of<'s>(series: &SeriesView, steps_ms: &'s [Range<i64>]) -> Vec<(&'s R
 }
 
 /// Returns `false` if the step's number only repeats an earlier reading, and nothing says that it still held.
-fn is_known(series: &SeriesView, step: &Step) -> bool {
+fn is_known(series: &SeriesView, step: &Step, read_ms: i64) -> bool {
     let is_within_summary = step.is_summarized && step.is_approximate;
     let is_between_counts = series.is_counter && step.start_ms < series.at_ms;
     // A contact reports only its changes. A table's `silent_after` says how long a number holds.
-    let holds = is_boolean(series) || series.silent_after_ms != SILENT_AFTER_MS_DEFAULT;
+    let is_declared = series.silent_after_ms != SILENT_AFTER_MS_DEFAULT;
+    let holds = is_boolean(series) || (is_declared && step.start_ms - read_ms < series.silent_after_ms);
     step.count > 0 || is_within_summary || is_between_counts || holds
 }
 
@@ -306,6 +312,7 @@ mod tests {
             )
         };
         assert_eq!(remarks(SILENT_AFTER_MS_DEFAULT), ["0 ", "20 may include the value from before the gap"]);
+        assert_eq!(remarks(0), remarks(SILENT_AFTER_MS_DEFAULT));
         assert_eq!(remarks(7_200_000), ["0 ", "10 no reading, last value repeated", "20 "]);
     }
 }
