@@ -109,12 +109,11 @@ impl Journey {
     }
 
     fn add_receiver(&self, pager: &Receiver) {
-        self.browser.press("Alerts");
         self.browser.press("Rules");
         self.browser.wait("#view", |text| text.contains("gateway-offline"));
         self.browser.press("Add a receiver");
         self.browser.fill("Name", "pager");
-        self.browser.type_in("dialog [name=url]", &pager.url);
+        self.browser.fill("URL", &pager.url);
         self.try_and_save("receiver", "Check");
     }
 
