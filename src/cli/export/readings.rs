@@ -8,7 +8,7 @@ use parquet::file::serialized_reader::SerializedFileReader;
 use parquet::record::{Row, RowAccessor as _};
 
 use super::zone::Zone;
-use super::{ExportArgs, TimeRange, download, ensure_complete, print_rows, save};
+use super::{ExportArgs, TimeRange, download, finish, save};
 use crate::shared::error::CliError;
 use crate::shared::progress::ProgressGuard;
 use tidegate_cloud::record::{Cell, Column, Limits, RecordError, Sheet, Spreadsheet, Value};
@@ -66,8 +66,7 @@ pub fn run(args: &ExportArgs, range: TimeRange, zone: &Zone) -> Result<(), CliEr
     if rows > 0 {
         save(args.out.as_deref(), |out| io::copy(&mut file, out).map(drop)).map_err(CliError::usage)?;
     }
-    print_rows(args, rows.into());
-    ensure_complete(&end.unwrap_or_default().missing)
+    finish(args, rows.into(), &end.unwrap_or_default().missing)
 }
 
 /// Returns an empty text for null.

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::zone::Zone;
-use super::{ExportArgs, TimeRange, ensure_complete, save};
+use super::{ExportArgs, TimeRange, finish, save};
 use crate::shared::cloud_client::{CloudClient, encode};
 use crate::shared::error::CliError;
 use crate::shared::progress::ProgressGuard;
@@ -107,15 +107,7 @@ pub fn run(args: &ExportArgs, format: &str, step: StepLength, range: TimeRange, 
             pluralize(totals.approximate_steps, "step")
         ));
     }
-    if totals.rows == 0 {
-        print_error(
-            "tidegate: no series has numbers in this time, so nothing was written; check the range, and the names in \
-             the console\n",
-        );
-    } else if let Some(out) = &args.out {
-        print_error(&format!("wrote {} to {}\n", pluralize(totals.rows, "row"), out.display()));
-    }
-    ensure_complete(&missing)
+    finish(args, totals.rows as u64, &missing)
 }
 
 /// An open range starts with the day or month of the first reading, and ends with the day of the last one.
