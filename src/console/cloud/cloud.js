@@ -3,19 +3,7 @@
 // A page is a function (view, parts, query) that builds the static layout and returns {look, stop, everyMs}. `look` is
 // called periodically with the cloud's status to fetch and render data; `stop` is called when the user leaves the page.
 
-import {
-  $,
-  Freshness,
-  ask,
-  groups,
-  h,
-  localTimes,
-  moment,
-  repeat,
-  show,
-  showTimeZone,
-  state,
-} from "./common.js";
+import { $, Freshness, ask, groups, h, localTimes, moment, repeat, show, showTimeZone, state } from "./common.js";
 import { loadNames } from "./actions.js";
 import { alerts } from "./alerts.js";
 import { compare } from "./compare.js";

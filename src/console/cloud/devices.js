@@ -82,7 +82,9 @@ export const clockError = (offset) => `${duration(Math.abs(offset) / 1000)} ${of
  * @type {(series: Series, device: Api["Device"] | Chart) => boolean}
  */
 const isOld = (series, device) =>
-  device.is_stale || device.state === "removed" || serverNow - Math.min(device.seen_ms, device.reading_ms) > series.silent_after_ms;
+  device.is_stale ||
+  device.state === "removed" ||
+  serverNow - Math.min(device.seen_ms, device.reading_ms) > series.silent_after_ms;
 
 /**
  * @param {Series} series
@@ -293,7 +295,8 @@ export function device(view, [name], query) {
     show(
       $("pages"),
       pager(offset, chart),
-      chart.hidden > 0 && hint(`${number(chart.hidden)} hidden series. A search finds them, and “Names…” shows them again.`),
+      chart.hidden > 0 &&
+        hint(`${number(chart.hidden)} hidden series. A search finds them, and “Names…” shows them again.`),
       chart.total ? legend(chart.series, chart) : hint("No series to show. History reads JSON and text."),
     );
     if (isUrgent) revealFirstChart();

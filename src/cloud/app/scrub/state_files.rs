@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use super::copies::BackupCopies;
 use super::{ACCEPT, ScrubError};
-use crate::api::sessions;
 use tidegate_api::damage;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::state_file::{FormatError, StateFormat};
@@ -18,6 +17,7 @@ use tidegate_store::stored::listing;
 
 const ALERTS_FILE: &str = "alerts.json";
 const ALERTS_KIND: &str = "alerts";
+const SESSIONS: &str = "sessions";
 
 /// The name of each file, or its start up to a hyphen, and the kind in its header.
 const KINDS: [(&str, &str); 11] = [
@@ -30,7 +30,7 @@ const KINDS: [(&str, &str); 11] = [
     ("reports-", "reports"),
     (retention_clock::FILE, retention_clock::FILE),
     ("revocations-", "revocations"),
-    (sessions::FILE, sessions::FILE),
+    (SESSIONS, SESSIONS),
     ("term", "term"),
 ];
 
@@ -73,7 +73,7 @@ pub fn check_stopped(config: &CloudConfig, known_alerts: Option<&Path>) {
         } else if kind == ALERTS_KIND {
             let text = "the file was damaged or missing, so the silences, acknowledgments and past alerts are lost";
             damage::report(path, text, ACCEPT);
-        } else if kind == sessions::FILE {
+        } else if kind == SESSIONS {
             damage::healed(path, "the file was damaged, so everybody has to sign in to the console again");
         } else {
             damage::healed(path, WRITTEN_AGAIN);

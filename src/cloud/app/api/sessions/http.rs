@@ -40,7 +40,7 @@ pub(in crate::api) async fn handle(
     match (authorized.method, authorized.path) {
         ("POST", ["sign-in-links"]) => {
             let by = shared.access.operator(request)?.name;
-            let issuer = shared.access.issuer(request).ok_or(TableError::SessionEnded)?;
+            let issuer = shared.access.issuer(request).ok_or_else(|| refusal(TableError::SessionEnded))?;
             let link = create_link(shared, issuer, LINK_MS).await?;
             tracing::info!(by, from = %request.peer.from, "an operator made a sign-in link");
             Ok(json(StatusCode::CREATED, &link))
@@ -65,8 +65,9 @@ async fn create_link(shared: &ApiContext, issuer: Issuer, lifetime_ms: i64) -> R
 
 async fn sign_in(shared: &ApiContext, request: &Request, link_secret: &str) -> Result<Response, Problem> {
     let link = id_of(link_secret);
-    let credential = shared.access.sessions().credential_of_link(link).ok_or(TableError::UnknownLink)?;
-    let operator = shared.access.owner(credential, request)?.ok_or(TableError::UnknownLink)?;
+    let credential =
+        shared.access.sessions().credential_of_link(link).ok_or_else(|| refusal(TableError::UnknownLink))?;
+    let operator = shared.access.owner(credential, request)?.ok_or_else(|| refusal(TableError::UnknownLink))?;
     let secret = new_secret();
     let session = id_of(&secret);
     let replaced = shared.access.session(request);
@@ -77,7 +78,7 @@ async fn sign_in(shared: &ApiContext, request: &Request, link_secret: &str) -> R
 
 /// Needs no valid credential, so that it also works while the operators file cannot be read.
 async fn sign_out(shared: &ApiContext, request: &Request) -> Result<Response, Problem> {
-    let session = shared.access.session(request).ok_or(TableError::SessionEnded)?;
+    let session = shared.access.session(request).ok_or_else(|| refusal(TableError::SessionEnded))?;
     change(shared, move |table, _| {
         table.end(session);
         Ok(())
@@ -93,7 +94,7 @@ async fn change(
     let access = shared.access.clone();
     let _turn = shared.access.sessions().turn.lock().await;
     run_blocking(move || access.sessions().change(edit)).await.map_err(|error| match error {
-        BlockingError::Failed(SessionError::Table(error)) => Problem::from(error),
+        BlockingError::Failed(SessionError::Table(error)) => refusal(error),
         error => Problem::unavailable(error.to_string()),
     })
 }
@@ -111,12 +112,10 @@ fn with_cookie(mut response: Response, config: &CloudConfig, request: &Request, 
     response
 }
 
-impl From<TableError> for Problem {
-    fn from(error: TableError) -> Self {
-        let status = match error {
-            TableError::UnknownLink | TableError::SessionEnded => StatusCode::UNAUTHORIZED,
-            TableError::OwnLink | TableError::Full => StatusCode::CONFLICT,
-        };
-        Self::new(status, error.to_string())
-    }
+fn refusal(error: TableError) -> Problem {
+    let status = match error {
+        TableError::UnknownLink | TableError::SessionEnded => StatusCode::UNAUTHORIZED,
+        TableError::OwnLink | TableError::Full => StatusCode::CONFLICT,
+    };
+    Problem::new(status, error.to_string())
 }

@@ -26,7 +26,7 @@ pub(super) mod http;
 mod table;
 
 /// The name of the file, and the kind in its header.
-pub(crate) const FILE: &str = "sessions";
+const FILE: &str = "sessions";
 const FORMAT: StateFormat = StateFormat::new(FILE, 1, 8 << 20);
 
 /// Lifetime of a new operator's link, which somebody else has to pass on.
