@@ -157,13 +157,15 @@ function roundTimes(from, to, step) {
 
 /** @param {Frame} frame */
 function ticks({ from, to, x, width, height }) {
-  const step = TICKS.find((ms) => (to - from) / ms <= (width - x(from)) / 85) ?? (to - from) / 2;
+  // Hours and minutes need fewer pixels than seconds or dates.
+  const gap = (/** @type {number} */ ms) => (ms >= MINUTE && ms < DAY ? 62 : 85);
+  const step = TICKS.find((ms) => (to - from) / ms <= (width - x(from)) / gap(ms)) ?? (to - from) / 2;
   return roundTimes(from, to, step).map((at) => {
     const isMidnight = new Date(at).setHours(0, 0, 0, 0) === at;
     const text = step < MINUTE ? seconds : step >= 30 * DAY ? months : isMidnight ? days : minutes;
     return [
       svg("line", { class: "grid upright", x1: x(at), x2: x(at), y1: TOP, y2: height - BOTTOM }),
-      x(at) < width - 34 && svg("text", { x: x(at), y: height - 4, "text-anchor": "middle" }, text(at)),
+      x(at) < width - 3.4 * text(at).length && svg("text", { x: x(at), y: height - 4, "text-anchor": "middle" }, text(at)),
     ];
   });
 }

@@ -13,7 +13,7 @@ use crate::support::server::Server;
 const MINUTE_MS: i64 = 60_000;
 
 /// Each page, and a text that it shows once it has its data.
-const PAGES: [(&str, &str); 12] = [
+const PAGES: [(&str, &str); 13] = [
     ("fleet", "press-7"),
     ("gateways/press-7", "Link usage"),
     ("devices", "oven-9"),
@@ -22,6 +22,7 @@ const PAGES: [(&str, &str); 12] = [
     ("rules", "high-pressure"),
     ("record", "press-7"),
     ("models", "anomaly"),
+    ("forecast", "the disk of the sink"),
     ("rollouts", "Rollouts"),
     ("events", "listening"),
     ("audit", "Stored"),
