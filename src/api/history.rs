@@ -53,13 +53,12 @@ pub enum DeviceState {
 
 impl DeviceState {
     /// `worst_alert` is the highest severity of the device's alerts that fire.
-    pub fn of(worst_alert: Option<Severity>, is_stale: bool, is_removed: bool) -> Self {
+    pub fn of(worst_alert: Option<Severity>, is_stale: bool) -> Self {
         match worst_alert {
             Some(Severity::Critical) => Self::Critical,
             Some(Severity::Warning) => Self::Warning,
             _ if is_stale => Self::Stale,
             Some(Severity::Info) => Self::Info,
-            None if is_removed => Self::Removed,
             None => Self::Ok,
         }
     }

@@ -70,7 +70,11 @@ pub fn condition(
 ) -> Result<Condition> {
     let is_removed = device.may_be_removed && database.deaths(device.id).is_removed(device.reading_ms, now_ms)?;
     let is_stale = !is_removed && (gateway.is_offline || is_overdue(database, tables, device, now_ms)?);
-    Ok(Condition { state: DeviceState::of(gateway.worst_alert(device.name), is_stale, is_removed), is_stale })
+    let state = match DeviceState::of(gateway.worst_alert(device.name), is_stale) {
+        DeviceState::Ok if is_removed => DeviceState::Removed,
+        state => state,
+    };
+    Ok(Condition { state, is_stale })
 }
 
 /// Returns whether the device is dead or silent, or has paused for an hour after a day without such a pause. A table's

@@ -47,6 +47,9 @@ fn count_all(history: &History) -> Result<CountsByGateway, HistoryError> {
         let tables = database.tables();
         let mut all = CountsByGateway::new();
         database.catalog().for_each_device(None, None, |outline| {
+            if outline.may_be_removed && database.deaths(outline.id).is_removed(outline.reading_ms, now_ms)? {
+                return Ok(());
+            }
             let counts = all.entry(outline.gateway.to_owned()).or_default();
             counts.total += 1;
             counts.stale += u32::from(device::is_overdue(database, &tables, outline, now_ms)?);

@@ -41,6 +41,8 @@ pub fn series_page(
         let search = request.search.to_lowercase();
         let is_in = |text: &str| text.to_lowercase().contains(&search);
         names.retain(|name| is_in(name) || tables.definition(device.key(name)).label.is_some_and(is_in));
+        // A notification's link searches for the whole name, and its chart must be on the first page.
+        names.sort_by_key(|name| name != request.search);
     } else if !request.includes_hidden {
         let gateway = fleet.gateway(&device.gateway);
         let count = names.len();

@@ -10,7 +10,7 @@ import {
   field,
   ifMayChange,
   link,
-  nameOf,
+  siteOf,
   notes,
   onAction,
 } from "./actions.js";
@@ -124,7 +124,7 @@ export function alerts(view) {
     }));
     const silences = all.silences.map((entry) => [
       entry.rule,
-      nameOf(entry.gateway),
+      siteOf(entry.gateway),
       entry.device,
       moment(entry.until_ms),
       `${entry.by}${entry.reason && `: ${entry.reason}`}`,

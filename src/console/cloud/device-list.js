@@ -293,7 +293,11 @@ export function devices(view, _, query) {
   /** @param {Event} event */
   const read = (event) => {
     const { name, value, type, checked } = /** @type {HTMLInputElement} */ (event.target);
-    if (type === "checkbox" && checked) picked.set(value, page.items.find((device) => keyOf(device) === value));
+    if (type === "checkbox" && checked)
+      picked.set(
+        value,
+        page.items.find((device) => keyOf(device) === value),
+      );
     else if (type === "checkbox") picked.delete(value);
     if (!name) drawComparison(page, picked);
     else if (filter[name] !== value.trim()) change({ [name]: value.trim() });

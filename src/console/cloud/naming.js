@@ -96,10 +96,20 @@ function seriesField(name, key, values) {
   const old = isMixed ? null : values[0];
   const attributes =
     key === "hidden" ? { type: "checkbox", checked: old } : { value: old, placeholder: isMixed && "differs" };
-  const label = field({ label: "Shown as", unit: "Unit", hidden: "Hide" }[key], { name: `${key}:${name}`, ...attributes });
+  const label = field({ label: "Shown as", unit: "Unit", hidden: "Hide" }[key], {
+    name: `${key}:${name}`,
+    ...attributes,
+  });
   const input = label.querySelector("input");
   input.indeterminate = isMixed;
-  const entry = { name, key, old, label, isEdited: false, value: () => (key === "hidden" ? input.checked : input.value.trim()) };
+  const entry = {
+    name,
+    key,
+    old,
+    label,
+    isEdited: false,
+    value: () => (key === "hidden" ? input.checked : input.value.trim()),
+  };
   for (const type of ["input", "change"]) input.addEventListener(type, () => (entry.isEdited = true));
   return entry;
 }
@@ -162,7 +172,8 @@ function openDialog(devices) {
     const labels = labelChanges(devices, names);
     const isForAll = scope === "all";
     const edited = rows.flat().filter((entry) => entry.isEdited && (isForAll || entry.value() !== entry.old));
-    if (isForAll && !edited.length) throw new Error("Type again what every device should get. Other fields stay as they are.");
+    if (isForAll && !edited.length)
+      throw new Error("Type again what every device should get. Other fields stay as they are.");
     if (!edited.length) return save({ labels });
     let { version, series } = await ask("/v1/descriptions");
     for (const { name, key, value } of edited)
@@ -175,12 +186,21 @@ function openDialog(devices) {
   ];
   const isPartial = allRows.length > rows.length || devices.some(hasMoreSeries);
   const seriesPart = rows.length > 0 && [
-    rows.map((row) => h("fieldset", {}, h("legend", {}, row[0].name), row.map((entry) => entry.label))),
+    rows.map((row) =>
+      h(
+        "fieldset",
+        {},
+        h("legend", {}, row[0].name),
+        row.map((entry) => entry.label),
+      ),
+    ),
     isPartial && hint("There are more series. To edit one, search for it on its device's page first."),
     h("label", {}, "Apply the changes of series to ", h("select", { name: "scope" }, scopes)),
     hint("A unit converts no numbers. A hidden series is still stored and watched, and shows while it has an alert."),
   ];
-  const namesPart = isOne ? nameFields : h("details", { open: devices.length <= 6 }, h("summary", {}, "The devices' names"), nameFields);
+  const namesPart = isOne
+    ? nameFields
+    : h("details", { open: devices.length <= 6 }, h("summary", {}, "The devices' names"), nameFields);
   confirm({
     title: `Names and units of ${isOne ? (devices[0].labels.name ?? devices[0].device) : count(devices.length, "device")}`,
     text: "Charts, notifications and records use them, also for the past.",

@@ -5,9 +5,8 @@ use std::ops::Range;
 
 use rusqlite::{Connection, Result, Row, params};
 
-use super::{Database, select_all};
+use super::select_all;
 use crate::batch::LastValue;
-use crate::level::Level;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_readings::series::Death;
 use tidegate_readings::steps::Deaths;
@@ -33,18 +32,6 @@ const SEEN_MS: &str = "(select seen_ms from devices where id = ?1)";
 pub struct DeviceDeaths<'d> {
     pub(super) sql: &'d Connection,
     pub(super) device_id: i64,
-}
-
-impl Database {
-    /// Does nothing for an unknown device. The follower commits the removal in its next round.
-    pub fn note_removal(&mut self, gateway: &str, device: &str, at_ms: i64) -> Result<()> {
-        if let Some(device) = self.catalog().device(Some(gateway), device)? {
-            let death = Death { at_ms, prefix: String::new(), notice: Some(REMOVAL.to_owned()) };
-            self.shares().count(gateway, Level::HOURS, self.deaths(device.id).add(&death)?)?;
-            self.needs_commit = true;
-        }
-        Ok(())
-    }
 }
 
 impl DeviceDeaths<'_> {
@@ -109,6 +96,11 @@ impl DeviceDeaths<'_> {
         let mut insert = self.sql.prepare_cached("insert or ignore into deaths values (?, ?, ?, ?)")?;
         let added = insert.execute(params![self.device_id, death.at_ms, death.prefix, death.notice])?;
         Ok(added as i64 * (DEATH_BYTES + death.prefix.len() as i64))
+    }
+
+    /// Like [`Self::add`], for a removal.
+    pub(super) fn add_removal(&self, at_ms: i64) -> Result<i64> {
+        self.add(&Death { at_ms, prefix: String::new(), notice: Some(REMOVAL.to_owned()) })
     }
 
     /// Deletes the deaths in `range_ms`. Returns the bytes that this has freed.

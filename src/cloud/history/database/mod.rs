@@ -259,6 +259,15 @@ impl Database {
         DeviceDeaths { sql: &self.sql, device_id }
     }
 
+    /// Does nothing for an unknown device. The follower commits the removal in its next round.
+    pub fn note_removal(&mut self, gateway: &str, device: &str, at_ms: i64) -> Result<()> {
+        if let Some(device) = self.catalog().device(Some(gateway), device)? {
+            self.shares().count(gateway, Level::HOURS, self.deaths(device.id).add_removal(at_ms)?)?;
+            self.needs_commit = true;
+        }
+        Ok(())
+    }
+
     pub fn repairs(&self) -> Repairs<'_> {
         Repairs { sql: &self.sql }
     }
