@@ -56,6 +56,8 @@ pub struct SignInLink {
     /// The last part of the URL. The cloud keeps only its hash.
     pub secret: String,
     pub valid_seconds: i64,
+    /// The rows of the URL's QR code, with `1` for dark and `0` for light. Empty unless a session has made the link.
+    pub qr_code: Vec<String>,
 }
 
 /// Request of `POST /v1/session`.

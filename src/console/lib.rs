@@ -71,7 +71,6 @@ const CLOUD: &[File] = &[
     ("rollouts.js", SCRIPT, gzipped!("cloud/rollouts.js")),
     ("events.js", SCRIPT, gzipped!("cloud/events.js")),
     ("signin.js", SCRIPT, gzipped!("cloud/signin.js")),
-    ("qr.js", SCRIPT, gzipped!("cloud/qr.js")),
     ("audit.js", SCRIPT, gzipped!("cloud/audit.js")),
     ("changes.js", SCRIPT, gzipped!("cloud/changes.js")),
     ("record.js", SCRIPT, gzipped!("cloud/record.js")),

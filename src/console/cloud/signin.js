@@ -2,10 +2,12 @@
 
 import { $, ask, h, hint, show } from "./common.js";
 import { confirm, notes } from "./actions.js";
-import { qrCode } from "./qr.js";
 
 const LINK_START = "#/sign-in/";
 const LOOPBACK_HOSTS = ["localhost", "127.0.0.1", "[::1]"];
+/** Scanners need this many light modules around a QR code. */
+const QR_MARGIN = 4;
+const QR_MODULE_PIXELS = 5;
 
 /** Returns the secret if the address is a sign-in link. Only a click uses it, because some previews run scripts. */
 export const linkSecret = () => (location.hash.startsWith(LINK_START) ? location.hash.slice(LINK_START.length) : "");
@@ -114,13 +116,11 @@ async function signOut(openPage) {
 
 function offerPhoneLink() {
   const send = async () => {
-    const { url, secret } = await createLink();
-    // The address that works for this browser is the best guess for the phone.
-    const link = LOOPBACK_HOSTS.includes(location.hostname) ? url : `${location.origin}/${LINK_START}${secret}`;
-    const isLocal = LOOPBACK_HOSTS.includes(new URL(link).hostname);
+    const { url, qr_code } = await createLink();
+    const isLocal = LOOPBACK_HOSTS.includes(new URL(url).hostname);
     return [
-      qrCode(link),
-      h("pre", { id: "phone-link" }, link),
+      qr_code?.length > 0 && drawCode(qr_code),
+      h("pre", { id: "phone-link" }, url),
       isLocal
         ? notes("Only this machine can reach that address. Set http.listen and http.public_url in cloud.toml.")
         : hint("Open it in the browser in which your phone opens notifications."),
@@ -132,4 +132,22 @@ function offerPhoneLink() {
     label: "Create link",
     send,
   });
+}
+
+/** @param {string[]} rows */
+function drawCode(rows) {
+  const pixels = (rows.length + 2 * QR_MARGIN) * QR_MODULE_PIXELS;
+  const attributes = { width: pixels, height: pixels, role: "img", "aria-label": "QR code of the link" };
+  const canvas = /** @type {HTMLCanvasElement} */ (h("canvas", attributes));
+  const pen = canvas.getContext("2d");
+  pen.fillStyle = "white";
+  pen.fillRect(0, 0, pixels, pixels);
+  pen.fillStyle = "black";
+  pen.scale(QR_MODULE_PIXELS, QR_MODULE_PIXELS);
+  for (const [y, row] of rows.entries()) {
+    for (const [x, digit] of [...row].entries()) {
+      if (digit === "1") pen.fillRect(QR_MARGIN + x, QR_MARGIN + y, 1, 1);
+    }
+  }
+  return canvas;
 }

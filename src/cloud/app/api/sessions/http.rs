@@ -1,5 +1,6 @@
 //! Handles `/v1/sign-in-links` and `/v1/session`, and reads and writes the session's cookie.
 
+use qrcodegen::{QrCode, QrCodeEcc};
 use warp::http::{HeaderMap, HeaderValue, StatusCode, header};
 use warp::reply::Response;
 
@@ -11,6 +12,7 @@ use crate::api::{ApiContext, AuthorizedRequest, Request, no_handler};
 use tidegate_api::operators::{SignInLink, SignInRequest};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::blocking::{BlockingError, run_blocking};
+use tidegate_config::syntax::urls::is_loopback;
 use tidegate_fleet::artifact::Sha256Digest;
 
 /// Browsers take a cookie with this prefix only from the same host over HTTPS, so a neighbor cannot plant one.
@@ -41,7 +43,10 @@ pub(in crate::api) async fn handle(
         ("POST", ["sign-in-links"]) => {
             let by = shared.access.operator(request)?.name;
             let issuer = shared.access.issuer(request).ok_or_else(|| refusal(TableError::SessionEnded))?;
-            let link = create_link(shared, issuer, LINK_MS).await?;
+            let mut link = create_link(shared, issuer, LINK_MS).await?;
+            if issuer.session.is_some() {
+                link = for_phone(link, &request.headers);
+            }
             tracing::info!(by, from = %request.peer.from, "an operator made a sign-in link");
             Ok(json(StatusCode::CREATED, &link))
         }
@@ -61,6 +66,20 @@ async fn create_link(shared: &ApiContext, issuer: Issuer, lifetime_ms: i64) -> R
     let id = id_of(&secret);
     change(shared, move |table, now| table.add_link(id, issuer, lifetime_ms, now)).await?;
     Ok(describe_link(&tidegate_alerts::console_url(&shared.config, &shared.control), secret, lifetime_ms))
+}
+
+/// Adds the QR code. The address that works for the asking browser is the best guess for the phone.
+fn for_phone(mut link: SignInLink, headers: &HeaderMap) -> SignInLink {
+    let origin = headers.get(header::ORIGIN).and_then(|origin| origin.to_str().ok());
+    if let Some(origin) = origin.filter(|origin| !is_loopback(origin)) {
+        link = describe_link(origin, link.secret, LINK_MS);
+    }
+    if let Ok(code) = QrCode::encode_text(&link.url, QrCodeEcc::Low) {
+        for y in 0..code.size() {
+            link.qr_code.push((0..code.size()).map(|x| if code.get_module(x, y) { '1' } else { '0' }).collect());
+        }
+    }
+    link
 }
 
 async fn sign_in(shared: &ApiContext, request: &Request, link_secret: &str) -> Result<Response, Problem> {
@@ -118,4 +137,23 @@ fn refusal(error: TableError) -> Problem {
         TableError::OwnLink | TableError::Full => StatusCode::CONFLICT,
     };
     Problem::new(status, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn phone_link_has_the_address_of_the_browser_unless_that_is_local() {
+        for (origin, console) in [
+            ("https://proxy.example", "https://proxy.example"),
+            ("http://localhost", "https://cloud"),
+            ("http://[::1]:8900", "https://cloud"),
+        ] {
+            let headers = HeaderMap::from_iter([(header::ORIGIN, HeaderValue::from_static(origin))]);
+            let link = for_phone(describe_link("https://cloud", "abc".to_owned(), LINK_MS), &headers);
+            assert_eq!(link.url, format!("{console}/#/sign-in/abc"));
+            assert!(link.qr_code[0].starts_with("11111110"));
+        }
+    }
 }

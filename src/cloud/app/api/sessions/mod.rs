@@ -128,7 +128,12 @@ fn issuer_of(token: &str) -> Issuer {
 
 /// The secret follows the `#`, so no request for the page has it: neither a proxy's log nor a chat's preview.
 fn describe_link(console_url: &str, secret: String, lifetime_ms: i64) -> SignInLink {
-    SignInLink { url: format!("{console_url}/#/sign-in/{secret}"), secret, valid_seconds: lifetime_ms / 1000 }
+    SignInLink {
+        url: format!("{console_url}/#/sign-in/{secret}"),
+        secret,
+        valid_seconds: lifetime_ms / 1000,
+        qr_code: Vec::new(),
+    }
 }
 
 #[cfg(test)]
