@@ -472,6 +472,8 @@ function drawHead(chart) {
  * @param {string} filter
  */
 function download(chart, filter) {
+  // The search also finds labels, but an export selects only by name.
+  const isByName = chart.series.every(({ name }) => name.includes(filter));
   const formats = { csv: "CSV, for programs", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
   const choice = h(
     "label",
@@ -510,7 +512,7 @@ function download(chart, filter) {
     title: `Export ${chart.device}`,
     text,
     label: "Download",
-    fields: [choice, field("Series", { name: "series", value: `*${filter}${filter && "*"}` })],
+    fields: [choice, field("Series", { name: "series", value: filter && isByName ? `*${filter}*` : "*" })],
     send,
   });
 }
