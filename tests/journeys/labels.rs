@@ -18,8 +18,8 @@ fn names_and_units_reach_list_notification_and_acknowledgment() {
     phone.wait_line(summary);
     let acknowledged = plant.ok("alerts ack warm");
     assert!(acknowledged.contains(summary), "{acknowledged}");
-    let listed = plant.wait_output("devices list harbor", "f2 (Fish) press-7 (Harbor) warning: warm");
-    assert!(listed.contains("Air -4.5 °C"), "{listed}");
+    plant.wait_output("devices list harbor", "f2 (Fish) press-7 (Harbor) warning: warm");
+    plant.wait_output("devices list --group plant-7", "Air -4.5 °C");
 }
 
 #[test]
