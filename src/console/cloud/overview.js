@@ -10,6 +10,7 @@ const SITES_AT_FIRST = 50;
 const SITES_MAX = 1000;
 /** The server copies new events every ten minutes. */
 const BACKUP_LATE_MS = 30 * 60e3;
+const COVERAGE_EVERY_MS = 60e3;
 
 /** The mark of each state of a site, and of each severity. */
 const MARKS = { critical: "bad", warning: "warn", unknown: "off", info: "info", unwatched: "off", ok: "ok" };
@@ -30,6 +31,9 @@ const BACKUP_COMMANDS =
 /** @type {OpenPage} */
 export function overview(view) {
   let limit = SITES_AT_FIRST;
+  /** @type {Api["Flaw"][]} */
+  let flaws = [];
+  let flawsDueAt = 0;
   const page = h("div", {}, h("section", {}, hint("Loading…")));
   view.append(page);
   const more = () => {
@@ -41,7 +45,14 @@ export function overview(view) {
   /** @param {Status} status */
   const look = async (status) => {
     const sites = await ask(`/v1/sites?limit=${limit}`);
-    const checks = { Storage: storage(status), Backup: backup(status.backup), Receivers: receivers(status.alerts) };
+    // The coverage of a large fleet costs too much for a page that stays open.
+    if (sites.items.length < SITES_AT_FIRST && performance.now() >= flawsDueAt) {
+      flawsDueAt = performance.now() + COVERAGE_EVERY_MS;
+      ask("/v1/alerts/coverage?brief=true")
+        .then((coverage) => (flaws = coverage.flaws))
+        .then(again, () => {});
+    }
+    const checks = { Storage: storage(status), Backup: backup(status.backup), Receivers: receivers(status.alerts, flaws) };
     const isEmpty = !sites.items.length && !sites.unknown;
     const step = nextStep(sites, status);
     show(
@@ -247,9 +258,10 @@ function backup(status) {
 
 /**
  * @param {Status["alerts"]} alerts
+ * @param {Api["Flaw"][]} flaws
  * @returns {ServerCheck}
  */
-function receivers(alerts) {
+function receivers(alerts, flaws) {
   if (alerts instanceof Error) return { mark: "off", word: "receivers unknown", text: alerts.message };
   /** @param {string} text */
   const toRules = (text) => h("a", { href: "#/rules" }, text);
@@ -260,5 +272,6 @@ function receivers(alerts) {
   const failing = all.filter(({ error }) => error);
   if (failing.length)
     return { mark: "bad", word: count(failing.length, "receiver fails", "receivers fail"), text: names(failing) };
+  if (flaws.length) return { mark: "warn", word: `${count(flaws.length, "flaw")} in the coverage`, text: toRules(flaws[0].text) };
   return { mark: "ok", word: "no errors", text: names(all) };
 }
