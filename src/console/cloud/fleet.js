@@ -120,7 +120,12 @@ export function addGateway() {
         "details",
         {},
         h("summary", {}, "Tidegate is not installed there yet"),
-        h("p", {}, "Copy install.sh and the release’s archive for its processor to the gateway, and run:"),
+        h(
+          "p",
+          {},
+          "Copy these files of the release to the gateway: the tidegate-edge archive for its processor, ",
+          "install.sh, release.pem, SHA256SUMS and SHA256SUMS.sig. Then run:",
+        ),
         h("pre", {}, `sudo sh install.sh --release tidegate-edge-${version}-*.tar.gz --join ${token}`),
       ),
       h("p", {}, "The site then appears on this page."),

@@ -24,7 +24,7 @@ const STANDINGS = {
   reserved: "The site waits for a new machine",
 };
 
-const BACKUP_SETTING = '[backup]\ndir = "/mnt/backup/tidegate"';
+const BACKUP_SETTING = 'dir = "/mnt/backup/tidegate"';
 const BACKUP_COMMANDS =
   "sudo install -d -o tidegate -g tidegate /mnt/backup/tidegate\nsudo systemctl restart tidegate-cloud";
 
@@ -52,7 +52,11 @@ export function overview(view) {
         .then((coverage) => (flaws = coverage.flaws))
         .then(again, () => {});
     }
-    const checks = { Storage: storage(status), Backup: backup(status.backup), Receivers: receivers(status.alerts, flaws) };
+    const checks = {
+      Storage: storage(status),
+      Backup: backup(status.backup),
+      Receivers: receivers(status.alerts, flaws),
+    };
     const isEmpty = !sites.items.length && !sites.unknown;
     const step = nextStep(sites, status);
     show(
@@ -242,9 +246,10 @@ function backup(status) {
       "details",
       {},
       h("summary", {}, "Set one up"),
-      h("p", {}, "Name a directory on another disk or machine in the server’s cloud.toml:"),
+      h("p", {}, "In the section [backup] of the server’s cloud.toml, name a directory on another disk:"),
       h("pre", {}, BACKUP_SETTING),
       h("pre", {}, BACKUP_COMMANDS),
+      hint("A server that “tidegate init” has not set up also needs “tidegate backup key”."),
     );
     return { mark: "warn", word: "no backup", text };
   }
@@ -272,6 +277,7 @@ function receivers(alerts, flaws) {
   const failing = all.filter(({ error }) => error);
   if (failing.length)
     return { mark: "bad", word: count(failing.length, "receiver fails", "receivers fail"), text: names(failing) };
-  if (flaws.length) return { mark: "warn", word: `${count(flaws.length, "flaw")} in the coverage`, text: toRules(flaws[0].text) };
+  if (flaws.length)
+    return { mark: "warn", word: `${count(flaws.length, "flaw")} in the coverage`, text: toRules(flaws[0].text) };
   return { mark: "ok", word: "no errors", text: names(all) };
 }
