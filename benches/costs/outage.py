@@ -137,6 +137,7 @@ def drain(cloud, events=200_000, rounds=9):
         cloud.broker.wait()
 
     # These gateways do not join. Otherwise, each start would wait for the time of the stopped server.
+    # Without a synchronized clock, a backlog that is older than five minutes still waits for the true time.
     cloud.ungranted.update(PROGRAMS)
     outages = {name: Outage(name, program, cloud) for name, program in PROGRAMS.items()}
     with concurrent.futures.ThreadPoolExecutor() as threads:
