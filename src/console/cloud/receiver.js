@@ -29,6 +29,9 @@ const FORMATS = {
   heartbeat: "heartbeat",
 };
 
+/** @type {Values} */
+const URL_EXAMPLES = { text: "https://ntfy.example/plant-7", email: "smtps://USER@mail.example" };
+
 /** The alerts that a receiver gets, by its lowest severity. */
 export const GETS = { info: "all alerts", warning: "warning, critical", critical: "only critical" };
 
@@ -151,7 +154,8 @@ function receiverFields({ receiver, has_token, has_ca }) {
   const adapt = () => {
     const isMail = format.value === "email";
     enableFields(fields, { from: isMail, to: isMail, labels: format.value !== "heartbeat" });
-    url.placeholder = isMail ? "smtps://USER@mail.example" : "https://ntfy.example/plant-7";
+    url.placeholder = URL_EXAMPLES[format.value] ?? "https://service.example/path";
+    inputOf(fields, "repeat").placeholder = ["heartbeat", "alertmanager"].includes(format.value) ? "1" : "240";
   };
   url.addEventListener("input", () => {
     if (url.value.startsWith("smtp")) format.value = "email";

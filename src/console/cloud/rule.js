@@ -71,10 +71,10 @@ async function requireRule(name) {
 
 /**
  * Opens the form, filled in for a device if there is one.
- * @param {{ gateway?: string, device?: string, series?: { name: string }[] }} [about]
+ * @param {{ gateway?: string, device?: string, series?: Series[] }} [about]
  */
 export function addRule({ gateway, device, series = [] } = {}) {
-  const fields = ruleFields({ when: "value", gateway, device, series: series[0]?.name, for_ms: 5 * 60e3 }, series);
+  const fields = ruleFields({ when: "value", gateway, device, series: series[0]?.name, for_ms: 5 * 60e3 });
   const name = inputOf(fields, "name");
   let suggested = "";
   const suggest = () => {
@@ -85,13 +85,14 @@ export function addRule({ gateway, device, series = [] } = {}) {
   };
   fields.addEventListener("input", (event) => event.target === name || suggest());
   suggest();
+  suggestSeries(fields, series);
   openForm(device ? `Alert for ${device}` : "Add an alert rule", fields);
 }
 
 /** @param {string} name */
 export async function changeRule(name) {
   const status = await requireRule(name);
-  openForm(`Change the rule ${name}`, ruleFields(status.rule, []), status);
+  openForm(`Change the rule ${name}`, ruleFields(status.rule), status);
 }
 
 /** @param {string} name */
@@ -160,12 +161,22 @@ export function watchedText({ rule, watched }) {
 }
 
 /**
- * @param {Partial<Api["Rule"]>} rule
- * @param {{ name: string }[]} series The series to suggest.
+ * Offers the names that a rule needs, each with the label that people know. Without `series`, it takes those of the
+ * first page of devices.
+ * @param {HTMLElement} fields
+ * @param {Series[]} series
  */
-function ruleFields(rule, series) {
+async function suggestSeries(fields, series) {
+  /** @type {DevicePage} */
+  const page = series.length ? null : await ask("/v1/devices").catch(() => /** @type {DevicePage} */ (null));
+  const all = page?.items.flatMap((device) => device.series) ?? series;
+  const options = new Map(all.map(({ name, label }) => [name, h("option", { value: name, label })]));
+  fields.querySelector("datalist").append(...options.values());
+}
+
+/** @param {Partial<Api["Rule"]>} rule */
+function ruleFields(rule) {
   const [first = "above", ...further] = LIMITS.filter((key) => rule[key] !== undefined);
-  const names = series.map(({ name }) => h("option", { value: name }));
   const main = [
     field("Series", { name: "series", value: rule.series, list: "series-names" }),
     choice("Condition", "condition", CONDITIONS, rule.when === "value" ? first : rule.when),
@@ -188,7 +199,7 @@ function ruleFields(rule, series) {
     {},
     h("div", { class: "pairs" }, main),
     moreFields(hasMore, h("div", { class: "pairs" }, more), labelsField("kind=freezer", rule.labels)),
-    h("datalist", { id: "series-names" }, names),
+    h("datalist", { id: "series-names" }),
   );
   inputOf(fields, "condition").addEventListener("change", () => adaptToCondition(fields));
   adaptToCondition(fields);

@@ -152,15 +152,16 @@ function settingsCells({ receiver: { url, to, format, severity, labels, repeat_m
 function receiverTable(states, settings, allRules) {
   const rows = states.map(({ name, error, waiting, dropped }) => {
     const own = settings?.find(({ receiver }) => receiver.name === name);
-    const ruleCount = allRules.filter(({ receivers }) => receivers.includes(name)).length;
+    // The rule about failing receivers tells all of them, whatever their labels.
+    const isTold = allRules.some(({ rule, receivers }) => rule.when !== "not-notifying" && receivers.includes(name));
     const buttons = [
       rowButton("change-receiver", "Change…", name, FOR_ADMINS),
       rowButton("test-receiver", "Send a sample…", name),
       rowButton("remove-receiver", "Remove…", name, FOR_ADMINS),
     ];
     const health = [
-      error ? [state("bad", "failing"), `: ${error}`] : state(ruleCount ? "ok" : "off", "no errors"),
-      !ruleCount && own?.receiver.format !== "heartbeat" && remark("no rule is known to tell it"),
+      error ? [state("bad", "failing"), `: ${error}`] : state(isTold ? "ok" : "off", "no errors"),
+      !isTold && own?.receiver.format !== "heartbeat" && remark("no rule is known to tell it"),
       waiting + dropped > 0 && remark(`${number(waiting)} waiting, ${number(dropped)} dropped`),
     ];
     const details = own ? settingsCells(own) : ["–", "–"];
