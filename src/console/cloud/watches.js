@@ -16,10 +16,10 @@ export function watchesSection() {
   let query = "";
   const load = cached(() => ask(`/v1/alerts/watches?${query}`));
   /** @type {(chart: Chart, status: Status) => Promise<void>} */
-  const look = async ({ gateway, device }, { alerts }) => {
+  const look = async ({ gateway, device, series }, { alerts }) => {
     query = String(new URLSearchParams({ gateway, device }));
     try {
-      show(content, render(await load(), alerts));
+      show(content, render(await load(), series, alerts));
     } catch (error) {
       show(content, notes(`The rules of this device are unknown: ${error.message}`));
     }
@@ -36,9 +36,12 @@ function seriesList(names) {
 
 /**
  * @param {Api["DeviceWatches"]} _
+ * @param {Series[]} charted The series that the page shows. Others may be hidden, and need no remark.
  * @param {Status["alerts"]} alerts
  */
-function render({ items, unwatched, warnings }, alerts) {
+function render({ items, unwatched, warnings }, charted, alerts) {
+  const labels = new Map(charted.map(({ name, label }) => [name, label || name]));
+  const withoutRule = unwatched.map((name) => labels.get(name)).filter(Boolean);
   const own = items.filter((watch) => !watch.is_of_gateway);
   /** @param {Api["DeviceWatch"]} watch */
   const tells = (watch) => [told(watch.receivers, alerts), watch.is_silenced && [" ", state("off", "silenced")]];
@@ -50,7 +53,7 @@ function render({ items, unwatched, warnings }, alerts) {
       [watch.condition, watch.is_local && remark("set in the gateway's configuration")],
       h("b", { class: watch.severity }, watch.severity),
       [
-        seriesList(watch.series) || "the whole device",
+        seriesList(watch.series.map((name) => labels.get(name) ?? name)) || "the whole device",
         watch.is_lacking && h("div", {}, state("busy", "not yet on the gateway")),
       ],
       tells(watch),
@@ -70,7 +73,7 @@ function render({ items, unwatched, warnings }, alerts) {
           {},
           state("warn", warnings.length ? "No rule is known to watch this device." : "No rule watches this device."),
         ),
-    rows.length > 0 && unwatched.length > 0 && hint(`No rule watches ${seriesList(unwatched)}.`),
+    rows.length > 0 && withoutRule.length > 0 && hint(`No rule watches ${seriesList(withoutRule)}.`),
     ofGateway.length > 0 && hint("About its gateway, ", ofGateway, "."),
   ];
 }
