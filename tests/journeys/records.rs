@@ -27,13 +27,13 @@ fn record_has_names_gaps_doors_and_meters() {
     let month = format!("--from {first} --to {}", first.last_of_month());
     let sheets = export(&plant, &month);
     let values = &sheets["Values"];
-    let titles = ["Fish / Air (°C)", "door / leak", "door / state", "meter / kwh, increase (kWh)"];
+    let titles = ["Fish / Air (°C)", "Fish / lid", "door / leak", "door / state", "meter / kwh, increase (kWh)"];
     assert_eq!(values[0].as_array().map(|row| json!(row[3..])), Some(json!(titles)), "{sheets}");
     let row = |hour: usize| json!(values[hour + 1].as_array().unwrap()[2..]);
     assert_eq!(values[1][0], format!("{first} 00:00:00.000"));
-    assert_eq!(row(0), json!([null, 4.13, "true 25% of the time", "closed, open", 1.5]));
+    assert_eq!(row(0), json!([null, 4.13, "shut", "true 25% of the time", "closed, open, closed", 1.5]));
     for hour in 1..20 {
-        assert_eq!(row(hour), json!(["no reading: Fish / Air", null, "false", "closed", 1.5]));
+        assert_eq!(row(hour), json!(["no reading: Fish / Air", null, "was shut", "false", "closed", 1.5]));
         assert_eq!(sheets["Maximum"][hour + 1][3], Value::Null);
     }
     assert_eq!(row(20)[1], 5.0);
@@ -55,7 +55,7 @@ fn record_has_names_gaps_doors_and_meters() {
     plant.ok("devices series set leak --hidden");
     plant.server.wait_until("/v1/series?device=door", |chart| chart["total"] == 1);
     let sheets = export(&plant, &format!("{month} --group shops"));
-    assert_eq!(sheets["Values"][0][4], "door / state");
+    assert_eq!(sheets["Values"][0][5], "door / state");
     assert!(sheets["Summary"].to_string().contains("Hidden series that are left out: leak."), "{}", sheets["Summary"]);
     plant.fails("export --step 1h --group ships", "in the group \"ships\"");
     for name in ["kept.csv", "kept.xlsx"] {
@@ -105,6 +105,7 @@ fn record_keeps_the_acknowledgment_of_an_ended_alarm() {
 
 /// The fridge's probe is dead from its first hour to its twenty-first.
 fn post_a_day(plant: &mut Plant, start_s: i64) {
+    plant.post("fridge", json!([{ "n": "lid", "vs": "shut", "t": start_s }]));
     let air = [(0, 4.2), (1200, 4.1), (20 * HOUR_S, 5.0)];
     plant.post("fridge", json!(air.map(|(at_s, value)| json!({ "n": "t", "v": value, "t": start_s + at_s }))));
     let door = json!([

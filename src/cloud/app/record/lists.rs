@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use rust_xlsxwriter::{Format, FormatAlign, Workbook, Worksheet};
+use rust_xlsxwriter::{Format, FormatAlign, FormatBorder, Workbook, Worksheet};
 
-use super::spreadsheet::{add_sheet, cut, heading_format, number_format, write_time};
+use super::spreadsheet::{add_sheet, cut, heading_format, number_format, set_lines, wrap, write_time};
 use super::values::{round_increase, round_mean, round_reading};
 use super::{Calendar, Column, RecordError, Scope, Source, StepReader, missing_in};
 use tidegate_api::alerts::{EpisodeList, EpisodeView, State};
@@ -16,10 +16,10 @@ use tidegate_common::event::pattern::matches;
 use tidegate_config::units::format_duration;
 
 /// The titles of the columns, with their widths in characters.
-const SUMMARY_COLUMNS: [(&str, u8); 12] = [
+const SUMMARY_COLUMNS: [(&str, u8); 14] = [
     ("Site", 20),
     ("Device", 20),
-    ("Series", 16),
+    ("Series", 14),
     ("Unit", 7),
     ("Minimum", 12),
     ("Mean", 12),
@@ -28,7 +28,9 @@ const SUMMARY_COLUMNS: [(&str, u8); 12] = [
     ("Readings", 10),
     ("Rows without a reading", 14),
     ("Alarms", 8),
-    ("ID", 34),
+    ("Today's alarm limits", 14),
+    ("Recorded since", 17),
+    ("ID", 28),
 ];
 const ALARM_COLUMNS: [(&str, u8); 12] = [
     ("Site", 18),
@@ -46,6 +48,7 @@ const ALARM_COLUMNS: [(&str, u8); 12] = [
 ];
 /// A note is broken into lines that fit on a printed page.
 const NOTE_CHARACTERS_MAX: usize = 160;
+const HOUR_MS: i64 = 3_600_000;
 
 pub struct Lists<'r> {
     pub range_ms: Range<i64>,
@@ -66,6 +69,7 @@ pub struct Lists<'r> {
 #[derive(Default)]
 pub struct Total {
     label: String,
+    limits: String,
     first_ms: i64,
     pub min: Option<f64>,
     /// The mean of the steps that have one, which together last `measured_ms`.
@@ -129,7 +133,12 @@ impl<'r> Lists<'r> {
     }
 
     pub fn total(&mut self, column: &Column, series: &SeriesView) -> &mut Total {
-        let new = || Total { label: label_of(series).to_owned(), first_ms: series.first_ms, ..Total::default() };
+        let new = || Total {
+            label: label_of(series).to_owned(),
+            limits: describe_limits(series),
+            first_ms: series.first_ms,
+            ..Total::default()
+        };
         self.totals.entry(column.clone()).or_insert_with(new)
     }
 
@@ -184,6 +193,7 @@ impl<'r> Lists<'r> {
         let to = self.calendar.text(self.range_ms.end - 1)?;
         let step = match self.scope.step {
             StepLength::Month => "month".to_owned(),
+            StepLength::Millis(HOUR_MS) => "hour".to_owned(),
             StepLength::Millis(step_ms) => format_duration(Duration::from_millis(step_ms.unsigned_abs())),
         };
         let acknowledged = self.episodes.items.iter().filter(|episode| episode.acknowledgment.is_some()).count();
@@ -194,10 +204,8 @@ impl<'r> Lists<'r> {
                 "Alarms: {}, acknowledged: {acknowledged}. The sheet Alarms lists them.",
                 self.episodes.items.len()
             ),
-            format!(
-                "A row of the sheet Values covers the {step} from its time on. It has the mean, a meter's increase, or \
-                 the states. Gray cells had no reading, and red cells had an alarm."
-            ),
+            format!("The sheet Values has one row per {step}, with the mean, a meter's increase, or the states."),
+            "Gray cells had no reading, and red cells had an alarm.".to_owned(),
         ];
         if self.scope.devices != "*" || self.scope.series != "*" {
             lines.push(format!("Only the devices {} and the series {}.", self.scope.devices, self.scope.series));
@@ -223,7 +231,7 @@ impl<'r> Lists<'r> {
             lines.push(format!("This record may lack {missing}."));
         }
         // A file is begun a little after its first reading.
-        let first_ms = self.totals.values().map(|total| total.first_ms.saturating_add(3_600_000)).min();
+        let first_ms = self.totals.values().map(|total| total.first_ms.saturating_add(HOUR_MS)).min();
         if let Some((stored_ms, first_ms)) = self.progress.stored_from_ms.zip(first_ms)
             && stored_ms > first_ms.max(self.range_ms.start)
         {
@@ -240,9 +248,10 @@ impl<'r> Lists<'r> {
 
     fn write_summary(&self, sheet: &mut Worksheet) -> Result<(), RecordError> {
         sheet.write_string_with_format(0, 0, cut(&self.title()), &Format::new().set_bold().set_font_size(16))?;
+        set_lines(sheet, 0, 2)?;
         let mut row = 1;
         for (notes, format) in [(self.introduction()?, Format::new()), (self.warnings()?, Format::new().set_bold())] {
-            for line in notes.iter().flat_map(|note| wrap(note)) {
+            for line in notes.iter().flat_map(|note| wrap(note, NOTE_CHARACTERS_MAX)) {
                 sheet.write_string_with_format(row, 0, cut(line.trim_end()), &format)?;
                 row += 1;
             }
@@ -265,9 +274,11 @@ impl<'r> Lists<'r> {
                 Field::Count(Some(total.readings)),
                 Field::Count(Some(total.gaps as i64)),
                 Field::Count(Some(self.episodes_of(gateway, device, series).len() as i64)),
+                Field::Text(&total.limits),
+                Field::Time(Some(total.first_ms)),
                 Field::Text(&id),
             ];
-            self.write_row(sheet, row, &fields)?;
+            self.write_row(sheet, row, &SUMMARY_COLUMNS, &fields)?;
         }
         Ok(())
     }
@@ -305,16 +316,24 @@ impl<'r> Lists<'r> {
                 Field::Text(acknowledgment.as_ref().map_or(nobody, |given| &given.by)),
                 Field::Time(acknowledgment.as_ref().and_then(|given| given.at_ms)),
             ];
-            self.write_row(sheet, row, &fields)?;
+            self.write_row(sheet, row, &ALARM_COLUMNS, &fields)?;
         }
         Ok(())
     }
 
-    fn write_row(&self, sheet: &mut Worksheet, row: u32, fields: &[Field<'_>]) -> Result<(), RecordError> {
-        let top = || Format::new().set_align(FormatAlign::Top);
+    fn write_row(
+        &self,
+        sheet: &mut Worksheet,
+        row: u32,
+        columns: &[(&str, u8)],
+        fields: &[Field<'_>],
+    ) -> Result<(), RecordError> {
+        let top = || Format::new().set_align(FormatAlign::Top).set_border(FormatBorder::Thin);
+        let mut lines = 1;
         for (column, field) in (0..).zip(fields) {
             match *field {
                 Field::Text(text) => {
+                    lines = lines.max(wrap(text, columns[usize::from(column)].1.into()).len());
                     sheet.write_string_with_format(row, column, cut(text), &top().set_text_wrap())?;
                 }
                 Field::Number(Some(number)) => {
@@ -327,14 +346,17 @@ impl<'r> Lists<'r> {
                     let format = top().set_num_format("yyyy-mm-dd hh:mm");
                     write_time(sheet, row, column, &self.calendar.local(at_ms)?, &format)?;
                 }
-                Field::Number(None) | Field::Count(None) | Field::Time(None) => {}
+                Field::Number(None) | Field::Count(None) | Field::Time(None) => {
+                    sheet.write_blank(row, column, &top())?;
+                }
             }
         }
-        Ok(())
+        Ok(set_lines(sheet, row, lines)?)
     }
 }
 
 fn write_heading(sheet: &mut Worksheet, row: u32, columns: &[(&str, u8)]) -> Result<(), RecordError> {
+    set_lines(sheet, row, 2)?;
     sheet.set_print_fit_to_pages(1, 0).set_repeat_rows(row, row)?;
     for (column, (title, width)) in (0..).zip(columns) {
         sheet.set_column_width(column, *width)?.write_string_with_format(row, column, *title, &heading_format())?;
@@ -356,13 +378,12 @@ fn outcome_of(episode: &EpisodeView) -> &'static str {
     }
 }
 
-fn wrap(note: &str) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in note.split_inclusive(' ') {
-        match lines.last_mut() {
-            Some(line) if line.len() + word.len() <= NOTE_CHARACTERS_MAX => line.push_str(word),
-            _ => lines.push(word.to_owned()),
-        }
+/// Shows whether "no alarm" means anything, with a text such as "above 8, below 2".
+fn describe_limits(series: &SeriesView) -> String {
+    let mut parts = Vec::new();
+    for limit in &series.limits {
+        parts.extend(limit.above.map(|number| format!("above {number}")));
+        parts.extend(limit.below.map(|number| format!("below {number}")));
     }
-    lines
+    parts.join(", ")
 }

@@ -43,8 +43,10 @@ const DAYS_MIN: f64 = 61.0;
 /// In characters, and in points.
 const TIME_WIDTH: f64 = 23.0;
 const REMARKS_WIDTH: f64 = 42.0;
-const SERIES_WIDTH: f64 = 19.0;
+const SERIES_WIDTH: f64 = 20.0;
 const HEADING_HEIGHT: f64 = 45.0;
+const LINE_HEIGHT: f64 = 15.0;
+const ROW_HEIGHT_MAX: f64 = 409.0;
 const PRINT_PERCENT: u16 = 60;
 
 pub struct Spreadsheet<'z> {
@@ -212,7 +214,11 @@ impl<'z> Spreadsheet<'z> {
     ) -> Result<Vec<Place<'c>>, XlsxError> {
         let format = heading_format();
         worksheet.set_row_height(0, HEADING_HEIGHT)?.set_freeze_panes(1, OFFSET_COLUMN)?;
-        worksheet.set_print_scale(PRINT_PERCENT).set_repeat_rows(0, 0)?.set_repeat_columns(TIME_COLUMN, TIME_COLUMN)?;
+        worksheet
+            .set_print_gridlines(true)
+            .set_print_scale(PRINT_PERCENT)
+            .set_repeat_rows(0, 0)?
+            .set_repeat_columns(TIME_COLUMN, TIME_COLUMN)?;
         worksheet.set_column_width(TIME_COLUMN, TIME_WIDTH)?.set_column_width(REMARKS_COLUMN, REMARKS_WIDTH)?;
         worksheet.write_string_with_format(0, TIME_COLUMN, format!("Time ({})", self.calendar.name), &format)?;
         worksheet.write_string_with_format(0, OFFSET_COLUMN, "UTC offset", &format)?;
@@ -312,6 +318,7 @@ impl<'c> Row<'c> {
             });
         }
         if !lines.is_empty() {
+            set_lines(worksheet, self.number, lines.iter().map(|line| wrap(line, REMARKS_WIDTH as usize).len()).sum())?;
             let format = Format::new().set_text_wrap();
             worksheet.write_string_with_format(self.number, REMARKS_COLUMN, cut(&lines.join("\n")), &format)?;
         }
@@ -341,11 +348,31 @@ pub fn add_sheet<'w>(workbook: &'w mut Workbook, name: &str, title: &str) -> Res
     let title = String::from_iter(title.chars().filter(|letter| !letter.is_control()).take(TITLE_CHARACTERS_MAX));
     let worksheet = workbook.add_worksheet_with_constant_memory()?.set_name(name)?;
     worksheet.set_header(format!("&L{}&R&A", title.replace('&', "&&"))).set_footer("&RPage &P of &N");
-    Ok(worksheet.set_landscape().set_print_gridlines(true))
+    Ok(worksheet.set_landscape())
+}
+
+/// Makes a row high enough for wrapped text. LibreOffice 7.4 does not, and prints the lines over each other.
+pub fn set_lines(worksheet: &mut Worksheet, row: u32, lines: usize) -> Result<(), XlsxError> {
+    if lines > 1 {
+        worksheet.set_row_height(row, (lines as f64 * LINE_HEIGHT).min(ROW_HEIGHT_MAX))?;
+    }
+    Ok(())
+}
+
+/// Breaks `text` into lines of about `width` characters.
+pub fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_inclusive([' ', '-']) {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() <= width => line.push_str(word),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
 }
 
 pub fn heading_format() -> Format {
-    let format = Format::new().set_bold().set_text_wrap().set_border_bottom(FormatBorder::Thin);
+    let format = Format::new().set_bold().set_text_wrap().set_border(FormatBorder::Thin);
     format.set_align(FormatAlign::Top).set_align(FormatAlign::Center)
 }
 

@@ -46,8 +46,10 @@ impl<'r> Record<'r> {
         for part_ms in reader.divide(range_ms)? {
             let steps_ms = reader.calendar.steps_ms(&part_ms, reader.scope.step)?;
             for device in &reader.devices {
-                for units in reader.fetch(device, &part_ms)?.chunk_by(|one, other| one.name == other.name) {
-                    record.add_series(device, units, &steps_ms)?;
+                let all = reader.fetch(device, &part_ms)?;
+                let silent_ms = silent_steps_ms(&all, &steps_ms, record.lists.known_ms);
+                for units in all.chunk_by(|one, other| one.name == other.name) {
+                    record.add_series(device, units, &steps_ms, &silent_ms)?;
                 }
             }
         }
@@ -75,6 +77,7 @@ impl<'r> Record<'r> {
         device: &DeviceView,
         units: &[SeriesView],
         steps_ms: &[Range<i64>],
+        silent_ms: &BTreeSet<i64>,
     ) -> Result<(), RecordError> {
         let shown = units.iter().find(|series| series.readings > 0).unwrap_or(&units[0]);
         if shown.first_ms >= self.lists.range_ms.end || self.lists.leave_out_if_hidden(device, shown) {
@@ -90,9 +93,16 @@ impl<'r> Record<'r> {
                     break;
                 }
                 let overlaps = |alarm_ms: &Range<i64>| alarm_ms.start < step_ms.end && step_ms.start < alarm_ms.end;
-                let shade = alarms_ms.iter().any(overlaps).then_some(Shade::Alarm);
+                let mut shade = alarms_ms.iter().any(overlaps).then_some(Shade::Alarm);
                 if shade.is_some() {
                     entry.remarks.push("alarm".to_owned());
+                }
+                if let Value::Text(state) = &mut entry.value
+                    && silent_ms.contains(&step_ms.start)
+                {
+                    state.insert_str(0, "was ");
+                    shade = shade.or(Some(Shade::Gap));
+                    self.lists.total(&column, series).gaps += 1;
                 }
                 if let Some(numbers) = &entry.numbers {
                     self.lists.total(&column, series).add(numbers, step_ms.end - step_ms.start);
@@ -169,6 +179,23 @@ impl Total {
             self.mean = Some(self.mean.unwrap_or(0.0) * (1.0 - share) + mean * share);
         }
     }
+}
+
+/// Returns the starts of the steps in which a device that measures has sent no number and no change. Its door may have
+/// moved then.
+fn silent_steps_ms(all: &[SeriesView], steps_ms: &[Range<i64>], known_ms: i64) -> BTreeSet<i64> {
+    let is_measured = |series: &SeriesView| !series.is_hidden && !series.points.is_empty() && !is_boolean(series);
+    if !all.iter().any(is_measured) {
+        return BTreeSet::new();
+    }
+    let mut heard_ms = BTreeSet::new();
+    for series in all {
+        heard_ms.extend(series.points.iter().filter(|(.., count)| *count > 0).map(|(start_ms, ..)| *start_ms));
+        heard_ms.extend(series.states.iter().filter(|(_, state)| state.is_some()).map(|(at_ms, _)| *at_ms));
+    }
+    let is_silent =
+        |step_ms: &&Range<i64>| step_ms.end <= known_ms && heard_ms.range(step_ms.start..step_ms.end).next().is_none();
+    steps_ms.iter().filter(is_silent).map(|step_ms| step_ms.start).collect()
 }
 
 /// Returns an entry for each step about which something is known.
@@ -254,17 +281,11 @@ fn entry_of_numbers(step: Step, stale: Option<f64>, states: &str) -> Entry {
     Entry { value: Value::Real(number), numbers: Some(step), remarks }
 }
 
-/// Lists the states that a series had in a step, such as "closed, open".
+/// Lists the states of a step, such as "closed, open, closed": the first time of each, and the last one.
 fn states_in(series: &SeriesView, step_ms: &Range<i64>) -> String {
     let first = series.states.partition_point(|(at_ms, _)| *at_ms <= step_ms.start).saturating_sub(1);
     let changes = series.states[first..].iter().take_while(|(at_ms, _)| *at_ms < step_ms.end);
-    let mut states = Vec::new();
-    for state in changes.filter_map(|(_, state)| state.as_deref()) {
-        if !states.contains(&state) {
-            states.push(state);
-        }
-    }
-    states.join(", ")
+    Vec::from_iter(changes.filter_map(|(_, state)| state.as_deref())).join(", ")
 }
 
 pub fn round_reading(number: f64) -> f64 {
