@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use warp::reply::{Reply as _, Response};
 
 use super::history::time_range;
-use super::response::{Problem, Query, json};
+use super::response::{Problem, Query, json, record_too_large};
 use super::{ApiContext, names};
 use crate::export::{EARLIEST_MS, LATEST_MS};
 use crate::monitoring::{DescribedHistory, QueryError};
@@ -127,7 +127,7 @@ impl LocalHistory<'_> {
             return Err(Problem::unavailable("the server is stopping; try again"));
         }
         if self.started.elapsed() > READ_TIMEOUT {
-            return Err(too_large(&format!("takes more than {} s to read", READ_TIMEOUT.as_secs())));
+            return Err(record_too_large(&format!("takes more than {} s to read", READ_TIMEOUT.as_secs())));
         }
         Ok(())
     }
@@ -156,24 +156,4 @@ impl Source for LocalHistory<'_> {
         self.shared.operator_log.add_acknowledgments(&mut list);
         Ok(list)
     }
-}
-
-impl From<RecordError> for Problem {
-    fn from(error: RecordError) -> Self {
-        match error {
-            RecordError::NoDevice(_) => {
-                Self::not_found("no device has sent readings there; choose another site or group")
-            }
-            RecordError::TooManyValues(limit) => too_large(&format!("has more than {limit} values")),
-            RecordError::TooManySeries(limit) => too_large(&format!("has more than {limit} series")),
-            RecordError::Calendar(_) | RecordError::TooManyRows(_) => Self::bad_request(error.to_string()),
-            RecordError::Sorting(_) | RecordError::TemporaryFile(_) | RecordError::Writing(_) => {
-                Self::unavailable(error.to_string())
-            }
-        }
-    }
-}
-
-fn too_large(reason: &str) -> Problem {
-    Problem::bad_request(format!("the record {reason}; choose fewer sites, or use \"tidegate export --step 1h\""))
 }

@@ -12,6 +12,7 @@ use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::Response;
 
 use crate::monitoring::QueryError;
+use crate::record::RecordError;
 use tidegate_alerts::AlertsError;
 use tidegate_history::HistoryError;
 
@@ -135,6 +136,26 @@ impl From<AlertsError> for Problem {
     fn from(error: AlertsError) -> Self {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
     }
+}
+
+impl From<RecordError> for Problem {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::NoDevice(_) => {
+                Self::not_found("no device has sent readings there; choose another site or group")
+            }
+            RecordError::TooManyValues(limit) => record_too_large(&format!("has more than {limit} values")),
+            RecordError::TooManySeries(limit) => record_too_large(&format!("has more than {limit} series")),
+            RecordError::Calendar(_) | RecordError::TooManyRows(_) => Self::bad_request(error.to_string()),
+            RecordError::Sorting(_) | RecordError::TemporaryFile(_) | RecordError::Writing(_) => {
+                Self::unavailable(error.to_string())
+            }
+        }
+    }
+}
+
+pub fn record_too_large(reason: &str) -> Problem {
+    Problem::bad_request(format!("the record {reason}; choose fewer sites, or use \"tidegate export --step 1h\""))
 }
 
 pub fn typed(status: StatusCode, content_type: &'static str, body: String) -> Response {
