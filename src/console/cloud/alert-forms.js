@@ -216,8 +216,10 @@ export function previewThenSave(label, propose) {
     const preview = await ask("/v1/alerts/preview", proposal.change, "POST", PATIENCE_MS).catch(fail);
     const tried = await proposal.dryRun?.();
     shown = { ...proposal, hasLosses: preview.losses.length > 0 };
-    const warnings = new Set([...preview.warnings, ...(tried?.warnings ?? []), ...preview.unknown].map(reword));
-    return [tried?.outcome, coverage(preview), notes(...warnings)];
+    // Flaws come first, because a rule that watches nothing never fires.
+    const flaws = preview.warnings;
+    const others = [...(tried?.warnings ?? []), ...preview.unknown].filter((text) => !flaws.includes(text));
+    return [notes(...flaws.map(reword)), tried?.outcome, coverage(preview), notes(...others.map(reword))];
   };
   const send = async () => {
     const saving = ask(`/v1/descriptions?confirm=${shown.hasLosses}`, shown.change, "POST", PATIENCE_MS);

@@ -131,6 +131,7 @@ export function alerts(view) {
       ...ifMayChange(button("unsilence", "End", { "data-id": entry.id })),
     ]);
     const recent = all.recent
+      .toSorted((a, b) => (b.until_ms ?? b.since_ms) - (a.until_ms ?? a.since_ms))
       .slice(0, 30)
       .map((alert) => [moment(alert.until_ms ?? alert.since_ms), alert.rule, mark(alert), localTimes(alert.summary)]);
     show(

@@ -51,7 +51,7 @@ export const isAboutServer = (when) => ["disk-full", "not-storing", "not-notifyi
 const whenOf = (condition) =>
   /** @type {Api["When"]} */ (LIMITS.some((key) => key === condition) ? "value" : condition);
 
-export const listRules = () => ask("/v1/alerts/rules", undefined, "GET", PATIENCE_MS);
+export const listRules = () => ask("/v1/alerts/rules", /** @type {never} */ (undefined), "GET", PATIENCE_MS);
 
 /**
  * Returns a rule of the fleet as it is now, which may be a default one.
