@@ -17,6 +17,7 @@ function saver(path) {
   let refused = "";
   return async (/** @type {object} */ change) => {
     try {
+      /** @type {{ warnings: string[] }} */
       const { warnings } = await ask(`${path}?confirm=${refused === JSON.stringify(change)}`, change);
       return warnings.length > 0 && ["Saved.", notes(...warnings)];
     } catch (error) {
