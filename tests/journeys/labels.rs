@@ -7,7 +7,6 @@ use crate::plant::Plant;
 #[test]
 fn names_and_units_reach_list_notification_and_acknowledgment() {
     let plant = Plant::start();
-    let phone = plant.receiver("phone", "text");
     plant.ok("gateways set press-7 --label name=Harbor");
     plant.ok("devices set f2 --gateway press-7 --label name=Fish");
     plant.ok("devices series set t --label Air --unit °C");
@@ -15,6 +14,8 @@ fn names_and_units_reach_list_notification_and_acknowledgment() {
     plant.post("f2", json!({ "t": -4.5 }));
 
     let summary = "Fish on Harbor: Air is -4.5 °C, above -15";
+    plant.wait_output("alerts", summary);
+    let phone = plant.receiver("phone", "text");
     phone.wait_line(summary);
     let acknowledged = plant.ok("alerts ack warm");
     assert!(acknowledged.contains(summary), "{acknowledged}");
