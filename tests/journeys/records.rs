@@ -43,6 +43,8 @@ fn record_has_names_gaps_doors_and_meters() {
     let summary = sheets["Summary"].as_array().unwrap();
     let total = |series: &str| json!(summary.iter().find(|row| row[2] == series).unwrap().as_array().unwrap()[..10]);
     assert_eq!(summary[0][0], "Record of Harbor");
+    let warning = format!("Readings are missing for 5 of 5 series, in up to {} of {hours} hours.", hours - 2);
+    assert!(summary.iter().any(|row| row[0] == warning), "{summary:?}");
     assert_eq!(total("Air"), json!(["Harbor", "Fish", "Air", "°C", 4.1, 4.57, 5.0, null, 3.0, hours as f64 - 2.0]));
     assert_eq!([&total("kwh")[5], &total("kwh")[7]], [&Value::Null, &json!(36.0)]);
 

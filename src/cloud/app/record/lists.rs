@@ -26,7 +26,7 @@ const SUMMARY_COLUMNS: [(&str, u8); 14] = [
     ("Maximum", 12),
     ("Increase", 12),
     ("Readings", 10),
-    ("Rows without a reading", 14),
+    ("Steps without a reading", 14),
     ("Alarms", 8),
     ("Today's alarm limits", 14),
     ("Recorded since", 17),
@@ -54,6 +54,8 @@ pub struct Lists<'r> {
     pub range_ms: Range<i64>,
     /// History has all events that were stored before this time.
     pub known_ms: i64,
+    /// The number of steps that have begun by then.
+    pub steps: usize,
     pub episodes: EpisodeList,
     calendar: &'r Calendar,
     scope: &'r Scope,
@@ -98,6 +100,7 @@ impl<'r> Lists<'r> {
         Ok(Self {
             range_ms: range_ms.clone(),
             known_ms: progress.complete_ms.unwrap_or(range_ms.end),
+            steps: 0,
             episodes,
             calendar,
             scope,
@@ -204,7 +207,7 @@ impl<'r> Lists<'r> {
                 "Alarms: {}, acknowledged: {acknowledged}. The sheet Alarms lists them.",
                 self.episodes.items.len()
             ),
-            format!("The sheet Values has one row per {step}, with the mean, a meter's increase, or the states."),
+            format!("The sheet Values has one step per {step}, with the mean, a meter's increase, or the states."),
             "Gray cells had no reading, and red cells had an alarm.".to_owned(),
         ];
         if self.scope.devices != "*" || self.scope.series != "*" {
@@ -222,6 +225,12 @@ impl<'r> Lists<'r> {
         let mut lines = Vec::new();
         if self.known_ms < self.range_ms.end {
             lines.push("The period was not over when this record was made.".to_owned());
+        }
+        let gaps = Vec::from_iter(self.totals.values().map(|total| total.gaps).filter(|gaps| *gaps > 0));
+        if let Some(most) = gaps.iter().max() {
+            let steps = if self.scope.step == StepLength::Millis(HOUR_MS) { "hours" } else { "steps" };
+            let series = format!("{} of {} series", gaps.len(), self.totals.len());
+            lines.push(format!("Readings are missing for {series}, in up to {most} of {} {steps}.", self.steps));
         }
         let is_behind = |view: &&DeviceView| view.is_gateway_offline && view.reading_ms < self.range_ms.end;
         for gateway in BTreeSet::from_iter(self.devices.iter().filter(is_behind).map(|view| &view.gateway)) {

@@ -45,6 +45,7 @@ impl<'r> Record<'r> {
         };
         for part_ms in reader.divide(range_ms)? {
             let steps_ms = reader.calendar.steps_ms(&part_ms, reader.scope.step)?;
+            record.lists.steps += steps_ms.partition_point(|step_ms| step_ms.start <= record.lists.known_ms);
             for device in &reader.devices {
                 let all = reader.fetch(device, &part_ms)?;
                 let silent_ms = silent_steps_ms(&all, &steps_ms, record.lists.known_ms);
@@ -117,14 +118,14 @@ impl<'r> Record<'r> {
 
         let column = self.lists.column(device, shown);
         let known_ms = self.lists.known_ms;
-        let is_gap = |step_ms: &&Range<i64>| {
-            shown.first_ms < step_ms.end && step_ms.end <= known_ms && !filled_ms.contains(&step_ms.start)
-        };
-        let gaps_ms: Vec<&Range<i64>> = steps_ms.iter().filter(is_gap).collect();
+        let is_gap = |step_ms: &&Range<i64>| step_ms.end <= known_ms && !filled_ms.contains(&step_ms.start);
+        let mut gaps_ms: Vec<&Range<i64>> = steps_ms.iter().filter(is_gap).collect();
         if !gaps_ms.is_empty() || units.len() == 1 {
             self.lists.total(&column, shown).gaps += gaps_ms.len();
         }
-        // A series that ended earlier is only in the summary, so that it does not fill the remarks of every row.
+        // Only the summary has the time before a series began, and a series that ended earlier. They would fill the
+        // remarks of every row.
+        gaps_ms.retain(|gap_ms| shown.first_ms < gap_ms.end);
         if shown.at_ms >= self.lists.range_ms.start || !filled_ms.is_empty() {
             self.add_gaps(&column, shown, &gaps_ms)?;
         }
