@@ -131,7 +131,8 @@ function axis(min, max, gaps) {
  * Halving keeps the difference of two huge values finite.
  * @type {(low: number, high: number, top: number, size: number) => Scale}
  */
-export const scale = (low, high, top, size) => (value) => top + ((high / 2 - value / 2) / (high / 2 - low / 2 || 1)) * size;
+export const scale = (low, high, top, size) => (value) =>
+  top + ((high / 2 - value / 2) / (high / 2 - low / 2 || 1)) * size;
 
 /**
  * Returns round local times from `from` to `to`, about `step` apart.
@@ -165,7 +166,8 @@ function ticks({ from, to, x, width, height }) {
     const text = step < MINUTE ? seconds : step >= 30 * DAY ? months : isMidnight ? days : minutes;
     return [
       svg("line", { class: "grid upright", x1: x(at), x2: x(at), y1: TOP, y2: height - BOTTOM }),
-      x(at) < width - 3.4 * text(at).length && svg("text", { x: x(at), y: height - 4, "text-anchor": "middle" }, text(at)),
+      x(at) < width - 3.4 * text(at).length &&
+        svg("text", { x: x(at), y: height - 4, "text-anchor": "middle" }, text(at)),
     ];
   });
 }
