@@ -10,7 +10,7 @@ const PATIENCE_MS = 600e3;
 const monthName = timeFormat({ month: "long", year: "numeric" });
 
 /** @type {OpenPage} */
-export function record(view, parts, query) {
+export function record(view, _, query) {
   const place = /** @type {HTMLSelectElement} */ (h("select", { name: "place", required: true }));
   const month = /** @type {HTMLSelectElement} */ (h("select", { name: "month" }));
   const send = h("button", { type: "submit" }, "Download");

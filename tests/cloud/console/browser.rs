@@ -16,6 +16,9 @@ use crate::support::{nodejs, size, web};
 /// Page timeout, generous enough for a shared machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 
+/// Timeout for one call to the driver. The start of the browser and a run of axe-core take longest.
+const CALL_PATIENCE: Duration = Duration::from_secs(270);
+
 /// Polling interval for page content.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -99,7 +102,7 @@ impl Browser {
             arguments.push("--no-sandbox".to_owned());
         }
         let options = json!({ "args": arguments, "prefs": { "download.default_directory": browser.downloads() } });
-        let timeouts = json!({ "script": PATIENCE.as_secs() * 1000 });
+        let timeouts = json!({ "script": CALL_PATIENCE.as_secs() * 1000 });
         let wanted = json!({ "browserName": "chrome", "timeouts": timeouts, "goog:chromeOptions": options });
         let session = browser.call("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.url += &format!("/session/{}", session["sessionId"].as_str().unwrap());
@@ -113,7 +116,7 @@ impl Browser {
     /// Returns WebDriver's value, or its description of the error.
     fn try_call(&self, method: &str, path: &str, body: &Value) -> Result<Value, Value> {
         let agent: ureq::Agent =
-            web::config().timeout_global(Some(PATIENCE)).http_status_as_error(false).build().into();
+            web::config().timeout_global(Some(CALL_PATIENCE)).http_status_as_error(false).build().into();
         let body = if method == "POST" { body.to_string() } else { String::new() };
         let request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", self.url));
         let mut answer = agent.run(request.body(body).unwrap()).unwrap();
@@ -256,7 +259,12 @@ impl Browser {
     }
 
     /// Opens each kind of dialog that the page offers, asserts that it is usable, and cancels it.
+    ///
+    /// A dialog is only wider on a desk than on a phone, so that size is left to the long tier.
     pub fn assert_dialogs_usable(&self, page: &str) {
+        if size(true, false) && self.run("return innerWidth > 700") == true {
+            return;
+        }
         for action in self.run(FIND_DIALOGS).as_array().unwrap() {
             let action = action.as_str().unwrap();
             self.click(&format!("button[data-act={action}]:enabled:not([hidden])"));
