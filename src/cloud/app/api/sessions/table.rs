@@ -54,7 +54,10 @@ struct Entry {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TableError {
-    #[error("this sign-in link was already used, or has expired; \"tidegate operators link\" prints a new one")]
+    #[error(
+        "this sign-in link was already used, or has ended; get a new one with \"tidegate operators link\", or ask an \
+         administrator"
+    )]
     UnknownLink,
     #[error("this browser has made the link, and is already signed in; open the link on the other device")]
     OwnLink,
