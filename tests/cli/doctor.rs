@@ -30,6 +30,7 @@ fn doctor_passes_healthy_gateway_and_leaves_no_files() {
     found.has("gateway", "ok", "not running; its addresses are free");
     assert_disk_is_judged_by_its_speed(&found);
     found.has("broker", "warning", "no uplink is configured");
+    found.has("outage", "ok", "room for about");
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(left, ["edge.toml"]);
     // The human-readable output has one line per finding, then a summary.

@@ -5,7 +5,7 @@ use crate::shared::error::CliError;
 use tidegate_api::operators::SignInLink;
 
 pub const AFTER: &str = "\
-  tidegate operators link         after \"tidegate operators login\", or in the directory of a standalone
+  tidegate operators link         after \"tidegate operators login\", or in a standalone's directory
   sudo tidegate operators link    on the server, as its first administrator
 
 The link works once, within ten minutes. The browser then stays signed in for 30 days, with your name and role. Behind

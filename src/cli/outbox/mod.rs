@@ -21,7 +21,7 @@ use crate::shared::installed::STATUS_CONFIG_HELP;
 use crate::shared::local_process;
 use crate::shared::service::act_as_service;
 use crate::shared::terminal::print;
-use crate::shared::text::{escape_control, lasted, or_dash};
+use crate::shared::text::{escape_control, lasted, or_dash, rough_duration};
 use tidegate_config::{EdgeConfig, RAW_LANE};
 use tidegate_storage::outbox::{Inspection, LaneStatus, inspect};
 
@@ -201,7 +201,7 @@ fn lane_lines(gateway: &GatewayStatus, lane: &Lane) -> String {
     if !lane.largest_devices.is_empty() {
         let devices = lane.largest_devices.iter().map(|device| format!("{} {}", device.name, device.disk_bytes));
         let devices = escape_control(&devices.collect::<Vec<_>>().join(", "));
-        out += &format!("  largest devices by disk bytes: {devices}\n");
+        out += &format!("  largest devices by disk bytes, roughly estimated from samples: {devices}\n");
     }
     if *dead_letters > 0 {
         out += &format!("  {dead_letters} dead letters: see `tidegate outbox dead-letters list`\n");
@@ -226,5 +226,9 @@ fn wear_line(wear: &Wear) -> Option<String> {
     let share = wear.own_written_bytes_per_day.zip(wear.amplification).map(|(bytes, times)| {
         format!("; to the gateway's files: {}, {times} times the size of the events", megabytes(bytes))
     });
-    Some(format!("written to the disk per day since the last start: {daily}{}\n", share.unwrap_or_default()))
+    let measured = rough_duration(wear.seconds);
+    let share = share.unwrap_or_default();
+    Some(format!(
+        "written to the disk per day, if it goes on as in the {measured} after the last start: {daily}{share}\n"
+    ))
 }

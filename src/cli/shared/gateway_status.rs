@@ -121,6 +121,8 @@ impl LinkState {
 #[cfg_attr(test, derive(serde::Serialize))]
 #[serde(default)]
 pub struct Wear {
+    /// The time for which the writes were counted.
+    pub seconds: u64,
     pub written_bytes_per_day: Option<u64>,
     pub own_written_bytes_per_day: Option<u64>,
     /// The gateway's own written bytes per byte of events.

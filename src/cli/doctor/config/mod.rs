@@ -1,6 +1,6 @@
 //! `tidegate doctor config`: validates a configuration and prints its errors or its effective settings.
 
-mod outage;
+pub mod outage;
 mod traffic;
 
 use std::fmt::Write as _;
