@@ -118,3 +118,16 @@ async fn rule_switches_a_siren_without_a_link_and_notifies_afterward() {
     plant.server.restart();
     phone.wait_line("the worst value was -5");
 }
+
+#[test]
+fn alert_that_a_wider_limit_ends_says_that_the_rule_changed() {
+    let plant = Plant::start();
+    let phone = plant.receiver("phone", "text");
+    plant.ok(TOO_WARM);
+    plant.post("sensor-1", json!({ "temperature": 35 }));
+    phone.wait_line(SUMMARY);
+
+    plant.ok("alerts set too-warm --above 40 --yes");
+    let line = phone.wait_line("the rule or its tables have changed");
+    assert!(line.contains("RULE CHANGED too-warm") && !line.contains("no longer watched"), "{line}");
+}

@@ -253,8 +253,10 @@ function ruleOf(values) {
 /** @param {string} [text] */
 function parseNumber(text) {
   if (!text) return undefined;
-  if (!Number.isFinite(Number(text))) throw new Error(`The value “${text}” is not a number. Write it like -15.5.`);
-  return Number(text);
+  // Before three digits, a comma may also separate thousands.
+  const value = Number(text.replace(/,(?=\d{1,2}$)/, "."));
+  if (!Number.isFinite(value)) throw new Error(`The value “${text}” is not a number. Write it like -15.5.`);
+  return value;
 }
 
 /** @param {Api["Rule"]} rule */

@@ -153,7 +153,7 @@ impl Desk {
         self.browser.wait("#watches [data-key=warm]", |row| row.contains("phone") && !row.contains("office"));
         let mut expected = self.rules();
         self.begin("change-rule", "warm");
-        self.enter("limit", "-12");
+        self.enter("limit", "-12,0");
         let preview = self.submit("the rule warm becomes less strict for temp of freezer-3 at store-12");
         assert!(preview.contains("It would not have fired"), "{preview}");
         assert_eq!(self.rules(), expected);

@@ -115,7 +115,7 @@ impl Day {
         };
         browser.click("[data-act=alert]");
         browser.click("#request-fields [value=critical]");
-        enter("limit", &format!("-1,5{ENTER}"));
+        enter("limit", &format!("-1,500{ENTER}"));
         browser.wait("#request-answer", |text| text.contains("is not a number"));
         enter("limit", &format!("0{ENTER}"));
         browser.wait("#request-answer", |text| text.contains("It would not have fired"));

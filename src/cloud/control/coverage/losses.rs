@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use super::{Coverage, CoverageInputs, CoveredGateway, RuleCoverage, Subject, Watch};
-use tidegate_api::gateways::Names;
 use tidegate_config::receivers::Receiver;
 use tidegate_readings::rules::Rule;
 
@@ -31,7 +30,9 @@ struct Loss<'c> {
 
 /// Returns a line for each watch that ends, becomes less strict, or loses its switch or its last receiver.
 pub fn describe_losses(before: &CoverageInputs, after: &CoverageInputs) -> Vec<String> {
-    losses_between(before, after, &Coverage::of(before), &Coverage::of(after))
+    losses_between(before, after, &Coverage::of(before), &Coverage::of(after), &|subject: &Subject| {
+        subject.describe(&before.names)
+    })
 }
 
 /// `old` and `new` are the coverages of `before` and `after`.
@@ -40,6 +41,7 @@ pub(super) fn losses_between(
     after: &CoverageInputs,
     old: &Coverage,
     new: &Coverage,
+    name_of: &dyn Fn(&Subject) -> String,
 ) -> Vec<String> {
     let mut losses = find_losses(old, new);
     // An operator who removes a gateway no longer wants to hear that it is offline.
@@ -49,7 +51,7 @@ pub(super) fn losses_between(
     });
     losses.sort_by_key(|loss| (loss.kind, !loss.rule.rule.when.is_about_readings()));
 
-    let mut lines: Vec<String> = losses.iter().take(LISTED_MAX).map(|loss| loss.describe(&before.names)).collect();
+    let mut lines: Vec<String> = losses.iter().take(LISTED_MAX).map(|loss| loss.describe(name_of)).collect();
     if losses.len() > LISTED_MAX {
         lines.push(format!("and {} more", losses.len() - LISTED_MAX));
     }
@@ -164,10 +166,10 @@ fn is_as_strict(old: &Rule, new: &Rule) -> bool {
 }
 
 impl Loss<'_> {
-    fn describe(&self, names: &Names) -> String {
+    fn describe(&self, name_of: &dyn Fn(&Subject) -> String) -> String {
         let noun = if self.rule.local_to.is_some() { "the local rule" } else { "the rule" };
         let rule = format!("{noun} {}", self.rule.rule.name);
-        let Some(subject) = self.subject.map(|subject| subject.describe(names)) else {
+        let Some(subject) = self.subject.map(name_of) else {
             return format!("{rule} has no receiver");
         };
         match self.kind {

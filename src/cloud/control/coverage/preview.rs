@@ -7,6 +7,7 @@ use super::losses::losses_between;
 use super::{Coverage, CoverageInputs, Subject};
 use tidegate_api::gateways::Names;
 use tidegate_api::rules::{CoveragePreview, NAMED_MAX};
+use tidegate_config::labels;
 
 /// The receivers of each watch.
 type Watches<'c> = BTreeMap<WatchKey<'c>, &'c [String]>;
@@ -44,11 +45,19 @@ pub fn preview(before: &CoverageInputs, after: &CoverageInputs) -> CoveragePrevi
         }
     }
     CoveragePreview {
-        losses: losses_between(before, after, &old, &new),
-        changes: describe_changes(&watches_of(&old), &watches_of(&new), &after.names),
+        losses: losses_between(before, after, &old, &new, &|subject: &Subject| shown_name(subject, before)),
+        changes: describe_changes(&watches_of(&old), &watches_of(&new), after),
         warnings,
         unknown: new.unknowns(after),
     }
+}
+
+/// Describes `subject` with the names of site and device that the console shows.
+fn shown_name(subject: &Subject, inputs: &CoverageInputs) -> String {
+    let Subject { gateway, device, series } = subject;
+    let device = labels::of_device(&inputs.descriptions.labels, gateway, device).get("name").unwrap_or(device);
+    let shown = Subject { gateway: inputs.names.site_of(gateway), device: device.clone(), series: series.clone() };
+    shown.describe(&Names::default())
 }
 
 fn watches_of(coverage: &Coverage) -> Watches<'_> {
@@ -64,18 +73,18 @@ fn watches_of(coverage: &Coverage) -> Watches<'_> {
 }
 
 /// Returns at most one line for each rule, and two for each receiver.
-fn describe_changes<'c>(old: &Watches<'c>, new: &Watches<'c>, names: &Names) -> Vec<String> {
+fn describe_changes<'c>(old: &Watches<'c>, new: &Watches<'c>, inputs: &CoverageInputs) -> Vec<String> {
     let mut started = BTreeMap::<&str, WatchGroup<'c>>::new();
     for key in new.keys().filter(|key| !old.contains_key(*key)) {
         started.entry(key.rule).or_default().add(key);
     }
     let mut lines = Vec::new();
     for (rule, group) in started {
-        lines.push(format!("the rule {rule} starts to watch {}", group.describe_subjects(names)));
+        lines.push(format!("the rule {rule} starts to watch {}", group.describe_subjects(inputs)));
     }
     for (verb, by_receiver) in [("is told", told_only_in(new, old)), ("is no longer told", told_only_in(old, new))] {
         for (receiver, group) in by_receiver {
-            let subjects = group.describe_subjects(names);
+            let subjects = group.describe_subjects(inputs);
             lines.push(format!("{receiver} {verb} about {subjects} ({})", group.describe_rules()));
         }
     }
@@ -101,9 +110,9 @@ impl<'c> WatchGroup<'c> {
     }
 
     /// A device is a better example than a gateway or the server.
-    fn describe_subjects(&self, names: &Names) -> String {
+    fn describe_subjects(&self, inputs: &CoverageInputs) -> String {
         let example = self.subjects.iter().min_by_key(|subject| subject.device.is_empty());
-        let example = example.map(|subject| subject.describe(names)).unwrap_or_default();
+        let example = example.map(|subject| shown_name(subject, inputs)).unwrap_or_default();
         format!("{example}{}", and_more(self.subjects.len().saturating_sub(1)))
     }
 
