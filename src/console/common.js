@@ -334,6 +334,8 @@ export async function ask(path, body, method = body ? "POST" : "GET", patienceMs
   if (bearer) headers.authorization = `Bearer ${bearer}`;
   /** @type {RequestInit} */
   const request = { method, headers, cache: "no-store", signal: AbortSignal.timeout(patienceMs) };
+  // Under the page's "no-referrer", a browser may hide the origin, which the server checks for a session.
+  request.referrerPolicy = "same-origin";
   if (body) {
     request.body = JSON.stringify(body);
     headers["content-type"] = "application/json";
