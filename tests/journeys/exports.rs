@@ -49,7 +49,8 @@ fn slow_exports_leave_room_and_end_with_their_operator() {
         assert!(io::copy(&mut response.body_mut().as_reader(), &mut io::sink()).is_err());
     }
     assert_eq!(start(&ben).status(), 200);
-    io::copy(&mut responses[4].body_mut().as_reader(), &mut io::sink()).unwrap();
+    let of_ben = responses[4].headers()["location"].to_str().unwrap();
+    wait(|| plant.server.get(of_ben).unwrap_or_default(), |progress| progress["is_finished"] == false);
 }
 
 fn post_wide_events(plant: &Plant) {

@@ -228,6 +228,9 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str, clock: &Clo
 }
 
 fn create_view(server: &Server) -> Result<(), ServerError> {
+    /// All lanes start together, and each would otherwise find no view.
+    static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _turn = TURN.lock();
     let table = &server.config.table;
     // The server takes a second to check the view's query, even if the view exists.
     if server.query(&format!("exists {table}_readings"), b"")?.trim() == "1" {
