@@ -25,7 +25,11 @@ export function record(view, _, query) {
   view.append(
     section(
       "A month's record",
-      h("p", {}, "A spreadsheet for an inspector: a summary, each alarm and who acknowledged it, and every hour's values."),
+      h(
+        "p",
+        {},
+        "A spreadsheet for an inspector: a summary, each alarm and who acknowledged it, and every hour's values.",
+      ),
       form,
       answer,
       hint(`Its times are those of ${timeZone.replaceAll("_", " ")}. It has the names and groups of today.`),
@@ -40,7 +44,9 @@ export function record(view, _, query) {
     show(answer, state("busy", "Making the record…"), " A large group can take a few minutes.");
     const name = `record-${place.selectedOptions[0].text.replace(/[^\p{L}\p{M}\p{N}]+/gu, "-").toLowerCase()}-${month.value}.xlsx`;
     try {
-      const file = await fetchRecord(`${place.value}&${new URLSearchParams({ month: month.value, time_zone: timeZone })}`);
+      const file = await fetchRecord(
+        `${place.value}&${new URLSearchParams({ month: month.value, time_zone: timeZone })}`,
+      );
       saveFile(file, name);
       show(answer, state("ok", "Downloaded"), ` ${name} (${bytes(file.size)})`);
     } catch (error) {
