@@ -29,7 +29,10 @@ fn doctor_examines_the_cloud_after_a_login() {
     assert!(on_laptop(&server, "doctor support-bundle").1.contains("only on its server"));
 
     let anonymous = format!("doctor --cloud {} --cloud-ca-file {}", server.url(), server.ca_file().display());
-    wait(|| on_laptop(&server, &anonymous), |(code, said)| *code == 1 && said.contains("responded with 401"));
+    wait(
+        || on_laptop(&server, &anonymous),
+        |(code, said)| *code == 1 && said.contains("401") && said.contains("token"),
+    );
     server.stop();
     wait(|| on_laptop(&server, "doctor"), |(code, said)| *code == 1 && said.contains("cannot reach the cloud"));
 }
