@@ -43,7 +43,8 @@ def read_cells(row):
             assert abs(value - datetime.fromisoformat(cell.get(f"{OFFICE}date-value"))) < timedelta(milliseconds=10)
         else:
             value = shown or None
-        yield from [(value, shown)] * int(cell.get(f"{TABLE}number-columns-repeated", 1))
+        # A row can end with thousands of empty cells.
+        yield from [(value, shown)] * min(int(cell.get(f"{TABLE}number-columns-repeated", 1)), 20)
 
 
 def read_sheets(path, shown_numbers):
