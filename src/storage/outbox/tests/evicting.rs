@@ -527,7 +527,7 @@ async fn kill_during_eviction_leaves_every_event_stored_or_logged_as_lost() {
     let mut dice = Seeded(seed);
     let mut acknowledged = 0;
     let mut round = 0;
-    // A busy machine needs more rounds before anything is evicted.
+    // A busy machine needs more and longer rounds before anything is evicted.
     while round < size(4, 6, 100) || acknowledged <= 10_000 {
         round += 1;
         assert!(round < 200, "seed {seed}: only {acknowledged} events; nothing was evicted");
@@ -545,7 +545,8 @@ async fn kill_during_eviction_leaves_every_event_stored_or_logged_as_lost() {
             let lines = out.lines().map_while(Result::ok);
             lines.filter_map(|line| line.strip_prefix("A ")?.parse::<u64>().ok()).max()
         });
-        std::thread::sleep(Duration::from_millis(150 + dice.below(400)));
+        let extra_ms = if acknowledged <= 10_000 { 25 * round } else { 0 };
+        std::thread::sleep(Duration::from_millis(150 + extra_ms + dice.below(400)));
         child.kill().unwrap(); // SIGKILL
         child.wait().unwrap();
         acknowledged = told.unwrap().join().unwrap().unwrap_or(0).max(acknowledged);
