@@ -111,6 +111,7 @@ esac
 built=${CARGO_TARGET_DIR:-target}/$triple/dist/tidegate
 readelf -h "$built" | grep -q "Machine: *$machine" || fail "$built was not built for $target"
 if readelf -d "$built" | grep -q NEEDED || readelf -l "$built" | grep -q INTERP; then fail "$built is not static"; fi
+if [ ${#symbols[@]} = 0 ] && [[ $(readelf -S "$built") = *.symtab* ]]; then fail "$built is not stripped"; fi
 mkdir -p "$dir"
 cp "$built" "$dir/$name-$target"
 scripts/sbom.py "$built" "$triple" "$linker" "${features[@]}" >"$dir/$name-$target.cdx.json"
