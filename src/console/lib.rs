@@ -1,7 +1,7 @@
 //! Serves the gateway's status page and the cloud's web console from files embedded in the binary. `[pure]`
 //!
 //! ```text
-//! common.js  style.css                 both
+//! common.js  chart.js  style.css       both
 //! edge/      index.html  edge.js  …    GET / on a gateway
 //! cloud/     index.html  cloud.js  …   GET / on a cloud process
 //! *.d.ts     tsconfig*.json            only for scripts/checks/console.sh
@@ -44,24 +44,24 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
-const COMMON: [File; 3] = [
+const COMMON: [File; 4] = [
     ("style.css", STYLE, gzipped!("style.css")),
     ("common.js", SCRIPT, gzipped!("common.js")),
+    ("chart.js", SCRIPT, gzipped!("chart.js")),
     ("icon.svg", IMAGE, gzipped!("icon.svg")),
 ];
 
-const EDGE: [File; 3] = [
-    ("", HTML, gzipped!("edge/index.html")),
-    ("chart.js", SCRIPT, gzipped!("edge/chart.js")),
-    ("edge.js", SCRIPT, gzipped!("edge/edge.js")),
-];
+const EDGE: [File; 2] = [("", HTML, gzipped!("edge/index.html")), ("edge.js", SCRIPT, gzipped!("edge/edge.js"))];
 
 const CLOUD: &[File] = &[
     ("", HTML, gzipped!("cloud/index.html")),
     ("cloud.js", SCRIPT, gzipped!("cloud/cloud.js")),
+    ("overview.js", SCRIPT, gzipped!("cloud/overview.js")),
     ("fleet.js", SCRIPT, gzipped!("cloud/fleet.js")),
     ("devices.js", SCRIPT, gzipped!("cloud/devices.js")),
     ("device-list.js", SCRIPT, gzipped!("cloud/device-list.js")),
+    ("naming.js", SCRIPT, gzipped!("cloud/naming.js")),
+    ("series-tables.js", SCRIPT, gzipped!("cloud/series-tables.js")),
     ("compare.js", SCRIPT, gzipped!("cloud/compare.js")),
     ("gateway.js", SCRIPT, gzipped!("cloud/gateway.js")),
     ("plot.js", SCRIPT, gzipped!("cloud/plot.js")),
@@ -70,10 +70,16 @@ const CLOUD: &[File] = &[
     ("actions.js", SCRIPT, gzipped!("cloud/actions.js")),
     ("rollouts.js", SCRIPT, gzipped!("cloud/rollouts.js")),
     ("events.js", SCRIPT, gzipped!("cloud/events.js")),
+    ("signin.js", SCRIPT, gzipped!("cloud/signin.js")),
     ("audit.js", SCRIPT, gzipped!("cloud/audit.js")),
     ("changes.js", SCRIPT, gzipped!("cloud/changes.js")),
+    ("record.js", SCRIPT, gzipped!("cloud/record.js")),
     ("raw.js", SCRIPT, gzipped!("cloud/raw.js")),
     ("rule.js", SCRIPT, gzipped!("cloud/rule.js")),
+    ("rules.js", SCRIPT, gzipped!("cloud/rules.js")),
+    ("receiver.js", SCRIPT, gzipped!("cloud/receiver.js")),
+    ("alert-forms.js", SCRIPT, gzipped!("cloud/alert-forms.js")),
+    ("watches.js", SCRIPT, gzipped!("cloud/watches.js")),
     ("stored.js", SCRIPT, gzipped!("cloud/stored.js")),
 ];
 

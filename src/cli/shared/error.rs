@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 #[cfg(feature = "cloud")]
 use tidegate_backup::{BackupError, repository::RepositoryError};
+#[cfg(feature = "cloud")]
+use tidegate_cloud::record::RecordError;
 use tidegate_common::sys::run::AppError;
 use tidegate_config::ConfigErrors;
 #[cfg(feature = "cloud")]
@@ -115,5 +117,15 @@ pub fn provision_exit_code(error: &ProvisionError) -> u8 {
         ErrorClass::Refuse => EXIT_USAGE,
         ErrorClass::Fatal => EXIT_INTERNAL,
         ErrorClass::Retry => EXIT_TEMPORARY,
+    }
+}
+
+#[cfg(feature = "cloud")]
+impl From<RecordError> for CliError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Sorting(_) | RecordError::TemporaryFile(_) => Self::usage(format!("{error}, or set TMPDIR")),
+            other => Self::usage(other),
+        }
     }
 }

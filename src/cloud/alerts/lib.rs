@@ -20,17 +20,19 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-pub use self::audience::Audience;
+pub use self::audience::{Audience, console_url};
 pub use self::conditions::Conditions;
 use self::conditions::{IntakeState, Situation};
 use self::destination::{Outcome, Outcomes, destinations_of, error_of, receiver_name};
+pub use self::engine::GatewayAlerts;
 use self::engine::{Check, Courses, Engine, Gateways, Now, SavedState, TooManySilencesError};
+pub use self::episode_list::{EpisodeIds, EpisodeQuery};
 use self::intake::{Intake, IntakeError};
 pub use self::marks::mark_episodes;
 use self::receiver::CONNECTIONS_MAX;
 pub use self::receiver::{SampleResults, send_samples};
 use self::sender::Sender;
-use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, OpenAlert, ReceiverView, Silence};
+use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, Key, OpenAlert, ReceiverView, Silence};
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
@@ -49,6 +51,7 @@ mod conditions;
 mod destination;
 mod email;
 mod engine;
+mod episode_list;
 mod intake;
 mod marks;
 mod message;
@@ -56,6 +59,8 @@ mod receiver;
 mod sender;
 
 const FILE: &str = "alerts.json";
+/// Maximum number of alerts that the answer to an acknowledgment lists.
+const ACKNOWLEDGED_LISTED_MAX: usize = 20;
 const FORMAT: StateFormat = StateFormat::new("alerts", 2, 1 << 30);
 /// The file has the receivers' secrets.
 const FILE_MODE: u32 = 0o600;
@@ -196,6 +201,31 @@ impl Alerts {
         self.engine().severities()
     }
 
+    pub fn firing_keys(&self) -> Vec<Key> {
+        self.engine().firing_keys()
+    }
+
+    pub fn by_gateway(&self) -> BTreeMap<String, GatewayAlerts> {
+        self.engine().by_gateway()
+    }
+
+    /// Returns up to `limit` alerts of a gateway and its devices, the most severe first. The server has an empty ID.
+    pub fn firing_at(&self, gateway: &str, limit: usize) -> Vec<OpenAlert> {
+        self.engine().firing_at(gateway, limit, self.now())
+    }
+
+    /// Returns why an alert could be missing now.
+    pub fn reason_for_doubt(&self) -> Option<String> {
+        let health = self.health();
+        if health.checked_at.is_none_or(|at| at.elapsed() > STALLED_AFTER) {
+            return Some("the cloud does not receive the gateways' reports and episodes, or the rules".to_owned());
+        }
+        if !matches!(health.intake, IntakeState::CaughtUp(at) if at.elapsed() <= STALLED_AFTER) {
+            return Some("the stored episodes cannot be read".to_owned());
+        }
+        None
+    }
+
     /// Returns up to `limit` alerts that fire for a device, the most severe first.
     pub fn firing_for(&self, gateway: &str, device: &str, limit: usize) -> Vec<OpenAlert> {
         // The alerts about a gateway itself have an empty device.
@@ -212,8 +242,9 @@ impl Alerts {
         if acknowledged == 0 {
             return Err(AlertsError::NothingToAcknowledge(request.rule.clone()));
         }
+        let items = self.engine().selected_by(request, ACKNOWLEDGED_LISTED_MAX, self.now());
         self.save();
-        Ok(AckResult { acknowledged })
+        Ok(AckResult { acknowledged, items })
     }
 
     /// The caller may know a local rule that has never fired, which the engine cannot. Blocks on disk I/O.
@@ -407,14 +438,11 @@ impl Alerts {
     }
 
     fn reason_to_withhold_heartbeat(&self) -> Option<String> {
+        if let Some(reason) = self.reason_for_doubt() {
+            return Some(reason);
+        }
         let engine = self.engine();
         let health = self.health();
-        if health.checked_at.is_none_or(|at| at.elapsed() > STALLED_AFTER) {
-            return Some("the cloud does not receive the gateways' reports and episodes, or the rules".to_owned());
-        }
-        if !matches!(health.intake, IntakeState::CaughtUp(at) if at.elapsed() <= STALLED_AFTER) {
-            return Some("the stored episodes cannot be read".to_owned());
-        }
         let is_stuck = |destination: &Receiver| {
             destination.format != NotifyFormat::Heartbeat
                 && matches!(health.outcomes.get(&destination.name), Some(Outcome::Failed(_)))

@@ -201,6 +201,7 @@ pub fn start(
         api::ApiContext {
             monitors: monitors.clone(),
             live,
+            record_turn: Arc::default(),
             exports: Exports::new(
                 shared_config.clone(),
                 erasures.clone(),
@@ -218,7 +219,7 @@ pub fn start(
             control: control.clone(),
             replays,
             bodies: Default::default(),
-            access: api::AccessControl::new(config, control.operators.clone()),
+            access: api::AccessControl::new(config, control.operators.clone(), clock.clone()),
             tls,
             operator_log,
             problems: lock_watch::start(tasks, config, clock, metrics),

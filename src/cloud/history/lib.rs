@@ -29,13 +29,14 @@ use tidegate_store::forecast::history::HistoryGrowth;
 use tidegate_store::stored::FileError;
 use tidegate_store::stored::scan::StoredEvents;
 
-mod axis;
+pub mod axis;
 pub mod batch;
 mod chart;
 pub mod context;
 pub mod course;
 mod database;
 mod device;
+pub mod device_counts;
 mod drawing;
 mod erasure;
 mod events;
@@ -51,6 +52,7 @@ mod room;
 pub mod safekeeping;
 #[cfg(test)]
 mod tests;
+mod visibility;
 mod windows;
 
 /// A larger database is opened without reading all of it first, because charts wait meanwhile.

@@ -11,29 +11,45 @@ export const FOR_ADMINS = { "data-needs": "admin" };
 /** Returns whether the user has at least the role operator. */
 export const mayChange = () => ["operator", "admin"].includes(document.body.dataset.role);
 
+/**
+ * Returns a list with the cell or the column for actions, which is empty for a viewer.
+ * @type {<T>(part: T) => T[]}
+ */
+export const ifMayChange = (part) => (mayChange() ? [part] : []);
+
 /** @type {Map<string, string>} */
 let names = new Map();
+/** @type {Map<string, string>} */
+let sites = new Map();
 
 export async function loadNames() {
   try {
-    names = new Map(Object.entries((await ask("/v1/names")).by_id));
+    const answer = await ask("/v1/names");
+    names = new Map(Object.entries(answer.by_id));
+    sites = new Map(Object.entries(answer.sites));
   } catch {
     // The pages also work without the broker. They then show the last known names, or IDs.
   }
 }
 
 /**
- * Returns the name of a gateway.
+ * Returns the name of a gateway, as commands and rules take it.
  * @param {string} id
  */
 export const nameOf = (id) => names.get(id) ?? id;
+
+/**
+ * Returns the name that people see for a gateway: that of its site, or else its own.
+ * @param {string} id
+ */
+export const siteOf = (id) => sites.get(id) ?? nameOf(id);
 
 /**
  * @param {string} page
  * @param {string} name
  * @param {Values} [query]
  */
-export const link = (page, name, query, text = page === "gateways" ? nameOf(name) : name) =>
+export const link = (page, name, query, text = page === "gateways" ? siteOf(name) : name) =>
   h(
     "a",
     { class: "name", href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` },
@@ -53,7 +69,12 @@ export const button = (action, label, more) =>
  * @param {Attributes} attributes
  */
 export const field = (label, attributes) =>
-  h("label", {}, `${label} `, h("input", { autocomplete: "off", spellcheck: "false", ...attributes }));
+  h(
+    "label",
+    {},
+    `${label} `,
+    h("input", { autocomplete: "off", autocapitalize: "none", spellcheck: "false", ...attributes }),
+  );
 
 /** @param {Values} labels */
 export const labelText = (labels) =>
@@ -86,7 +107,8 @@ export const explain = (error) =>
 
 /**
  * Asks for confirmation, and calls `send` with the values of `fields`. The dialog stays open to show what that
- * returns. With a `preview`, values are sent only after its result for them was shown.
+ * returns. With a `preview`, values are sent only after its result for them was shown. Without fields, the preview
+ * starts at once.
  * @param {Confirmation} confirmation
  */
 export function confirm({ title, text, label, danger, fields = [], preview, send }) {
@@ -104,7 +126,10 @@ export function confirm({ title, text, label, danger, fields = [], preview, send
   const nameButton = () => (give.textContent = needsPreview() ? preview.label : label);
   nameButton();
   form.oninput = () => {
-    if (needsPreview() && !give.disabled) answer.replaceChildren();
+    if (needsPreview() && !give.disabled) {
+      previewed = "";
+      answer.replaceChildren();
+    }
     nameButton();
   };
   /** @param {SubmitEvent} event */
@@ -122,6 +147,7 @@ export function confirm({ title, text, label, danger, fields = [], preview, send
       isDone = !isPreview;
     } catch (error) {
       result = explain(error);
+      previewed = "";
     }
     again();
     // The dialog may ask something else by now.
@@ -129,13 +155,18 @@ export function confirm({ title, text, label, danger, fields = [], preview, send
     show(answer, /** @type {Child} */ (result));
     nameButton();
     give.disabled = isDone;
+    if (preview) give.scrollIntoView({ block: "nearest" });
     if (!isDone) return;
     if (!result) dialog.close();
+    if (preview) for (const part of [$("request-text"), $("request-fields")]) part.replaceChildren();
     give.hidden = true;
     $("request-cancel").textContent = "Close";
   };
   form.onsubmit = submit;
+  // A field may hold a secret.
+  dialog.onclose = () => dialog.open || $("request-fields").replaceChildren();
   dialog.showModal();
+  if (preview && !fields.length) form.requestSubmit();
 }
 
 /**
@@ -162,7 +193,7 @@ export async function answerOf(gateway, id) {
     if (error) throw new Error(error);
     if (text !== null) return text;
   }
-  throw new Refused(408, `${nameOf(gateway)} has not answered within a minute. Is it online?`);
+  throw new Refused(408, `${siteOf(gateway)} has not answered within a minute. Is it online?`);
 }
 
 /**

@@ -3,30 +3,21 @@
 // A page is a function (view, parts, query) that builds the static layout and returns {look, stop, everyMs}. `look` is
 // called periodically with the cloud's status to fetch and render data; `stop` is called when the user leaves the page.
 
-import {
-  $,
-  Freshness,
-  ask,
-  groups,
-  h,
-  localTimes,
-  moment,
-  repeat,
-  show,
-  showTimeZone,
-  state,
-  token,
-} from "./common.js";
+import { $, Freshness, ask, groups, h, localTimes, moment, repeat, show, showTimeZone, state } from "./common.js";
 import { loadNames } from "./actions.js";
 import { alerts } from "./alerts.js";
 import { compare } from "./compare.js";
 import { devices } from "./device-list.js";
 import { device } from "./devices.js";
-import { fleet } from "./fleet.js";
+import { fleet, forecast } from "./fleet.js";
 import { gateway } from "./gateway.js";
 import { models } from "./models.js";
+import { overview } from "./overview.js";
+import { record } from "./record.js";
 import { rollout, rollouts } from "./rollouts.js";
+import { rules } from "./rules.js";
 import { events } from "./events.js";
+import { handleSignIn, isSignedIn, linkSecret, showForm, showOperator } from "./signin.js";
 import { audit } from "./audit.js";
 import { changes } from "./changes.js";
 
@@ -45,10 +36,14 @@ let known = null;
 const either = (all, one) => (view, parts, query) => (parts.length ? one : all)(view, parts, query);
 /** @type {Record<string, OpenPage>} */
 const PAGES = {
+  overview,
   fleet,
+  forecast,
   devices: either(devices, device),
   compare,
+  record,
   alerts,
+  rules,
   models,
   gateways: either(fleet, gateway),
   rollouts: either(rollouts, rollout),
@@ -116,15 +111,13 @@ async function status() {
   return (known = answer);
 }
 
-/** Shows who the user is, which also shows the buttons of that role. Returns false if the cloud could not tell. */
+/** Shows who the user is. Returns false if the cloud could not tell. */
 async function identify() {
-  const asked = token.get();
+  const mine = page;
   /** @type {Partial<Api["Operator"] & Failure>} */
   const who = await ask("/v1/operator").catch((error) => error);
-  if (asked !== token.get() || (!who.role && who.status !== 401 && who.status !== 403)) return false;
-  document.body.dataset.role = who.role ?? "viewer";
-  const label = who.name === who.role ? who.name : `${who.name} · ${who.role}`;
-  show($("who"), who.role ? label : "Sign in to make changes");
+  if (mine !== page || (!who.role && who.status !== 401 && who.status !== 403)) return false;
+  showOperator(who);
   return true;
 }
 
@@ -141,7 +134,7 @@ async function look() {
     mine.shown = true;
   } catch (error) {
     if (mine !== page) return;
-    if (error.status === 401) return signIn(token.get() ? "The token is no longer valid." : "", false);
+    if (error.status === 401) return signIn(isSignedIn() ? "Your session has ended." : "", false);
     fresh.bad(error);
     // A page that has been shown has earlier data to fall back on.
     if (current) troubles(current, !mine.shown && error);
@@ -155,57 +148,47 @@ function leave(next) {
   page = next;
   $("request-form").close();
   $("view").replaceChildren();
-  $("token").textContent = token.get() ? "Sign out" : "Sign in";
 }
 
 /**
- * Shows the form instead of a page. `canCancel` says that viewing needs no token.
  * @param {string} why
  * @param {boolean} canCancel
  */
 function signIn(why, canCancel) {
-  token.set("");
-  delete document.body.dataset.role;
-  show($("who"));
   leave({ isSignIn: true });
-  document.body.classList.add("signed-out");
-  document.title = "Sign in – Tidegate";
-  $("token-cancel").hidden = !canCancel;
-  show($("token-error"), why);
-  $("token-text").focus();
+  showForm(why, canCancel);
+}
+
+/**
+ * Marks the links that lead to a page, and returns its title. Only the pages of the fleet have a second row.
+ * @param {string} name
+ */
+function markNavigation(name) {
+  for (const link of document.querySelectorAll("nav [aria-current]")) link.removeAttribute("aria-current");
+  const inner = $("fleet-nav").querySelector(`[href="#/${name}"]`);
+  const outer = $("nav").querySelector(`[href="#/${inner ? "fleet" : name}"]`);
+  $("fleet-nav").hidden = !inner;
+  inner?.setAttribute("aria-current", "page");
+  outer.setAttribute("aria-current", inner ? "true" : "page");
+  return (inner ?? outer).firstChild.textContent.trim();
 }
 
 function go() {
+  if (linkSecret()) return signIn("", false);
   const [path, query = ""] = location.hash.replace(/^#\/?/, "").split("?");
   const [name, ...parts] = path.split("/").map(decodeURIComponent);
-  const is = Object.hasOwn(PAGES, name) ? name : "fleet";
+  const is = Object.hasOwn(PAGES, name) ? name : "overview";
   const first = page === null;
   leave(null);
   document.body.classList.remove("signed-out");
-  for (const link of /** @type {HTMLCollectionOf<HTMLAnchorElement>} */ ($("nav").children)) {
-    const own = link.hash === `#/${{ gateways: "fleet", compare: "devices" }[is] ?? is}`;
-    own ? link.setAttribute("aria-current", "page") : link.removeAttribute("aria-current");
-  }
-  document.title = `${parts[0] ?? $("nav").querySelector("[aria-current]").firstChild.textContent.trim()} – Tidegate`;
+  const title = markNavigation({ gateways: "fleet", compare: "devices" }[is] ?? is);
+  document.title = `${parts[0] ?? title} – Tidegate`;
   page = PAGES[is]($("view"), parts, new URLSearchParams(query));
   if (!first) $("view").focus({ preventScroll: true });
   again();
 }
 
-$("token").addEventListener("click", () => (token.get() ? (token.set(""), go()) : signIn("", true)));
-$("token-cancel").addEventListener("click", go);
-$("token-form").addEventListener("submit", async (event) => {
-  event.preventDefault();
-  token.set($("token-text").value.trim());
-  try {
-    await ask("/v1/operator");
-    $("token-text").value = "";
-    go();
-  } catch (error) {
-    token.set("");
-    show($("token-error"), error.status === 401 ? "This token is not valid here." : error.message);
-  }
-});
+handleSignIn(go, () => signIn("", true));
 addEventListener("hashchange", () => {
   if (location.hash.startsWith("#/")) go();
 });

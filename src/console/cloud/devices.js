@@ -9,6 +9,7 @@ import {
   duration,
   h,
   hint,
+  localTimes,
   moment,
   number,
   serverNow,
@@ -16,7 +17,6 @@ import {
   state,
   table,
   timeZone,
-  token,
 } from "./common.js";
 import {
   FOR_OPERATORS,
@@ -24,6 +24,7 @@ import {
   askGateway,
   button,
   confirm,
+  explain,
   field,
   labelText,
   link,
@@ -31,16 +32,20 @@ import {
   onAction,
   showAnswer,
 } from "./actions.js";
-import { DAY, HOUR, MINUTE, extremes, last, marksKey, plot, totalIncrease } from "./plot.js";
+import { DAY, HOUR, MINUTE } from "./chart.js";
+import { extremes, last, marksKey, plot, totalIncrease } from "./plot.js";
+import { nameDevice } from "./naming.js";
 import { fetchRaw } from "./raw.js";
+import { saveFile } from "./record.js";
 import { addRule } from "./rule.js";
 import { showEvents } from "./stored.js";
+import { watchesSection } from "./watches.js";
 
 /**
  * The kind of mark for each state of a device.
  * @type {Record<string, string>}
  */
-export const STATE_KINDS = { critical: "bad", warning: "warn", stale: "off", info: "info", ok: "ok" };
+export const STATE_KINDS = { critical: "bad", warning: "warn", stale: "off", info: "info", ok: "ok", removed: "off" };
 /** @type {Record<string, number>} */
 const RANGES = { "1 hour": HOUR, "24 hours": DAY, "7 days": 7 * DAY, "30 days": 30 * DAY, "1 year": 365 * DAY };
 
@@ -77,7 +82,9 @@ export const clockError = (offset) => `${duration(Math.abs(offset) / 1000)} ${of
  * @type {(series: Series, device: Api["Device"] | Chart) => boolean}
  */
 const isOld = (series, device) =>
-  device.is_stale || serverNow - Math.min(device.seen_ms, device.reading_ms) > series.silent_after_ms;
+  device.is_stale ||
+  device.state === "removed" ||
+  serverNow - Math.min(device.seen_ms, device.reading_ms) > series.silent_after_ms;
 
 /**
  * @param {Series} series
@@ -97,8 +104,7 @@ const handling = (alert) => (alert.is_silenced ? " (silenced)" : alert.acknowled
  */
 export function deviceState(device) {
   const reasons = new Set(device.alerts.map((alert) => alert.rule + handling(alert)));
-  if (device.is_gateway_offline) reasons.add("gateway offline");
-  else if (device.is_stale) reasons.add("readings overdue");
+  if (device.is_stale) reasons.add(device.is_gateway_offline ? "gateway offline" : "readings overdue");
   return [state(STATE_KINDS[device.state], device.state), " ", h("small", { class: "why" }, [...reasons].join(", "))];
 }
 
@@ -185,30 +191,34 @@ export function device(view, [name], query) {
   let [offset, serial, listed] = [0, 0, 0];
   const time = timeRange(query, (range) => {
     listed = 0;
-    const kept = params({ gateway: query.get("gateway"), ...range });
+    const kept = params({ gateway: query.get("gateway"), series: $("filter").value.trim(), ...range });
     history.replaceState(null, "", `#/devices/${encodeURIComponent(name)}?${kept}`);
     again();
   });
+  const watches = watchesSection();
   const page = h(
     "div",
     {},
     h("p", {}, h("a", { href: "#/devices" }, "← Devices")),
     h(
       "section",
-      { class: "device" },
+      { id: "device", class: "device" },
+      h("h2", { id: "title" }, name),
       h(
         "div",
-        { class: "tools" },
-        h("h2", { id: "title" }, name),
+        { class: "tools buttons" },
         button("fetch", "Fetch raw events…", { ...FOR_OPERATORS, id: "fetch", hidden: true }),
+        button("names", "Names…", FOR_OPERATORS),
         button("export", "Export…"),
         button("alert", "Alert…", FOR_OPERATORS),
       ),
       h("div", { class: "tools" }, time.controls, field("Series", { id: "filter", type: "search", size: 10 })),
+      h("ul", { id: "alarms", class: "troubles" }),
       h("div", { id: "notes" }),
       h("div", { id: "charts", class: "charts" }),
       h("div", { id: "pages" }),
     ),
+    watches.element,
     h("section", {}, h("h2", {}, "Events ", h("small", {}, "the last ones in this time")), h("div", { id: "events" })),
     h(
       "section",
@@ -230,17 +240,20 @@ export function device(view, [name], query) {
   $("filter").value = query.get("series") ?? "";
   $("filter").addEventListener("input", () => turn(0));
   onAction(page, {
+    ack: acknowledge,
     range: time.onButton,
     back: () => turn(offset - chart.page),
     on: () => turn(offset + chart.page),
     export: () => chart && download(chart, $("filter").value.trim()),
+    names: () => chart && nameDevice(chart, $("filter").value.trim()),
     fetch: () => fetchRaw(chart),
     alert: () => chart && addRule(chart),
     command: () => sendCommand(chart.gateway, name, pending),
     pending,
   });
 
-  const look = async () => {
+  /** @param {Status} status */
+  const look = async (status) => {
     const mine = (serial += 1);
     const selected = new URLSearchParams({ device: name });
     if (query.has("gateway")) selected.set("gateway", query.get("gateway"));
@@ -259,9 +272,15 @@ export function device(view, [name], query) {
       });
     }
     if (mine !== serial || !page.isConnected) return;
+    const isFirstLook = chart === null;
     chart = answer;
+    sortByUrgency(chart, wantedPage.name);
+    // This is decided once, so that the controls do not move under a finger.
+    const isUrgent = isFirstLook && (query.has("series") || chart.alerts.length > 0);
+    if (isUrgent) $("device").classList.add("urgent");
     drawHead(chart);
     time.draw(chart);
+    watches.look(chart, status);
     // The charts keep their focus and pointer as long as the layout stays.
     const wanted = JSON.stringify(chart.series.map((series) => series.name));
     if (wanted !== layout)
@@ -276,8 +295,11 @@ export function device(view, [name], query) {
     show(
       $("pages"),
       pager(offset, chart),
+      chart.hidden > 0 &&
+        hint(`${number(chart.hidden)} hidden series. A search finds them, and “Names…” shows them again.`),
       chart.total ? legend(chart.series, chart) : hint("No series to show. History reads JSON and text."),
     );
+    if (isUrgent) revealFirstChart();
     if (performance.now() - listed < 10e3 && listed) return;
     listed = performance.now();
     const events = await ask(`/v1/events?${of({ from: iso(chart.from_ms), to: iso(chart.to_ms) })}`);
@@ -367,6 +389,49 @@ function clockNote({ clock_offset_ms: offset, seen_ms: seen }) {
   return `The last event's time is ${clockError(offset)}, ${effect}`;
 }
 
+/**
+ * Puts the series with the name `wanted` first, and then those that alarm, the worst first.
+ * @param {Chart} chart
+ * @param {string} wanted
+ */
+function sortByUrgency({ series, alerts }, wanted) {
+  const worstFirst = Object.keys(STATE_KINDS).flatMap((kind) => alerts.filter(({ severity }) => severity === kind));
+  const urgent = [wanted, ...worstFirst.map((alert) => alert.series)];
+  /** @param {Series} _ */
+  const rank = ({ name }) => (urgent.includes(name) ? urgent.indexOf(name) : urgent.length);
+  series.sort((a, b) => rank(a) - rank(b));
+}
+
+/** @param {Api["OpenAlert"]} alert */
+function firing(alert) {
+  const { rule, gateway, device, series, severity, acknowledged_by: by } = alert;
+  const key = JSON.stringify({ rule, gateway, device, series });
+  return h(
+    "li",
+    { class: severity === "critical" ? "alarm" : "alarm warn", "data-key": key + alert.since_ms },
+    h(
+      "span",
+      {},
+      state(STATE_KINDS[severity], severity),
+      ` ${rule}${alert.is_silenced ? " (silenced)" : ""}, since `,
+      moment(alert.since_ms),
+      `: ${localTimes(alert.summary.replace(/^.*? on .*?: /, ""))}`,
+    ),
+    by ? h("b", {}, `acknowledged by ${by}`) : button("ack", "Acknowledge", { ...FOR_OPERATORS, "data-alert": key }),
+  );
+}
+
+/** @param {HTMLElement} target */
+const acknowledge = (target) =>
+  ask("/v1/alerts/ack", JSON.parse(target.dataset.alert)).then(again, (error) =>
+    confirm({ title: "The alert is not acknowledged", text: explain(error) }),
+  );
+
+/** Scrolls to the device's name if the first chart would not fit on the screen. */
+function revealFirstChart() {
+  if ($("charts").querySelector("figure")?.getBoundingClientRect().bottom > innerHeight) $("title").scrollIntoView();
+}
+
 /** @param {Chart} chart */
 function drawHead(chart) {
   show(
@@ -384,21 +449,15 @@ function drawHead(chart) {
   );
   const omission = chart.omission && `A part of this device's events gives no readings: ${chart.omission}`;
   const stale = chart.is_gateway_offline ? "Its gateway is offline" : "Its readings are overdue";
-  /** @param {Api["OpenAlert"]} alert */
-  const firing = (alert) =>
-    h(
-      "li",
-      { class: alert.severity !== "critical" && "warn" },
-      state(STATE_KINDS[alert.severity], alert.severity),
-      ` ${alert.rule}${handling(alert)}, since `,
-      moment(alert.since_ms),
-      `: ${alert.summary.replace(/^.*? on .*?: /, "")}`,
-    );
+  // On a phone, only these alerts stand above the first chart.
+  const leading = chart.alerts.filter(({ series }) => !series || series === chart.series[0]?.name);
+  show($("alarms"), leading.map(firing));
   show(
     $("notes"),
-    h("ul", { class: "troubles" }, chart.alerts.map(firing)),
+    h("ul", { class: "troubles" }, chart.alerts.filter((alert) => !leading.includes(alert)).map(firing)),
     notes(
       chart.is_stale && [`${stale}. The last reading was `, ago(chart.reading_ms), "."],
+      chart.state === "removed" && ["This device was removed. Its last reading was ", ago(chart.reading_ms), "."],
       ...historyNotes(chart),
       clockNote(chart),
       omission,
@@ -413,7 +472,9 @@ function drawHead(chart) {
  * @param {string} filter
  */
 function download(chart, filter) {
-  const formats = { csv: "CSV, for a spreadsheet", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
+  // The search also finds labels, but an export selects only by name.
+  const isByName = chart.series.every(({ name }) => name.includes(filter));
+  const formats = { csv: "CSV, for programs", parquet: "Parquet", ndjson: "NDJSON, with the whole events" };
   const choice = h(
     "label",
     {},
@@ -434,24 +495,24 @@ function download(chart, filter) {
       from: iso(chart.from_ms),
       to: iso(chart.to_ms),
     });
-    const answer = await fetch(`/v1/export?${asked}&partial=true`, {
-      headers: token.get() ? { authorization: `Bearer ${token.get()}` } : {},
-    });
+    const answer = await fetch(`/v1/export?${asked}&partial=true`);
     if (!answer.ok) throw new Error((await answer.json()).detail);
-    const href = URL.createObjectURL(await answer.blob());
-    h("a", { href, download: `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}` }).click();
-    setTimeout(() => URL.revokeObjectURL(href), 60e3);
+    saveFile(await answer.blob(), `${chart.device}-${local(chart.from_ms).slice(0, 10)}.${format}`);
     const path = /** @type {`/v1/exports/${string}`} */ (answer.headers.get("location"));
     const { note, missing } = await ask(path).catch(() => /** @type {Partial<Api["Export"]>} */ ({}));
     return missing?.length ? `The file may lack ${missing.join("; ")}` : note;
   };
   const [from, to] = [chart.from_ms, chart.to_ms].map((ms) => local(ms).replace("T", " "));
-  const text = `Every reading from ${from} to ${to}, your time. The file has its times in UTC.`;
+  const text = [
+    `Every reading from ${from} to ${to}, your time. The file has its times in UTC. For people, download `,
+    h("a", { href: `#/record?${params({ gateway: chart.gateway })}` }, "a month's record"),
+    " as a spreadsheet.",
+  ];
   confirm({
     title: `Export ${chart.device}`,
     text,
     label: "Download",
-    fields: [choice, field("Series", { name: "series", value: `*${filter}${filter && "*"}` })],
+    fields: [choice, field("Series", { name: "series", value: filter && isByName ? `*${filter}*` : "*" })],
     send,
   });
 }

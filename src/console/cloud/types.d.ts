@@ -38,6 +38,9 @@ interface Page {
 }
 type OpenPage = (view: HTMLElement, parts: string[], query: URLSearchParams) => Page;
 
+/** The state of one part of the server, on the start page. */
+type ServerCheck = { mark: string; word: string; text: Child };
+
 /** The values of a form, by the names of its fields. */
 type Values = Record<string, string>;
 
@@ -51,14 +54,19 @@ interface Confirmation {
   send?: (values: Values) => Promise<Child | void>;
 }
 
+/** A change of the rules or the receivers that a form proposes. */
+interface AlertsProposal {
+  change: Partial<Api["DescriptionsChange"]>;
+  dryRun?: () => Promise<{ outcome?: Child; warnings: string[] }>;
+  /** The two sentences to show once the change is saved. */
+  done: string;
+  next?: Child;
+}
+
 /** A summary of the readings in one step: time in milliseconds, minimum, mean, maximum and number of readings. */
 type Point = Api["Series"]["points"][number];
 /** A change of state: time in milliseconds, and the state's name. */
 type StateChange = Api["Series"]["states"][number];
-/** A point with names, and with the end of its step. */
-type Step = { start: number; end: number; min: number; mean: number; max: number; readings: number };
-type Scale = (value: number) => number;
-type Zoom = (fromMs: number, toMs: number) => unknown;
 type TimeRange = { span?: number; from?: number; to?: number };
 
 type ShownRange = { from_ms: number; to_ms: number };
@@ -66,29 +74,12 @@ type ShownRange = { from_ms: number; to_ms: number };
 type Line = { series: Series; name: string; color?: string };
 type ComparedLine = Line & { device: Api["Device"] };
 type DeviceColumn = { title: string; kind?: string; sort?: string; cell: (device: Api["Device"]) => Child };
-type DeviceTableOptions = { sort?: string; picked?: Set<string>; isOfOneGateway?: boolean };
+type PickedDevices = Map<string, Api["Device"]>;
+type DeviceTableOptions = { sort?: string; picked?: PickedDevices; isOfOneGateway?: boolean };
 
-/** The range and the size of a chart, and the conversions between values and pixels. */
-interface Frame {
-  from: number;
-  to: number;
-  width: number;
-  height: number;
-  x: Scale;
-  y: Scale;
-  time: Scale;
-}
-
-interface Plot extends Frame {
-  lines: Line[];
-  /** The color of the line that is in front. */
-  color?: string;
-  zoom: Zoom;
-  /** The time under the pointer. */
-  at?: number;
-  /** The time at which a drag began. */
-  start?: number;
-}
+type NamedDevice = Pick<Api["Device"], "gateway" | "device" | "labels" | "series" | "total">;
+type SeriesPatterns = Pick<Api["SeriesTable"], "gateway" | "device" | "series">;
+type SeriesKey = "label" | "unit" | "hidden";
 
 interface StreamListener {
   open(): void;

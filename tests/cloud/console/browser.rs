@@ -16,6 +16,9 @@ use crate::support::{nodejs, size, web};
 /// Page timeout, generous enough for a shared machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 
+/// Timeout for one call to the driver. The start of the browser and a run of axe-core take longest.
+const CALL_PATIENCE: Duration = Duration::from_secs(270);
+
 /// Polling interval for page content.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -47,6 +50,16 @@ const FIND_BROKEN_WORDS: &str = r"
         }
     }
     return broken;";
+
+/// An `XPath` condition for the elements of the open dialog, or else for those outside all dialogs.
+const IN_REACH: &str =
+    "[ancestor::dialog[@open] or not(//dialog[@open] or ancestor::dialog)][not(ancestor-or-self::*[@hidden])]";
+
+/// Returns the actions of the visible buttons that open a dialog.
+const FIND_DIALOGS: &str = "
+    const buttons = [...document.querySelectorAll('button[data-act]:enabled')]
+        .filter((button) => button.checkVisibility() && button.textContent.endsWith('…'));
+    return [...new Set(buttons.map((button) => button.dataset.act))];";
 
 /// A browser with an empty profile, closed when dropped.
 pub struct Browser {
@@ -89,7 +102,7 @@ impl Browser {
             arguments.push("--no-sandbox".to_owned());
         }
         let options = json!({ "args": arguments, "prefs": { "download.default_directory": browser.downloads() } });
-        let timeouts = json!({ "script": PATIENCE.as_secs() * 1000 });
+        let timeouts = json!({ "script": CALL_PATIENCE.as_secs() * 1000 });
         let wanted = json!({ "browserName": "chrome", "timeouts": timeouts, "goog:chromeOptions": options });
         let session = browser.call("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.url += &format!("/session/{}", session["sessionId"].as_str().unwrap());
@@ -103,7 +116,7 @@ impl Browser {
     /// Returns WebDriver's value, or its description of the error.
     fn try_call(&self, method: &str, path: &str, body: &Value) -> Result<Value, Value> {
         let agent: ureq::Agent =
-            web::config().timeout_global(Some(PATIENCE)).http_status_as_error(false).build().into();
+            web::config().timeout_global(Some(CALL_PATIENCE)).http_status_as_error(false).build().into();
         let body = if method == "POST" { body.to_string() } else { String::new() };
         let request = ureq::http::Request::builder().method(method).uri(format!("{}{path}", self.url));
         let mut answer = agent.run(request.body(body).unwrap()).unwrap();
@@ -160,9 +173,11 @@ impl Browser {
     }
 
     /// Sends a command to an element, as soon as the element can take it.
+    /// A selector that starts with a slash is an `XPath`.
     fn act(&self, selector: &str, command: &str, body: &Value) {
+        let using = if selector.starts_with('/') { "xpath" } else { "css selector" };
         let send = || {
-            let found = self.try_call("POST", "/element", &json!({ "using": "css selector", "value": selector }))?;
+            let found = self.try_call("POST", "/element", &json!({ "using": using, "value": selector }))?;
             let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
             self.try_call("POST", &format!("/element/{id}/{command}"), body)
         };
@@ -180,6 +195,23 @@ impl Browser {
     /// Gives an element the focus, and presses keys.
     pub fn type_in(&self, selector: &str, keys: &str) {
         self.act(selector, "value", &json!({ "text": keys }));
+    }
+
+    /// Clicks the first button or link whose text starts with `text`.
+    pub fn press(&self, text: &str) {
+        self.click(&format!("//*[self::a or self::button][starts-with(normalize-space(), {text:?})]{IN_REACH}"));
+    }
+
+    /// Replaces the text of the first field whose label starts with `label`.
+    pub fn fill(&self, label: &str, text: &str) {
+        let field = format!("{}//input", labeled(label));
+        self.act(&field, "clear", &json!({}));
+        self.type_in(&field, text);
+    }
+
+    /// Chooses an option, by its value or its text, in the first list whose label starts with `label`.
+    pub fn choose(&self, label: &str, option: &str) {
+        self.click(&format!("{}//option[@value={option:?} or normalize-space()={option:?}]", labeled(label)));
     }
 
     /// Drags the mouse across an element, between two distances from its center, in pixels.
@@ -220,9 +252,26 @@ impl Browser {
     pub fn assert_usable(&self, page: &str) {
         self.illustrate(page);
         self.assert_accessible(page);
-        let overflow = "const page = document.documentElement; return page.scrollWidth > page.clientWidth";
+        let overflow =
+            "return [...document.querySelectorAll('html, dialog')].some((box) => box.scrollWidth > box.clientWidth)";
         assert_eq!(self.run(overflow), false, "{page} is wider than the window");
         assert_eq!(self.run(FIND_BROKEN_WORDS), json!([]), "{page} breaks words");
+    }
+
+    /// Opens each kind of dialog that the page offers, asserts that it is usable, and cancels it.
+    ///
+    /// A dialog is only wider on a desk than on a phone, so that size is left to the long tier.
+    pub fn assert_dialogs_usable(&self, page: &str) {
+        if size(true, false) && self.run("return innerWidth > 700") == true {
+            return;
+        }
+        for action in self.run(FIND_DIALOGS).as_array().unwrap() {
+            let action = action.as_str().unwrap();
+            self.click(&format!("button[data-act={action}]:enabled:not([hidden])"));
+            self.wait("dialog[open] h2", |title| !title.is_empty());
+            self.assert_usable(&format!("{page}-{action}"));
+            self.click("#request-cancel");
+        }
     }
 
     /// Like [`Self::assert_usable`], on a phone and then on a desk.
@@ -257,6 +306,10 @@ impl Browser {
         std::fs::write(&path, STANDARD.decode(picture.as_str().unwrap()).unwrap()).unwrap();
         println!("{}", path.display());
     }
+}
+
+fn labeled(label: &str) -> String {
+    format!("//label[starts-with(normalize-space(), {label:?})]{IN_REACH}")
 }
 
 impl Drop for Browser {

@@ -6,7 +6,12 @@
 mod browser;
 mod charts;
 mod devices;
+mod journey;
+mod naming;
+mod overview;
 mod pages;
+mod rules;
+mod sign_in;
 mod site;
 mod summaries;
 mod work;
@@ -15,7 +20,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::time::Duration;
 
-use browser::{Browser, ENTER};
+use browser::{Browser, ENTER, LEFT};
 use serde_json::json;
 
 use crate::support::site::{PATIENCE, Site};
@@ -59,16 +64,22 @@ fn check_gateway_page(site: &Site, browser: &Browser) {
     browser.wait("#fresh", |text| text == "live");
     // The chart can be read without a pointer.
     browser.wait_property("#backlog figure", "ariaLabel", |label| label.contains("0 events waiting"));
+    browser.type_in("#backlog figure", &LEFT.to_string());
+    browser.wait("#backlog .caption", |text| text.ends_with(" waiting"));
 }
 
 fn check_fleet_pages(site: &Site, browser: &Browser) {
     browser.open(&site.clouds[0].url());
+    browser.wait("#sites", |text| text.contains("press-7") && text.contains("2 devices"));
+    browser.click("#nav [href='#/fleet']");
     browser.wait("#gateways tbody", |text| ["press-7", "online", "plant-7"].iter().all(|word| text.contains(word)));
-    browser.wait("#forecast", |text| text.contains("the disk of the sink") && text.contains("hours for"));
     // A search without matches shows a notice and is kept in the URL.
     browser.type_in("#search [name=name]", "x");
     browser.wait("#gateways", |text| text.contains("No gateways match the filter."));
     assert!(browser.run("return location.hash").as_str().unwrap().ends_with("?name=x"));
+    browser.click("#fleet-nav [href='#/forecast']");
+    browser.wait("#forecast", |text| text.contains("the disk of the sink") && text.contains("hours for"));
+    browser.assert_accessible("the forecast");
 
     browser.open(&format!("{}/#/audit", site.clouds[0].url()));
     browser.wait("#totals", |text| text.starts_with("Stored\n4\n") && text.contains("Missing\nnone"));
@@ -184,4 +195,6 @@ fn check_outages(mut site: Site, browser: &Browser) {
     browser.assert_accessible("the stale page of a gateway");
     browser.open(&site.clouds[0].url());
     browser.wait("#troubles", |text| text.contains("Problem with lane telemetry"));
+    browser.wait("#view", |text| text.contains("Alerts may be missing") && text.contains("not storing"));
+    assert_eq!(browser.run("return document.querySelectorAll('#sites .ok, #verdict .ok').length"), 0);
 }

@@ -13,13 +13,16 @@ use crate::support::server::Server;
 const MINUTE_MS: i64 = 60_000;
 
 /// Each page, and a text that it shows once it has its data.
-const PAGES: [(&str, &str); 10] = [
+const PAGES: [(&str, &str); 13] = [
     ("fleet", "press-7"),
     ("gateways/press-7", "Link usage"),
     ("devices", "oven-9"),
     ("devices/pump", "\"pressure\":3.5"),
     ("alerts", "pump on press-7: pressure is 3.5, above 3"),
+    ("rules", "high-pressure"),
+    ("record", "press-7"),
     ("models", "anomaly"),
+    ("forecast", "the disk of the sink"),
     ("rollouts", "Rollouts"),
     ("events", "listening"),
     ("audit", "Stored"),
@@ -49,6 +52,7 @@ fn operator_signs_in_and_works_in_every_page_at_both_sizes() {
         for (page, text) in PAGES {
             visit.open(page, text);
             visit.browser.assert_usable(&format!("console-{}-{size}", page.replace('/', "-")));
+            visit.browser.assert_dialogs_usable(&format!("console-{}-{size}", page.replace('/', "-")));
             stays_text(&visit.browser);
             visit.browser.wait("#troubles", str::is_empty);
         }
@@ -81,7 +85,7 @@ impl Visit {
 
     fn sign_in(&self) {
         self.browser.open(&self.server.url());
-        self.browser.wait("body", |text| text.contains("The browser keeps it") && !text.contains("authorization"));
+        self.browser.wait("body", |text| text.contains("tidegate operators link") && !text.contains("authorization"));
         self.browser.assert_usable_at_both_sizes("console-sign-in");
         self.browser.type_in("#token-text", &format!("wrong{ENTER}"));
         self.browser.wait("#token-error", |text| text == "This token is not valid here.");

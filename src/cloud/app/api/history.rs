@@ -8,8 +8,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use warp::reply::{Reply as _, Response};
 
 use super::body::parse_json;
+use super::operator_log::AcknowledgedEpisodes;
 use super::response::{Problem, Query, json, json_with_summary};
-use super::{ApiContext, AuthorizedRequest, no_handler, stream};
+use super::{ApiContext, AuthorizedRequest, Request, no_handler, stream};
 use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
 use tidegate_alerts::Alerts;
 use tidegate_api::List;
@@ -54,7 +55,6 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
             let events = monitoring.with_history(move |described| Ok(described.history.events(&selection)?)).await?;
             Ok(json(StatusCode::OK, &events))
         }
-        ["export"] => export(shared, query),
         ["exports", id] => {
             let progress = shared.exports.progress(id).ok_or_else(|| Problem::not_found("there is no such export"))?;
             Ok(json(StatusCode::OK, &progress))
@@ -68,7 +68,13 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
     match (request.method, request.path) {
         ("GET", ["alerts"]) => Ok(json(StatusCode::OK, &monitoring.with_alerts(Alerts::view).await?)),
         ("POST", ["alerts", "test"]) => {
-            let receivers = shared.control.descriptions.current()?.receivers;
+            let mut receivers = shared.control.descriptions.current()?.receivers.to_vec();
+            if let Some(name) = request.query.get("receiver") {
+                receivers.retain(|receiver| receiver.name == name);
+                if receivers.is_empty() {
+                    return Err(Problem::not_found(format!("there is no receiver {name:?}; /v1/alerts lists them")));
+                }
+            }
             let audience = tidegate_alerts::Audience::of(&shared.config, &shared.control);
             let results =
                 tidegate_alerts::send_samples(&receivers, &audience, request.by, shared.clock.unix_ms()).await;
@@ -80,8 +86,13 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             let asked: AckRequest = parse_json(body)?;
             let about = describe_ack(&asked)?;
             let by = request.by.to_owned();
-            let result = monitoring.with_alerts(move |alerts| alerts.acknowledge(&asked, &by)).await??;
-            Ok(json_with_summary(StatusCode::OK, &result, about))
+            let acknowledging = monitoring.with_alerts(move |alerts| {
+                alerts.acknowledge(&asked, &by).map(|result| (result, alerts.acknowledged_episodes(&asked)))
+            });
+            let (result, episodes) = acknowledging.await??;
+            let mut response = json_with_summary(StatusCode::OK, &result, about);
+            response.extensions_mut().insert(AcknowledgedEpisodes(episodes));
+            Ok(response)
         }
         ("POST", ["alerts", "silences"]) => {
             let asked: SilenceRequest = parse_json(body)?;
@@ -158,7 +169,7 @@ fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silenc
     Ok(Silence { id, rule, gateway, device, until_ms: now_ms + time_ms as i64, by: by.to_owned(), reason })
 }
 
-fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {
+pub(super) fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {
     let time = |name| {
         query.get(name).map(Timestamp::parse).transpose().map_err(|why| Problem::bad_request(format!("{name}: {why}")))
     };
@@ -185,6 +196,7 @@ fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
         name: query.get("name").unwrap_or_default().to_owned(),
         group: query.get("group").map(str::to_owned),
         offset: offset(query)?,
+        includes_hidden: query.flag("hidden")?,
         ..DeviceQuery::default()
     };
     if let Some(label) = query.get("label") {
@@ -193,7 +205,8 @@ fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
     }
     if let Some(state) = query.get("state") {
         let known = serde_json::from_value(state.into());
-        parsed.state = Some(known.map_err(|_| invalid("state", state, "critical, warning, stale, info or ok"))?);
+        parsed.state =
+            Some(known.map_err(|_| invalid("state", state, "critical, warning, stale, info, ok or removed"))?);
     }
     if let Some(sort) = query.get("sort") {
         parsed.is_descending = sort.starts_with('-');
@@ -245,6 +258,7 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
         device: device.unwrap_or_default(),
         name: name.unwrap_or_default(),
         offset: offset(query)?,
+        includes_hidden: query.flag("hidden")?,
         from_ms,
         to_ms,
         step,
@@ -252,7 +266,7 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
     })
 }
 
-fn export(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
+pub fn export(shared: &ApiContext, request: &Request, query: &Query) -> Result<Response, Problem> {
     let (format, content_type) = match query.get("format").unwrap_or("csv") {
         "csv" => (Format::Csv, "text/csv; charset=utf-8"),
         "parquet" => (Format::Parquet, "application/vnd.apache.parquet"),
@@ -271,9 +285,10 @@ fn export(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
     // Whole events need no tables, so they can be exported while the broker is down.
     let tables = if format == Format::Ndjson { Arc::default() } else { shared.control.descriptions.current()?.tables };
     let allows_losses = query.get("partial") == Some("true");
+    let by = shared.access.operator(request).ok();
     let Export { id, body } = shared
         .exports
-        .start(Plan { filter, devices, series, from, to, format, tables, allows_losses })
+        .start(Plan { by, filter, devices, series, from, to, format, tables, allows_losses })
         .map_err(|error| Problem::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

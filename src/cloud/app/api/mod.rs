@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use warp::Filter as _;
-use warp::http::{HeaderMap, Method, StatusCode};
+use warp::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 pub(super) use self::access_control::AccessControl;
 use self::body::{Body, BodyBudget};
@@ -78,11 +78,14 @@ mod names;
 mod openapi;
 mod operator_log;
 pub mod operators;
+mod record;
 mod replays;
 mod response;
 mod roster;
 mod routes;
 mod rules;
+pub mod sessions;
+mod sites;
 mod stream;
 
 /// Maximum number of open API connections. When they are all taken, one without a credential gives way. Live stream
@@ -116,6 +119,8 @@ pub(super) struct ApiContext {
     pub scrubber: Option<Arc<Scrubber>>,
     pub clusters: ClusterMonitor,
     pub exports: Exports,
+    /// Allows one record at a time, so that history still answers other questions.
+    pub record_turn: Arc<tokio::sync::Mutex<()>>,
     pub metrics: Metrics,
     /// Task group for connections and for requests that change state.
     pub tasks: Tasks,
@@ -236,7 +241,7 @@ where
     if peer.is_on_broker_port {
         server.max_buf_size(BROKER_PORT_BUFFER_BYTES);
     }
-    let filters = TowerToHyperService::new(warp::service(routes(shared, peer, slot)));
+    let filters = TowerToHyperService::new(warp::service(routes(shared, peer, slot.clone())));
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         // warp's filters expect a path, and this one has no route.
         if request.uri().path().is_empty() {
@@ -247,6 +252,7 @@ where
     let mut connection = std::pin::pin!(server.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
+        () = slot.revoked() => return,
         () = stopping.cancelled() => {
             connection.as_mut().graceful_shutdown();
             match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
@@ -277,9 +283,16 @@ fn routes(
             let shared = shared.clone();
             let held = slot.clone();
             async move {
+                let has_cookie = headers.contains_key(header::COOKIE);
                 let request = Request { method, path, query, headers, peer, upgrade, slot: held };
                 let answer = respond(shared, request, body).await;
-                answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response)
+                let mut response =
+                    answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response);
+                if has_cookie {
+                    // Unlike a token, a cookie does not keep a proxy from caching the response (RFC 9111 §3.5).
+                    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+                }
+                response
             }
         },
     );
@@ -314,6 +327,8 @@ async fn respond<B: Buf + Send + 'static>(
     request: Request,
     body: impl Stream<Item = Result<B, warp::Error>> + Send + 'static,
 ) -> Result<warp::reply::Response, Problem> {
+    // A proxy sends the requests of several operators over one connection.
+    request.slot.forget_credential();
     let path = request.path.as_str();
     if request.peer.is_on_broker_port && path != tidegate_fleet::join::PATH {
         return Err(Problem::not_found("this port serves only gateways; use the address of http.listen"));
@@ -330,6 +345,9 @@ async fn respond<B: Buf + Send + 'static>(
     if route.role != operators::Role::Guest {
         request.slot.trust();
     }
+    if is_long_transfer(route) && !by.is_empty() {
+        request.slot.only_while(shared.access.credential_check(&request));
+    }
     let mut query = Query::parse(&request.query)?;
     query.reject_unknown(route.query)?;
     let tasks = shared.tasks.clone();
@@ -344,7 +362,8 @@ async fn respond<B: Buf + Send + 'static>(
             Ok(()) => dispatch(&shared, &request, route, &authorized, body).await,
             Err(problem) => Err(problem),
         };
-        if route.method != "GET" && route.role != operators::Role::Guest {
+        // Signing in changes nothing in the fleet, and must not wait for the broker.
+        if route.method != "GET" && route.role != operators::Role::Guest && route.path != routes::SIGN_IN_LINKS {
             shared.operator_log.write(&request, &by, &answer).await;
         }
         answer
@@ -367,6 +386,15 @@ async fn respond<B: Buf + Send + 'static>(
     })
 }
 
+/// Returns whether a slow client can make the request last for hours. The live stream checks credentials by itself.
+fn is_long_transfer(route: &Route) -> bool {
+    matches!(route.body, BodyKind::Model)
+        || matches!(
+            (route.method, route.path),
+            ("GET", "/v1/export" | "/v1/record") | ("POST", "/v1/replays" | "/trigger/consume")
+        )
+}
+
 /// Holds an operator's request briefly while this process reads the topics that it needs for the first time.
 async fn wait_for_start(shared: &ApiContext, path: &[String], query: &Query) {
     /// Enough for a small fleet. After that, the handlers respond with 503.
@@ -381,7 +409,7 @@ async fn wait_for_start(shared: &ApiContext, path: &[String], query: &Query) {
             shared.control.replica.is_starting()
         }
         ["device-configs" | "operators" | "names" | "repair", ..] => shared.control.replica.is_starting(),
-        ["descriptions" | "erasures" | "export"] | ["alerts", _] => shared.control.replica.is_starting(),
+        ["descriptions" | "erasures" | "export" | "record"] | ["alerts", _] => shared.control.replica.is_starting(),
         _ => query.get("gateway").is_some() && shared.control.replica.is_starting(),
     };
     let until = tokio::time::Instant::now() + WAIT_MAX;
@@ -422,17 +450,22 @@ async fn dispatch<B: Buf>(
         ["join" | "join-tokens" | "unknown-keys", ..] => {
             Box::pin(join::handle(shared, authorized, request.peer.from, bytes)).await
         }
-        ["alerts", "rules" | "coverage" | "receivers" | "dry-run"] => {
+        ["alerts", "preview"] => Box::pin(descriptions::preview(shared, request, bytes)).await,
+        ["alerts", "rules" | "coverage" | "watches" | "receivers" | "dry-run"] => {
             Box::pin(rules::handle(shared, authorized, bytes)).await
         }
-        ["devices" | "series" | "comparison" | "events" | "export" | "exports" | "alerts", ..] => {
+        ["devices" | "series" | "comparison" | "events" | "exports" | "alerts", ..] => {
             Box::pin(history::handle(shared, authorized, bytes)).await
         }
+        ["record"] => Box::pin(record::download(shared, authorized.query)).await,
+        ["episodes"] => Box::pin(record::list_episodes(shared, authorized.query)).await,
         ["repair"] => request_repair(shared, bytes),
         ["forecast"] => Box::pin(forecast::handle(shared)).await,
+        ["sites"] => Box::pin(sites::handle(shared, authorized.query)).await,
         ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, bytes)).await,
         ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, bytes)).await,
         ["operators", ..] => Box::pin(roster::handle(shared, authorized, bytes)).await,
+        ["session" | "sign-in-links"] => Box::pin(sessions::http::handle(shared, request, authorized, bytes)).await,
         ["erasures"] => Box::pin(erasures::handle(shared, authorized, bytes)).await,
         ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, bytes),
         ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
@@ -449,6 +482,7 @@ fn get(
 ) -> Result<warp::reply::Response, Problem> {
     match authorized.path {
         ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
+        ["export"] => history::export(shared, request, authorized.query),
         ["stream"] => stream::subscribe(shared, request, authorized),
         ["names"] => Ok(json(StatusCode::OK, &names::list(shared)?)),
         ["status"] => Ok(json(StatusCode::OK, &status(shared))),

@@ -10,11 +10,11 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use super::response::{PAGE_MAX, PATHS};
-use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
+use super::routes::{BodyKind, OPERATOR, ROUTES, Route, SESSION};
 use tidegate_api::operators::Role;
 use tidegate_api::{
     List, Page, ProblemDocument, alerts, audit, damage, descriptions, device_configs, documents, erasures, exports,
-    gateways, history, in_use, members, models, operators, replays, requests, rollouts, rules, status,
+    gateways, history, in_use, members, models, operators, replays, requests, rollouts, rules, sites, status,
 };
 use tidegate_common::openapi::{self, AddSchema, reference};
 use tidegate_fleet::artifact::envelope::WireEnvelope;
@@ -22,10 +22,17 @@ use tidegate_fleet::join::{Greeting, JoinReply};
 
 /// Returns the description of every route.
 fn operations() -> Vec<Operation> {
-    [event_operations(), operator_operations(), gateway_operations(), device_config_operations(), rollout_operations()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        event_operations(),
+        record_operations(),
+        operator_operations(),
+        gateway_operations(),
+        device_config_operations(),
+        rollout_operations(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 /// The process and its events.
@@ -100,6 +107,18 @@ fn event_operations() -> Vec<Operation> {
     ]
 }
 
+fn record_operations() -> Vec<Operation> {
+    vec![
+        Operation::new(
+            "GET /v1/record",
+            "Returns the spreadsheet of a month, such as 2026-12, for a gateway or a group",
+        )
+        .returns_media(200, "*/*"),
+        Operation::new("GET /v1/episodes", "Lists the episodes between two times, with their acknowledgments")
+            .returns::<alerts::EpisodeList>(200),
+    ]
+}
+
 /// Repairs, alerts, operators and their logs.
 fn operator_operations() -> Vec<Operation> {
     vec![
@@ -112,7 +131,7 @@ fn operator_operations() -> Vec<Operation> {
         Operation::new("GET /v1/alerts", "Lists the alerts, the silences, and how each receiver is doing")
             .returns::<alerts::AlertsView>(200)
             .fails(404),
-        Operation::new("POST /v1/alerts/test", "Sends a sample to every receiver")
+        Operation::new("POST /v1/alerts/test", "Sends a sample to one receiver, or to all")
             .returns::<List<alerts::ReceiverView>>(200),
         Operation::new("POST /v1/alerts/ack", "Stops the repeats of matching alerts that fire")
             .takes::<alerts::AckRequest>()
@@ -127,11 +146,27 @@ fn operator_operations() -> Vec<Operation> {
             .returns::<rules::FleetReceivers>(200),
         Operation::new("GET /v1/alerts/coverage", "Lists what each rule watches, and who would be told")
             .returns::<rules::CoverageView>(200),
+        Operation::new("GET /v1/alerts/watches", "Lists the rules that watch one device, and who would be told")
+            .returns::<rules::DeviceWatches>(200)
+            .fails(404),
+        Operation::new("POST /v1/alerts/preview", "Says what a change of the descriptions would do to the coverage")
+            .takes::<descriptions::DescriptionsChange>()
+            .returns::<rules::CoveragePreview>(200),
         Operation::new("POST /v1/alerts/dry-run", "Finds the episodes that rules would have had in the last week")
             .takes::<rules::DryRunRequest>()
             .returns::<rules::DryRun>(200),
-        Operation::new("GET /v1/operator", "Returns the operator who owns this request's token or certificate")
-            .returns::<operators::Operator>(200),
+        Operation::new(
+            "GET /v1/operator",
+            "Returns the operator who owns this request's token, session or certificate",
+        )
+        .returns::<operators::Operator>(200),
+        Operation::new("POST /v1/sign-in-links", "Returns a link that signs the caller in to the console, once")
+            .returns::<operators::SignInLink>(201),
+        Operation::new("POST /v1/session", "Uses a sign-in link up, and sets the cookie of a new session")
+            .takes::<operators::SignInRequest>()
+            .returns::<operators::Operator>(201),
+        Operation::new("DELETE /v1/session", "Ends the cookie's session, and the links and sessions that came from it")
+            .returns_media(200, "application/json"),
         Operation::new("GET /v1/operators", "Lists the operators, ordered by name")
             .returns::<List<operators::OperatorView>>(200),
         Operation::new("POST /v1/operators", "Adds an operator, and returns the token")
@@ -189,6 +224,7 @@ fn gateway_operations() -> Vec<Operation> {
             .returns::<members::TokenRevocation>(200),
         Operation::new("GET /v1/unknown-keys", "Lists the keys that have asked this process, and are not registered")
             .returns::<members::UnknownKeyList>(200),
+        Operation::new("GET /v1/sites", "Lists the sites with their alerts, worst first").returns::<sites::Sites>(200),
         Operation::new("GET /v1/names", "Returns the names of gateways").returns::<gateways::Names>(200),
         Operation::new("POST /v1/gateways/{gateway}/devices/{device}/commands", "Sends a command to a device")
             .takes::<requests::CommandRequest>()
@@ -431,7 +467,7 @@ fn query_parameter(name: &str) -> Value {
             schema["maximum"] = PAGE_MAX.into();
             schema
         }
-        "gateways" | "reserve" | "brief" | "confirm" => parameter_schema::<bool>(),
+        "gateways" | "reserve" | "brief" | "hidden" | "confirm" => parameter_schema::<bool>(),
         "partition" | "offset" | "bundle" => parameter_schema::<u64>(),
         _ => parameter_schema::<String>(),
     };
@@ -457,7 +493,7 @@ fn parameters(route: &Route) -> Vec<Value> {
 /// Returns the error statuses that every route of this kind can respond with.
 fn common_statuses(route: &Route) -> BTreeSet<&'static str> {
     let mut all = BTreeSet::from(["400"]);
-    if route.role != Role::Guest || route.path == OPERATOR {
+    if route.role != Role::Guest || [OPERATOR, SESSION].contains(&route.path) {
         all.extend(["401", "403", "429", "503"]);
     }
     if route.path.contains('{') || route.query.contains(&"gateway") {

@@ -23,8 +23,16 @@ const DESCRIPTIONS_BYTES_MAX: usize = 4 << 20;
 /// Maximum body size of a request to join, in bytes. It fits a receipt with the most groups and labels.
 const JOIN_BYTES_MAX: usize = 32 << 10;
 
+/// Maximum body size of a request to sign in, in bytes.
+const SIGN_IN_BYTES_MAX: usize = 1 << 10;
+
 /// Route that returns the operator who owns the presented credentials.
 pub const OPERATOR: &str = "/v1/operator";
+
+/// Route that signs a browser in and out.
+pub const SESSION: &str = "/v1/session";
+
+pub const SIGN_IN_LINKS: &str = "/v1/sign-in-links";
 
 pub const STREAM: &str = "/v1/stream";
 
@@ -93,8 +101,8 @@ pub static ROUTES: &[Route] = &[
     change(Admin, "POST", "/v1/audit/accept", BodyKind::Json(ACTION_BYTES_MAX)),
     change(Admin, "POST", "/v1/audit/close", BodyKind::Json(ACTION_BYTES_MAX)),
     view(STREAM, &["gateway", "device", "type", "lane", "after", PATHS]),
-    view("/v1/devices", &["gateway", "name", "group", "label", "state", "sort", "offset"]),
-    view("/v1/series", &["gateway", "device", "name", "offset", "from", "to", "step", "time_zone"]),
+    view("/v1/devices", &["gateway", "name", "group", "label", "state", "sort", "offset", "hidden"]),
+    view("/v1/series", &["gateway", "device", "name", "offset", "from", "to", "step", "time_zone", "hidden"]),
     view("/v1/comparison", &["devices", "name", "from", "to"]),
     view("/v1/events", &["gateway", "device", "from", "to"]),
     view("/v1/descriptions", &[]),
@@ -102,17 +110,25 @@ pub static ROUTES: &[Route] = &[
     view("/v1/alerts/rules", &[]),
     Route { role: Admin, ..view("/v1/alerts/receivers", &[]) },
     view("/v1/alerts/coverage", &["gateway", "brief"]),
+    view("/v1/alerts/watches", &["gateway", "device"]),
+    post("/v1/alerts/preview", DESCRIPTIONS_BYTES_MAX),
     post("/v1/alerts/dry-run", DESCRIPTIONS_BYTES_MAX),
     view("/v1/export", &["format", "gateway", "device", "type", "lane", "series", "from", "to", "partial", PATHS]),
     view("/v1/exports/{export}", &[]),
+    view("/v1/record", &["gateway", "group", "month", "time_zone"]),
+    view("/v1/episodes", &["gateway", "group", "device", "from", "to"]),
     view("/v1/erasures", &["id"]),
     change(Admin, "POST", "/v1/erasures", BodyKind::Json(ACTION_BYTES_MAX)),
     view("/v1/alerts", &[]),
-    change(Operator, "POST", "/v1/alerts/test", BodyKind::Nothing),
+    Route { query: &["receiver"], ..change(Operator, "POST", "/v1/alerts/test", BodyKind::Nothing) },
     post("/v1/alerts/ack", ACTION_BYTES_MAX),
     post("/v1/alerts/silences", ACTION_BYTES_MAX),
     change(Operator, "DELETE", "/v1/alerts/silences/{silence}", BodyKind::Nothing),
     open(OPERATOR),
+    change(Viewer, "POST", SIGN_IN_LINKS, BodyKind::Nothing),
+    // The link or the cookie proves these requests.
+    change(Guest, "POST", SESSION, BodyKind::Json(SIGN_IN_BYTES_MAX)),
+    change(Guest, "DELETE", SESSION, BodyKind::Nothing),
     Route { role: Admin, ..view("/v1/operators", &[]) },
     change(Admin, "POST", "/v1/operators", BodyKind::Json(ACTION_BYTES_MAX)),
     change(Admin, "DELETE", "/v1/operators/{name}", BodyKind::Nothing),
@@ -126,6 +142,7 @@ pub static ROUTES: &[Route] = &[
     Route { query: &["gateways"], ..change(Admin, "DELETE", "/v1/join-tokens/{token}", BodyKind::Nothing) },
     view("/v1/unknown-keys", &[]),
     view("/v1/names", &[]),
+    view("/v1/sites", &["limit"]),
     view("/v1/gateways", &["group", "name", "state", "after", "limit"]),
     view("/v1/gateways/{gateway}", &[]),
     Route { query: &["reserve", CONFIRM], ..change(Admin, "DELETE", "/v1/gateways/{gateway}", BodyKind::Nothing) },

@@ -1,12 +1,14 @@
 //! Gives history the fleet's `[[series]]` tables, adds labels and alerts to its answers, and applies alert rules to what
 //! it has.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{QueryError, dry_run};
 use parking_lot::Mutex;
-use tidegate_alerts::{Alerts, mark_episodes};
+use tidegate_alerts::{Alerts, EpisodeQuery, mark_episodes};
+use tidegate_api::alerts::EpisodeList;
 use tidegate_api::history::{Chart, Comparison, DevicePage, DeviceView};
 use tidegate_api::rules::DryRun;
 use tidegate_common::sys::clock::Clock;
@@ -14,6 +16,7 @@ use tidegate_control::DescriptionsTopic;
 use tidegate_control::state::descriptions::Descriptions;
 use tidegate_history::History;
 use tidegate_history::context::{FleetContext, GatewayContext};
+use tidegate_history::device_counts::{CountsByGateway, DeviceCounter};
 use tidegate_history::listing::DeviceQuery;
 use tidegate_history::query::Selection;
 use tidegate_readings::rules::Rule;
@@ -33,6 +36,7 @@ pub struct DescribedHistory {
     topic: Arc<DescriptionsTopic>,
     alerts: Arc<Alerts>,
     clock: Clock,
+    counter: Arc<DeviceCounter>,
     /// Allows one dry run at a time, so that other questions are still answered.
     dry_run_lock: Arc<Mutex<()>>,
 }
@@ -47,7 +51,7 @@ pub struct TablesOutcome {
 
 impl DescribedHistory {
     pub fn new(history: Arc<History>, topic: Arc<DescriptionsTopic>, alerts: Arc<Alerts>, clock: Clock) -> Self {
-        Self { history, topic, alerts, clock, dry_run_lock: Arc::default() }
+        Self { history, topic, alerts, clock, counter: Arc::default(), dry_run_lock: Arc::default() }
     }
 
     /// Passes the fleet's tables on. While they are not known, history keeps those that it has saved.
@@ -68,6 +72,10 @@ impl DescribedHistory {
         Ok(page)
     }
 
+    pub fn count_devices(&self) -> Result<Arc<CountsByGateway>, QueryError> {
+        Ok(self.counter.count(&self.history)?)
+    }
+
     pub fn chart(&self, selection: &Selection) -> Result<Option<Chart>, QueryError> {
         let Some(mut chart) = self.history.chart(selection, &self.fleet())? else { return Ok(None) };
         chart.progress.cuts = self.history.cuts(Some(&chart.device.gateway))?;
@@ -83,6 +91,26 @@ impl DescribedHistory {
         self.add_alerts(&mut chart.items, CHARTED_ALERTS_MAX);
         chart.has_all_episodes = mark_episodes(self.history.stored(), &mut chart.items, &(chart.from_ms..chart.to_ms));
         Ok(chart)
+    }
+
+    /// `devices` is a pattern.
+    pub fn episodes(
+        &self,
+        gateway: Option<&str>,
+        group: Option<&str>,
+        devices: &str,
+        range_ms: Range<i64>,
+    ) -> Result<EpisodeList, QueryError> {
+        let mut gateways = gateway.map(|gateway| vec![gateway.to_owned()]);
+        if let Some(group) = group {
+            let targets = self.topic.rule_targets()?.gateways.into_iter();
+            let members = targets.filter(|(_, target)| target.profile.groups.iter().any(|name| name == group));
+            gateways =
+                Some(members.map(|(id, _)| id).filter(|id| gateway.is_none_or(|gateway| gateway == id)).collect());
+        }
+        let gateways: Option<Vec<&str>> = gateways.as_ref().map(|ids| ids.iter().map(String::as_str).collect());
+        let query = EpisodeQuery { gateways: gateways.as_deref(), devices, range_ms };
+        Ok(self.alerts.episodes(self.history.stored(), &query))
     }
 
     /// Waits until history applies this `version` of the descriptions, which has added or changed `new_tables`.
@@ -132,6 +160,9 @@ impl DescribedHistory {
         }
         for (name, severities) in self.alerts.severities() {
             fleet.gateways.entry(name).or_default().severities = severities;
+        }
+        for key in self.alerts.firing_keys().into_iter().filter(|key| !key.device.is_empty()) {
+            fleet.gateways.entry(key.gateway).or_default().firing.entry(key.device).or_default().insert(key.series);
         }
         fleet
     }

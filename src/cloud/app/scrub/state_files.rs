@@ -17,9 +17,10 @@ use tidegate_store::stored::listing;
 
 const ALERTS_FILE: &str = "alerts.json";
 const ALERTS_KIND: &str = "alerts";
+const SESSIONS: &str = "sessions";
 
 /// The name of each file, or its start up to a hyphen, and the kind in its header.
-const KINDS: [(&str, &str); 10] = [
+const KINDS: [(&str, &str); 11] = [
     (ALERTS_FILE, ALERTS_KIND),
     ("backup", "backup"),
     ("disconnected", "disconnected"),
@@ -29,6 +30,7 @@ const KINDS: [(&str, &str); 10] = [
     ("reports-", "reports"),
     (retention_clock::FILE, retention_clock::FILE),
     ("revocations-", "revocations"),
+    (SESSIONS, SESSIONS),
     ("term", "term"),
 ];
 
@@ -71,6 +73,8 @@ pub fn check_stopped(config: &CloudConfig, known_alerts: Option<&Path>) {
         } else if kind == ALERTS_KIND {
             let text = "the file was damaged or missing, so the silences, acknowledgments and past alerts are lost";
             damage::report(path, text, ACCEPT);
+        } else if kind == SESSIONS {
+            damage::healed(path, "the file was damaged, so everybody has to sign in to the console again");
         } else {
             damage::healed(path, WRITTEN_AGAIN);
         }

@@ -1,4 +1,4 @@
-//! Reads and writes the table `deaths`, which says when each device was declared dead.
+//! Reads and writes the table `deaths`, which says when each device was declared dead or removed.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,6 +17,11 @@ const DEATH_BYTES: i64 = 32;
 const DRAWN_MAX: i64 = 100_000;
 /// Number of the newest deaths that decide a device's state.
 const RECENT_MAX: i64 = 1000;
+/// The `notice` of a death that is an operator's removal.
+const REMOVAL: &str = "(removed)";
+/// Readings within this time after a removal do not undo it. The gateway must first get its new list, and the device
+/// may leave a will.
+const REMOVAL_DELAY_MS: i64 = 60_000;
 
 /// The same as [`Death::ends`], for the series `?2`.
 const ENDS_SERIES: &str = "prefix = substr(?2, 1, length(prefix)) and notice is not ?2";
@@ -30,6 +35,13 @@ pub struct DeviceDeaths<'d> {
 }
 
 impl DeviceDeaths<'_> {
+    /// Returns whether the device was removed after its newest reading, whose time is `reading_ms`.
+    pub fn is_removed(&self, reading_ms: i64, now_ms: i64) -> Result<bool> {
+        let query = "select 1 from deaths where device = ? and at_ms between ? and ? and notice = ?";
+        let from_ms = reading_ms.saturating_sub(REMOVAL_DELAY_MS);
+        self.sql.prepare_cached(query)?.exists(params![self.device_id, from_ms, now_ms + SKEW_MS_MAX, REMOVAL])
+    }
+
     /// Returns the deaths in `range_ms` that end `series`. If there are too many, it also returns the time before which
     /// some are left out.
     pub fn read(&self, series: &str, range_ms: &Range<i64>) -> Result<(Deaths, Option<i64>)> {
@@ -84,6 +96,11 @@ impl DeviceDeaths<'_> {
         let mut insert = self.sql.prepare_cached("insert or ignore into deaths values (?, ?, ?, ?)")?;
         let added = insert.execute(params![self.device_id, death.at_ms, death.prefix, death.notice])?;
         Ok(added as i64 * (DEATH_BYTES + death.prefix.len() as i64))
+    }
+
+    /// Like [`Self::add`], for a removal.
+    pub(super) fn add_removal(&self, at_ms: i64) -> Result<i64> {
+        self.add(&Death { at_ms, prefix: String::new(), notice: Some(REMOVAL.to_owned()) })
     }
 
     /// Deletes the deaths in `range_ms`. Returns the bytes that this has freed.
