@@ -151,7 +151,7 @@ function settingsCells({ receiver: { url, to, format, severity, labels, repeat_m
  */
 function receiverTable(states, settings, allRules) {
   const rows = states.map(({ name, error, waiting, dropped }) => {
-    const own = settings?.find(({ receiver }) => receiver.name === name);
+    const saved = settings?.find(({ receiver }) => receiver.name === name);
     // The rule about failing receivers tells all of them, whatever their labels.
     const isTold = allRules.some(({ rule, receivers }) => rule.when !== "not-notifying" && receivers.includes(name));
     const buttons = [
@@ -161,10 +161,10 @@ function receiverTable(states, settings, allRules) {
     ];
     const health = [
       error ? [state("bad", "failing"), `: ${error}`] : state(isTold ? "ok" : "off", "no errors"),
-      !isTold && own?.receiver.format !== "heartbeat" && remark("no rule is known to tell it"),
+      !isTold && saved?.receiver.format !== "heartbeat" && remark("no rule is known to tell it"),
       waiting + dropped > 0 && remark(`${number(waiting)} waiting, ${number(dropped)} dropped`),
     ];
-    const details = own ? settingsCells(own) : ["–", "–"];
+    const details = saved ? settingsCells(saved) : ["–", "–"];
     const actions = ifMayChange(h("div", { class: "actions" }, buttons));
     return { key: name, cells: [name, ...(settings ? details : []), health, ...actions] };
   });

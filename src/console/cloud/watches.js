@@ -42,12 +42,15 @@ function seriesList(names) {
 function render({ items, unwatched, warnings }, charted, alerts) {
   const labels = new Map(charted.map(({ name, label }) => [name, label || name]));
   const withoutRule = unwatched.map((name) => labels.get(name)).filter(Boolean);
-  const own = items.filter((watch) => !watch.is_of_gateway);
+  const deviceWatches = items.filter((watch) => !watch.is_of_gateway);
   /** @param {Api["DeviceWatch"]} watch */
   const tells = (watch) => [told(watch.receivers, alerts), watch.is_silenced && [" ", state("off", "silenced")]];
-  const rows = own.map((watch) => ({
+  const firstOfEachRule = deviceWatches.filter(
+    (watch) => watch === deviceWatches.find(({ rule }) => rule === watch.rule),
+  );
+  const rows = deviceWatches.map((watch) => ({
     // A rule has several rows if its series have different receivers.
-    key: own.find(({ rule }) => rule === watch.rule) === watch ? watch.rule : undefined,
+    key: firstOfEachRule.includes(watch) ? watch.rule : undefined,
     cells: [
       watch.rule,
       [watch.condition, watch.is_local && remark("set in the gateway's configuration")],

@@ -152,7 +152,7 @@ impl AccessControl {
         }
     }
 
-    /// Refuses whatever a page of another origin has caused, even by a link. Only the console uses sessions.
+    /// Refuses all cross-origin requests, including followed links, because only the console uses sessions.
     fn check_own_page(&self, request: &Request) -> Result<(), Problem> {
         let site = request.headers.get("sec-fetch-site");
         if site.is_some_and(|site| site != "same-origin" && site != "none") {

@@ -64,7 +64,7 @@ impl<'r, S: Source> StepReader<'r, S> {
         Ok(Self { source, scope, calendar, devices: devices.into_values().collect(), progress })
     }
 
-    /// Divides `range_ms` among requests. Each ends at a midnight at which a step ends too.
+    /// Splits `range_ms` into one range per request. It cuts only at midnight, and never within a step.
     pub fn divide(&self, range_ms: &Range<i64>) -> Result<Vec<Range<i64>>, RecordError> {
         let StepLength::Millis(step_ms) = self.scope.step else {
             // One request has room for the months of more than a century.

@@ -32,7 +32,7 @@ enum Kind {
     Session,
 }
 
-/// What a link or a session rests on. It ends with either part.
+/// The origin of a link or a session, which ends when the credential or the issuing session does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issuer {
     pub credential: Credential,
@@ -107,7 +107,7 @@ impl Table {
         self.add(Kind::Link, id, issuer, lifetime_ms, now)
     }
 
-    /// Turns `link` into `session`, and ends the session whose cookie that replaces. After an error, discard the table.
+    /// Turns `link` into `session`, and ends the earlier session of that browser. After an error, discard the table.
     pub fn redeem(
         &mut self,
         link: Sha256Digest,
