@@ -20,6 +20,7 @@ install_peers() {
   has prometheus-alertmanager || need_server prometheus-alertmanager
   is_installed squid-openssl || need_server squid-openssl squid
   . scripts/lib/python.sh
+  . scripts/lib/anomaly.sh
   . scripts/lib/node.sh
   deploy/pulsar/pulsar.sh fetch ${TIDEGATE_TEST_PULSAR_VERSION:+--version "$TIDEGATE_TEST_PULSAR_VERSION"}
 }

@@ -5,7 +5,7 @@
 //!
 //! Some promises take minutes to check, so they have no journey. `tests/fleet` has the standby cluster and the
 //! renewal of certificates. `tests/cloud` has the console in a browser and the size limit of stored events.
-//! `scripts/checks` has the installer and the packages, and `examples/anomaly/run.sh` has the training script.
+//! `scripts/checks` has the installer and the packages.
 
 #![allow(clippy::unwrap_used)] // tests fail by panicking
 #![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own

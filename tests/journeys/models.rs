@@ -43,3 +43,16 @@ fn alarm_of_a_model_reaches_the_phone_the_chart_and_the_export() {
     assert!(csv.contains("press-1,score.anomaly,3.5") && !csv.contains("press-1,alarm"), "{csv}");
     plant.wait_output("alerts set another --when alarm --dry-run", "press-2");
 }
+
+/// The steps are in `first_model.py`, which shares the example's simulated pump.
+#[test]
+#[cfg(feature = "inference")]
+#[ignore = "needs Python"]
+fn owner_of_one_pump_follows_the_tutorial_to_a_notification() {
+    let plant = Plant::start();
+    let login = plant.ok("operators add anna --role admin");
+    let mut owner = std::process::Command::new("python3");
+    owner.args(["-B", "tests/journeys/first_model.py"]);
+    owner.arg(tidegate_support::binary()).arg(plant.server.dir()).arg(login).arg(plant.gateway.url());
+    assert!(owner.status().unwrap().success());
+}

@@ -26,7 +26,7 @@ it can verify the file. Each version can be published only once, and versions mu
   tidegate model publish press-anomaly model.onnx --manifest model.signed
 
 This lets you keep the key on a different machine than the one that publishes. The envelope is DSSE
-(github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create it; docs/tutorials/models.md has a
+(github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create it; docs/how-to/ship-models.md has a
 Python example.";
 
 const READ_BUFFER_BYTES: usize = 1 << 20;

@@ -26,7 +26,7 @@ forge or modify a model.
   tidegate model assign press-anomaly --version 7 --gateway press-7   immediately, as a test
   tidegate model rollout press-anomaly 7 --group plant-7 --wait       in waves, to a group
 
-docs/tutorials/models.md shows how to publish from a Python training pipeline.";
+docs/how-to/ship-models.md shows how to publish from a Python training pipeline.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
