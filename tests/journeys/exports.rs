@@ -1,4 +1,4 @@
-//! An export takes neither an earlier file nor another operator's turn.
+//! An export has what it selects, and takes neither an earlier file nor another operator's turn.
 
 use std::{fs, io};
 
@@ -24,6 +24,25 @@ fn empty_export_leaves_the_earlier_file() {
     }
     let mut names = fs::read_dir(plant.server.path("")).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(names.all(|name| !name.to_string_lossy().starts_with(".tidegate-")));
+}
+
+#[test]
+fn inputs_of_a_group_include_imports_in_any_order() {
+    let mut plant = Plant::start();
+    let _other = plant.add_gateway("");
+    plant.ok("gateways set press-8 --group wells");
+    plant.post("pump", json!({ "flow": 4 }));
+    crate::imports::post_csv(&plant, "pump", "time,flow\n1612080120,3\n1612080060,2\n1612080000,1\n");
+    plant.post("pump", json!({ "flow": 5 }));
+    plant.wait_events("pump", 5);
+
+    let inputs = plant.file("inputs.json", r#"{"columns": ["mean(flow,2)"]}"#);
+    let export = format!("export --inputs {inputs} --out {}", plant.file("rows.parquet", ""));
+    // The first imported event and the first live one only fill their windows.
+    let (code, said) = plant.run(&format!("{export} --group plant-7"));
+    assert!(code == 0 && said.contains("wrote 3 rows"), "{code} {said}");
+    plant.fails(&format!("{export} --group wells"), "no event with readings matches");
+    plant.fails(&format!("{export} --group walls"), "the group walls has no gateways");
 }
 
 #[test]

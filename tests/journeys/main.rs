@@ -40,4 +40,6 @@ mod series;
 mod server;
 mod sinks;
 mod sites;
+#[cfg(feature = "inference")]
+mod slow_devices;
 mod units;

@@ -137,7 +137,8 @@ pub struct SetArgs {
     /// How far a value must be back within the limit for the alert to end
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     hysteresis: Option<f64>,
-    /// How long the condition must last [default: 0s for a value, 1h for a silence, otherwise 5min]
+    /// How long the condition must last, or alarms must stay away [default: 0s for a value, 1h for a silence, 30min for
+    /// an alarm, otherwise 5min]
     #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
     duration: Option<Duration>,
     /// How urgent its alerts are [default: warning]

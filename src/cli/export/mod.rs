@@ -49,6 +49,7 @@ Exit codes: 0 success; 1 the export lacks damaged events, or nothing matches and
 rejected; 75 the cloud is unreachable, or the export broke off.";
 
 #[derive(clap::Args, Clone, Debug)]
+#[command(group(clap::ArgGroup::new("computed").args(["step", "inputs"])))]
 pub struct ExportArgs {
     /// Only these devices, such as press-7 or 'freezer-*'
     #[arg(long)]
@@ -71,8 +72,8 @@ pub struct ExportArgs {
     /// Only events from this gateway
     #[arg(long)]
     gateway: Option<String>,
-    /// With --step, only the gateways of this group
-    #[arg(long, requires = "step")]
+    /// With --step or --inputs, only the gateways of this group
+    #[arg(long, requires = "computed")]
     group: Option<String>,
     /// Only events of this type
     #[arg(long = "type", value_name = "TYPE")]

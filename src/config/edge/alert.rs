@@ -35,9 +35,9 @@ section! {
         equals: Option<String> = None, key(Optional(Text(256))).example("\"defect\"");
         /// How far a value must be back within `above` or `below` for the episode to end.
         hysteresis: Option<f64> = None, key(Optional(Float)).example("1.0");
-        /// How long the condition must last. An "alarm" fires at once, and ends after this time without another.
+        /// How long the condition must last. An "alarm" fires at once, and ends after this time with normal scores.
         r#for: Option<Duration> = None, key(Optional(Time(Duration::ZERO, 30 * DAY)))
-            .default_note("\"0s\" for a value, \"1h\" for a silence, \"5min\" for an alarm").example("\"10min\"");
+            .default_note("\"0s\" for a value, \"1h\" for a silence, \"30min\" for an alarm").example("\"10min\"");
         /// How urgent its episodes are.
         severity: Severity = Severity::Warning, key(OneOf(&Severity::NAMES));
         /// A local MQTT topic that switches a siren or a relay. Several rules can share one.

@@ -12,7 +12,7 @@ use super::limits::{DEVICES_MAX, Limit, NAME_BYTES_MAX, SERIES, UNWATCHED_SERIES
 use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample};
 use super::watched_series::{DeviceLedger, Scope, Totals, WatchedSeries};
-use crate::series::{Death, EventView, for_each_reading};
+use crate::series::{ALARM_PREFIX, Death, EventView, SCORE_PREFIX, for_each_reading};
 use tidegate_common::sys::text::{escape, shorten};
 
 const DAY_MS: i64 = 86_400_000;
@@ -145,7 +145,13 @@ impl Evaluator {
             self.admit(event.device, WHOLE_DEVICE, at);
         }
         for (name, sample, timing) in samples.into_iter().filter(|(name, ..)| !name.is_empty()) {
-            self.record(event.device, &names[name], sample, timing);
+            let name = &names[name];
+            if let Some(model) = name.strip_prefix(SCORE_PREFIX) {
+                self.record(event.device, name, sample.clone(), timing);
+                self.pass_score_to_alarms(event.device, model, &sample);
+            } else {
+                self.record(event.device, name, sample, timing);
+            }
         }
     }
 
@@ -238,6 +244,23 @@ impl Evaluator {
         }
         for (name, sample) in ended {
             self.record_if_known(device_name, &name, sample, Timing::Arrival);
+        }
+    }
+
+    /// Lets a score that was just recorded count toward the end of its model's alarms, unless it is late.
+    fn pass_score_to_alarms(&mut self, device_name: &str, model: &str, score: &Sample) {
+        let Some(device) = self.devices.get_mut(device_name).filter(|device| device.ledger.conditions > 0) else {
+            return;
+        };
+        let scores = device.series.get(&format!("{SCORE_PREFIX}{model}"));
+        if scores.is_some_and(|scores| scores.heard.event != score.at.event) {
+            return;
+        }
+        if let Some(alarms) = device.series.get_mut(&format!("{ALARM_PREFIX}{model}"))
+            && alarms.note_score(score)
+        {
+            device.wake_ms = self.now_ms;
+            self.wake_ms = self.now_ms;
         }
     }
 

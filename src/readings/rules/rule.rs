@@ -77,8 +77,8 @@ pub struct Rule {
     /// How far a value must be back within `above` or `below` for the episode to end.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "exact_number")]
     pub hysteresis: Option<f64>,
-    /// How long the condition must last, in milliseconds. An `alarm` fires at once, and ends after this time without
-    /// another. The default is 0 for `value`, an hour for `silent`, and otherwise five minutes.
+    /// How long the condition must last, in milliseconds. An `alarm` fires at once, and ends after this time with
+    /// only normal scores. The default is 0 for `value`, 1 h for `silent`, 30 min for `alarm`, and otherwise 5 min.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub for_ms: Option<i64>,
     pub severity: Severity,
@@ -175,6 +175,8 @@ impl Rule {
         self.for_ms.unwrap_or(match self.when {
             When::Value => 0,
             When::Silent => 60 * MINUTE_MS,
+            // At one event a minute, the score of an odd device can stay below its threshold for a whole window.
+            When::Alarm => 30 * MINUTE_MS,
             _ => 5 * MINUTE_MS,
         })
     }

@@ -11,6 +11,9 @@ use tidegate_common::event::Timestamp;
 
 const START_MS: i64 = 1_800_000_000_000;
 const MINUTE_MS: i64 = 60_000;
+/// The type and the source of a scored event, and those of its alarm.
+const SCORED: (&str, &str) = ("reading", "/devices/pump");
+const ALARM: (&str, &str) = ("tidegate.inference.alarm", "/gateways/store-7/models/anomaly");
 
 /// An evaluator whose gateway's clock is right. Times are minutes after the start.
 #[derive(Default)]
@@ -71,6 +74,22 @@ impl Gateway {
         );
     }
 
+    fn post_from_model(&mut self, minute: i64, own_minute: i64, (ty, source): (&str, &str)) {
+        self.events += 1;
+        let event = EventView {
+            ty,
+            source,
+            device: "pump",
+            time: Timestamp::from_unix_ms(START_MS + own_minute * MINUTE_MS),
+            content_type: "application/json",
+            extensions: &Extensions::from_iter([("tgmodel", "anomaly@1"), ("tgscore", "0.9")]),
+            data: Some("{}"),
+        };
+        let elapsed_ms = minute * MINUTE_MS;
+        let arrival = Arrival { event: self.events, elapsed_ms, unix_ms: START_MS + elapsed_ms, has_sender_time: true };
+        self.evaluator.observe(&event, arrival);
+    }
+
     /// Lets the time pass, and returns each transition since the last call as a line.
     fn at(&mut self, minute: i64) -> Vec<String> {
         self.evaluator.advance(minute * MINUTE_MS);
@@ -84,20 +103,35 @@ impl Gateway {
 }
 
 #[test]
-fn alarm_of_the_default_type_fires_and_ends_without_another() {
-    let mut gateway = Gateway::with(&json!([{"name": "odd", "when": "alarm"}]));
-    let alarm = EventView {
-        ty: "tidegate.inference.alarm",
-        source: "/gateways/store-7/models/anomaly",
-        device: "freezer",
-        time: Timestamp::from_unix_ms(START_MS),
-        content_type: "application/json",
-        extensions: &Extensions::from_iter([("tgmodel", "anomaly@1"), ("tgscore", "0.9")]),
-        data: Some("{}"),
-    };
-    gateway.evaluator.observe(&alarm, Arrival { event: 2, elapsed_ms: 0, unix_ms: START_MS, has_sender_time: false });
-    assert_eq!(gateway.at(4), ["freezer Firing 0-: model anomaly raised an alarm with the score 0.9"]);
-    assert!(gateway.at(5)[0].starts_with("freezer Resolved"));
+fn alarms_with_normal_scores_between_them_are_one_episode() {
+    let rules = json!([{"name": "odd", "when": "alarm"}]);
+    let mut gateway = Gateway::with(&rules);
+    for minute in 0..50 {
+        gateway.post_from_model(minute, minute, SCORED);
+        if [0, 1, 12, 20].contains(&minute) {
+            gateway.post_from_model(minute, minute, ALARM);
+        }
+    }
+    gateway.set(&rules, &json!([]));
+    assert_eq!(gateway.at(49), ["pump Firing 0-: model anomaly raised an alarm with the score 0.9"]);
+    assert!(gateway.at(50)[0].starts_with("pump Resolved 0-20: the model has raised no alarm for 30min"));
+}
+
+#[test]
+fn alarm_ends_only_after_a_live_score_without_an_alarm() {
+    for order in [[SCORED, ALARM], [ALARM, SCORED]] {
+        let mut gateway = Gateway::with(&json!([{"name": "odd", "when": "alarm"}]));
+        for minute in [0, 60, 120] {
+            for kind in order {
+                gateway.post_from_model(minute, minute, kind);
+            }
+        }
+        gateway.post_from_model(200, 90, SCORED);
+        gateway.post_as(201, "pump", "/devices/pump", None, &json!({"unscored": 1}));
+        assert_eq!(gateway.at(600), ["pump Firing 0-: model anomaly raised an alarm with the score 0.9"]);
+        gateway.post_from_model(600, 600, SCORED);
+        assert!(gateway.at(601)[0].starts_with("pump Resolved 0-120"));
+    }
 }
 
 #[test]

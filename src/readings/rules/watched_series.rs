@@ -24,6 +24,8 @@ use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::text::escape;
 
 const ID_BYTES: usize = 8;
+/// Time within which a scored event and its alarm both arrive. A gateway drops an alarm that has waited for a second.
+const ALARM_DELAY_MS_MAX: i64 = 5_000;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct WatchedSeries {
@@ -51,7 +53,7 @@ pub(super) struct Condition {
     pub stage: Stage,
     /// The episode as it fires, or as it would.
     pub episode: Episode,
-    /// The last reading that kept a condition about a value alive.
+    /// The last reading that kept a condition about a value alive. For alarms, the first score after the last one.
     pub witness: Option<Sample>,
 }
 
@@ -169,6 +171,23 @@ impl WatchedSeries {
         self.next_deadline_ms(scope)
     }
 
+    /// Notes a live score of the model whose alarms this series has. Their episodes can end unless an alarm follows.
+    ///
+    /// Returns whether that gives one of them a deadline.
+    pub fn note_score(&mut self, score: &Sample) -> bool {
+        // An alarm in a lane of its own can be read before the event that has raised it.
+        let is_after_alarm = score.at.stated_ms > self.heard.stated_ms
+            || score.at.elapsed_ms > self.heard.elapsed_ms + ALARM_DELAY_MS_MAX;
+        let mut has_new_deadline = false;
+        for condition in self.conditions.values_mut().filter(|condition| condition.when == When::Alarm) {
+            if is_after_alarm && condition.witness.is_none() {
+                condition.witness = Some(score.clone());
+                has_new_deadline = true;
+            }
+        }
+        has_new_deadline
+    }
+
     /// Makes the changes that are due by now.
     pub fn advance(&mut self, scope: &mut Scope<'_>) {
         self.advance_upload(scope);
@@ -253,7 +272,11 @@ impl WatchedSeries {
         let quiet_ms = self.heard.elapsed_ms + rule.duration_ms();
         match (rule.when, self.conditions.get(&rule.name).map(|condition| &condition.stage)) {
             (_, Some(Stage::Ending { .. })) => Some(scope.ledger.allowance.next_ms()),
-            (When::Silent, None) | (When::Alarm, Some(Stage::Firing)) => Some(quiet_ms),
+            (When::Silent, None) => Some(quiet_ms),
+            (When::Alarm, Some(Stage::Firing)) => {
+                let score = self.conditions.get(&rule.name)?.witness.as_ref()?;
+                Some(quiet_ms.max(score.at.elapsed_ms + ALARM_DELAY_MS_MAX))
+            }
             (When::Value, Some(Stage::Pending { held_ms })) => {
                 let last = self.last.as_ref()?;
                 let is_holding = last.judge(rule, &definition(&self.tables, scope)) == Verdict::Violated;
@@ -276,7 +299,8 @@ impl Condition {
             Verdict::Marginal => self.is_open(),
             Verdict::Normal | Verdict::Unknown => false,
         };
-        self.when == rule.when && self.episode.severity == rule.severity && self.witness.iter().all(is_confirmed)
+        let has_cause = self.when == When::Alarm || self.witness.iter().all(is_confirmed);
+        self.when == rule.when && self.episode.severity == rule.severity && has_cause
     }
 
     /// Ends a condition that is no longer watched.
@@ -385,9 +409,7 @@ impl Step<'_, '_> {
                 episode.worst = Number::from_f64(number);
             }
         }
-        if rule.when == When::Value {
-            condition.witness = Some(sample.clone());
-        }
+        condition.witness = (rule.when == When::Value).then(|| sample.clone());
         match condition.stage {
             Stage::Pending { held_ms } if rule.when == When::Alarm || held_ms >= rule.duration_ms() => self.fire(),
             Stage::Ending { .. } => condition.stage = Stage::Firing,

@@ -42,7 +42,7 @@ mod walk;
 
 /// The series of a model's alarms, scores and shadow scores consist of these prefixes and the model's name.
 pub const ALARM_PREFIX: &str = "alarm.";
-const SCORE_PREFIX: &str = "score.";
+pub(crate) const SCORE_PREFIX: &str = "score.";
 const SHADOW_SCORE_PREFIX: &str = "shadow-score.";
 
 /// Levels of an MQTT topic that do not say what is measured.

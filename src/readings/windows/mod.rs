@@ -87,11 +87,8 @@ impl Inputs {
         !self.windows.is_empty()
     }
 
-    /// Returns the readings of `event` that the inputs use, in the order of their times. An import has none.
+    /// Returns the readings of `event` that the inputs use, in the order of their times.
     pub fn samples(&self, event: &EventView<'_>) -> Vec<InputSample> {
-        if event.is_imported() {
-            return Vec::new();
-        }
         let mut samples = Vec::new();
         let original_time = Timestamp::parse(series::text(&event.extensions.tgoriginaltime)).ok();
         let as_sent =

@@ -1,7 +1,7 @@
 //! Keeps the samples of exported events, and restores the order in which their gateway stored them.
 //!
 //! Sequence numbers give the order within a lane. They go on from one run to the next, unless the outbox was replaced.
-//! Only times order the rest: several lanes, several outboxes, and the windows of fetched raw events.
+//! Only times order the rest: several lanes, several outboxes, imports, and the windows of fetched raw events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,6 +20,8 @@ const BYTES_MAX: usize = 2 << 30;
 
 #[derive(Default)]
 pub struct Arrivals {
+    /// The IDs of the gateways whose events count, or `None` for all.
+    gateways: Option<BTreeSet<String>>,
     devices: BTreeMap<DeviceKey, BTreeMap<Origin, Vec<InputEvent>>>,
     summarized: BTreeSet<DeviceKey>,
     /// The names of the models, which the events share.
@@ -33,6 +35,8 @@ pub struct Arrivals {
 pub struct DeviceKey {
     pub gateway: String,
     pub device: String,
+    /// Imported events have windows of their own, because they enter none on the gateway.
+    is_live: bool,
 }
 
 pub struct InputEvent {
@@ -61,11 +65,20 @@ struct Origin {
 }
 
 impl Arrivals {
+    /// Leaves out the events of other gateways from now on.
+    pub fn keep_only(&mut self, gateways: BTreeSet<String>) {
+        self.gateways = Some(gateways);
+    }
+
     /// Adds a line of NDJSON.
     pub fn add(&mut self, line: &[u8], inputs: &Inputs) -> io::Result<()> {
         let (event, time) = StoredEvent::parse(line).ok_or_else(|| io::Error::other("a line is not an event"))?;
+        if self.gateways.as_ref().is_some_and(|gateways| !gateways.contains(event.gateway())) {
+            return Ok(());
+        }
         let view = event.view(time);
-        let key = DeviceKey { gateway: event.gateway().to_owned(), device: event.device().to_owned() };
+        let is_live = !view.is_imported();
+        let key = DeviceKey { gateway: event.gateway().to_owned(), device: event.device().to_owned(), is_live };
         if view.summary_window().is_some() {
             self.summarized.insert(key);
             return Ok(());
@@ -103,9 +116,15 @@ impl Arrivals {
         self.summarized.iter().filter(|key| !self.devices.contains_key(key))
     }
 
-    /// Returns each device with its events in the order of their arrival.
+    /// Returns each device with its events in the order of their arrival. Its imports come before, by time.
     pub fn into_ordered(self) -> impl Iterator<Item = (DeviceKey, Vec<InputEvent>)> {
-        self.devices.into_iter().map(|(key, origins)| (key, merge(join_runs(origins))))
+        self.devices.into_iter().map(|(key, origins)| {
+            let mut events = merge(join_runs(origins));
+            if !key.is_live {
+                events.sort_by_key(|event| event.time);
+            }
+            (key, events)
+        })
     }
 
     fn score(&mut self, model: &Option<Text<'_>>, score: &Option<Text<'_>>) -> Option<Score> {

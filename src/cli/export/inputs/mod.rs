@@ -61,6 +61,10 @@ pub fn run(args: &ExportArgs, inputs_path: &Path, labels_path: Option<&Path>) ->
 
     let inputs = Inputs::new(&declared.columns);
     let mut arrivals = Arrivals::default();
+    if args.group.is_some() {
+        let members = args.at.client()?.gateways(&[], args.group.as_slice())?;
+        arrivals.keep_only(members.into_iter().map(|member| member.gateway).collect());
+    }
     let end = download(args, "ndjson", args.range(|bound| zone.resolve(bound))?, |bytes| {
         read(bytes, &inputs, &mut arrivals)
     })?;

@@ -146,7 +146,7 @@ pub fn describe_pending(rollout: &RolloutView, gateway: &WaitingView) -> String 
     } else {
         match (gateway.model, gateway.scored) {
             (Some(outcome @ (ModelOutcome::Active | ModelOutcome::Shadowing)), Some(scored)) => {
-                format!("{}, {scored} events scored", outcome.text())
+                format!("{}, {}", outcome.text(), describe_scored(scored, rollout.plan.gates.events_min()))
             }
             (Some(ModelOutcome::Fetched), _) if is_upgrade(&rollout.progress) => {
                 "online; it restarts, and the new program's trial takes 10 min by default".to_owned()
@@ -156,6 +156,17 @@ pub fn describe_pending(rollout: &RolloutView, gateway: &WaitingView) -> String 
         }
     };
     format!("waiting for {}: {state}", gateway.name)
+}
+
+fn describe_scored(scored: u64, needed: u64) -> String {
+    if scored >= needed {
+        return format!("{scored} events scored");
+    }
+    let count = format!("{scored} of {needed} events scored");
+    if scored > 0 {
+        return count;
+    }
+    format!("{count}; it needs an [[inference]] table, a device that sends the model's inputs, and full windows")
 }
 
 pub fn progress_line(rollout: &RolloutView) -> String {

@@ -92,6 +92,25 @@ struct PendingGateway {
     since: Instant,
     /// The last line that was printed about it.
     line: String,
+    /// Its first count of scored events above zero, and when that was seen.
+    first_count: Option<(u64, Instant)>,
+}
+
+impl PendingGateway {
+    fn new() -> Self {
+        Self { since: Instant::now(), line: String::new(), first_count: None }
+    }
+
+    /// Notes a count of scored events, and estimates the seconds until it reaches `needed`.
+    fn estimate_seconds(&mut self, scored: u64, needed: u64, now: Instant) -> Option<u64> {
+        // A gateway that restarts counts anew.
+        self.first_count.take_if(|(first, _)| scored < *first);
+        if scored == 0 || scored >= needed {
+            return None;
+        }
+        let (first, seen_at) = *self.first_count.get_or_insert((scored, now));
+        (now - seen_at).as_secs().saturating_mul(needed - scored).checked_div(scored - first)
+    }
 }
 
 /// How a rollout has ended, from best to worst.
@@ -239,13 +258,16 @@ impl PrintedProgress {
         self.problems = self.problems.max(rollout.problems.len());
         let mut before = std::mem::take(&mut self.gateways);
         for gateway in rollout.waiting.iter().take(GATEWAYS_LISTED_MAX) {
-            let first_seen = || PendingGateway { since: Instant::now(), line: String::new() };
-            let mut pending = before.remove(&gateway.gateway).unwrap_or_else(first_seen);
+            let mut pending = before.remove(&gateway.gateway).unwrap_or_else(PendingGateway::new);
+            let needed = rollout.plan.gates.events_min();
+            let scored = gateway.scored.filter(|_| gateway.present);
+            let seconds = scored.and_then(|scored| pending.estimate_seconds(scored, needed, Instant::now()));
             let line = describe_pending(rollout, gateway);
             let waited = pending.since.elapsed().min(started.elapsed());
             let is_due = waited >= LIST_PENDING_AFTER || gateway.refused.is_some();
             if is_due && line != pending.line {
-                lines.push(format!("  {line}"));
+                let left = seconds.map(|seconds| format!("; about {} more", rough_duration(seconds)));
+                lines.push(format!("  {line}{}", left.unwrap_or_default()));
                 pending.line = line;
             }
             self.gateways.insert(gateway.gateway.clone(), pending);
@@ -273,6 +295,18 @@ mod tests {
             (running(), None),
         ] {
             assert_eq!(ending(&progress), expected, "{progress:?}");
+        }
+    }
+
+    #[test]
+    fn time_left_follows_the_rate_of_scores_also_after_a_restart() {
+        let mut pending = PendingGateway::new();
+        let start = Instant::now();
+        for (minute, scored, minutes_left) in
+            [(0, 0, None), (10, 1, None), (21, 12, Some(18)), (22, 0, None), (23, 2, None), (24, 4, Some(13))]
+        {
+            let seconds = pending.estimate_seconds(scored, 30, start + Duration::from_secs(minute * 60));
+            assert_eq!(seconds.map(|seconds| seconds / 60), minutes_left, "minute {minute}");
         }
     }
 

@@ -76,6 +76,11 @@ impl GateMonitor {
         }
         let awaits_baseline = gates.backlog_growth_max_bytes.is_some() && baseline.backlog.is_none();
         let backlog_growth = baseline.backlog.map_or(0, |before| backlog.saturating_sub(before));
+        let mut gates = *gates;
+        // A model's first shadow has nothing to disagree with, and would wait forever.
+        if reported.models.iter().any(|status| status.name == model.name && status.version.is_none()) {
+            gates = Gates { events_min: Some(gates.events_min()), disagreed_share_max_ppm: None, ..gates };
+        }
         match gates.evaluate(&Measurements { backlog_growth, ..measurements(reported, model) }) {
             GateResult::Passed if awaits_baseline => GateResult::Pending,
             result => result,
