@@ -83,7 +83,8 @@ check_program() { # TARGET PROGRAM [OPTION OF build.sh]
   grep -q "\"$(sha256sum <"$2" | cut -d ' ' -f 1)\"" "$2.cdx.json" ||
     fail "$2.cdx.json describes another program; run scripts/build.sh $1${3:+ $3} --dir $programs"
   printed=$("$(runner "$1")" "$2" --version) || fail "$2 does not start; build it again"
-  [ "$printed" = "tidegate $version" ] || fail "$2 is \"$printed\", but Cargo.toml has version $version; build it again"
+  [ "${printed% with inference}" = "tidegate $version" ] ||
+    fail "$2 is \"$printed\", but Cargo.toml has version $version; build it again"
 }
 
 # NAME PROGRAM: keeps the repository's layout, in which install.sh finds its files.

@@ -46,7 +46,7 @@ called() { [ "$(cat "$work/calls")" = "$1" ] || no "unexpected systemctl calls: 
 
 package --install "$work"/1/*.deb
 called daemon-reload
-"$root/usr/bin/tidegate" --version | grep -qx "tidegate $version" || no "the program"
+"$root/usr/bin/tidegate" --version | grep -qxE "tidegate $version( with inference)?" || no "the program"
 "$root/usr/bin/tidegate" doctor config --edge "$root/etc/tidegate/edge.toml" >"$work/out" || no "the edge's configuration"
 "$root/usr/bin/tidegate" doctor config --cloud "$root/etc/tidegate/cloud.toml" >"$work/out" || no "the cloud's configuration"
 for role in edge cloud; do

@@ -181,7 +181,8 @@ ok "killed with a backlog of $((2 * EVENTS)) events, and delivered them after th
 version=$("${program[@]}" --version | cut -d ' ' -f 2)
 next_version=$((${version%%.*} + 1)).${version#*.}
 LC_ALL=C sed "s/${version//./\\.}/$next_version/g" "$binary" | install /dev/stdin "$work/next"
-[ "$("${emulate[@]}" "$work/next" --version)" = "tidegate $next_version" ] || no "cannot change the version in a copy of $binary"
+[ "$("${emulate[@]}" "$work/next" --version | cut -d ' ' -f 2)" = "$next_version" ] ||
+  no "cannot change the version in a copy of $binary"
 quietly env "$passphrase" "${server_program[@]}" release publish "$next_version" "$work/next" "${server_config[@]}"
 quietly timeout $ROLLOUT_SECONDS_MAX "${server_program[@]}" release rollout "$next_version" --gateway gateway --wait "${server_config[@]}"
 # The trial has sent events of its own.

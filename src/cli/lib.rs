@@ -76,8 +76,14 @@ To get started, run \"tidegate standalone\". For a real site, see \"tidegate ini
 
 Exit codes: 0 success; 64 invalid command line or configuration; 70 internal error; 75 temporary failure (try again).";
 
+/// The text of a `release::Build`. It must be one literal, because `release publish` looks for it in the program.
+#[cfg(feature = "inference")]
+const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), " with inference");
+#[cfg(not(feature = "inference"))]
+const BUILD: &str = env!("CARGO_PKG_VERSION");
+
 #[derive(Parser)]
-#[command(name = "tidegate", version, about = ABOUT, long_about = LONG_ABOUT, after_long_help = AFTER)]
+#[command(name = "tidegate", version = BUILD, about = ABOUT, long_about = LONG_ABOUT, after_long_help = AFTER)]
 #[command(arg_required_else_help = true, args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 struct Cli {
     #[command(subcommand)]

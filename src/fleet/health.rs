@@ -93,6 +93,9 @@ pub struct Health {
     /// Whether clients without a credential are admitted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_open: bool,
+    /// Whether its program can run models.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_inference: bool,
     /// The stamp of each part. A heartbeat leaves this out while it has not changed. The cloud shows the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "testing", schemars(with = "Option<std::collections::BTreeMap<String, parts::Stamp>>"))]

@@ -85,6 +85,48 @@ impl From<Version> for String {
     }
 }
 
+/// One of the two programs of a version. Its text is what `tidegate --version` prints after the name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Build {
+    pub version: Version,
+    pub has_inference: bool,
+}
+
+impl Build {
+    const WITH_INFERENCE: &str = "with inference";
+
+    /// Ignores other words after the version, which a later release may add.
+    pub fn parse(text: &str) -> Result<Self, SyntaxError> {
+        let version = Version::parse(text.split_whitespace().next().unwrap_or_default())?;
+        Ok(Self { version, has_inference: text.contains(Self::WITH_INFERENCE) })
+    }
+}
+
+impl std::fmt::Display for Build {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.version)?;
+        if self.has_inference {
+            write!(f, " {}", Self::WITH_INFERENCE)?;
+        }
+        Ok(())
+    }
+}
+
+impl TryFrom<String> for Build {
+    type Error = SyntaxError;
+
+    fn try_from(text: String) -> Result<Self, SyntaxError> {
+        Self::parse(&text)
+    }
+}
+
+impl From<Build> for String {
+    fn from(build: Build) -> Self {
+        build.to_string()
+    }
+}
+
 /// The description of a release. Unknown fields are ignored, because every earlier release must be able to upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
@@ -92,7 +134,10 @@ pub struct Release {
     /// The newest version from which a gateway may go back to this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback_from: Option<Version>,
-    /// At most one per processor. A rollback to the installed program needs none.
+    /// Whether gateways must change to the program with inference, or to the other. By default, each keeps its kind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inference: Option<bool>,
+    /// Per processor, at most one with inference and one without. A rollback to the installed program needs none.
     pub programs: Vec<Program>,
 }
 
@@ -100,6 +145,8 @@ pub struct Release {
 pub struct Program {
     /// See [`processor`].
     pub processor: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_inference: bool,
     /// Size of the executable file, in bytes.
     pub size: u64,
     pub blake3: Hash,
@@ -135,6 +182,19 @@ impl Release {
         Ok(json::read(bytes, RELEASE_BYTES_MAX)?)
     }
 
+    /// Returns this machine's program of that kind.
+    pub fn program(&self, has_inference: bool) -> Option<&Program> {
+        self.programs.iter().find(|program| program.processor == processor() && program.has_inference == has_inference)
+    }
+
+    /// Returns the build that this gateway takes. It keeps its kind, unless the release names one or has only the other.
+    pub fn choose_build(&self, has_inference: bool, installed: Build) -> Build {
+        let wanted = Build { version: self.version, has_inference: self.inference.unwrap_or(has_inference) };
+        let other = Build { has_inference: !wanted.has_inference, ..wanted };
+        let exists = |build: Build| build == installed || self.program(build.has_inference).is_some();
+        if self.inference.is_none() && !exists(wanted) && exists(other) { other } else { wanted }
+    }
+
     /// Checks that a gateway with the version `running` may switch to this release.
     ///
     /// `number` is its place in the order of publication, and `number_max` the highest that the gateway has committed.
@@ -150,6 +210,11 @@ impl Release {
 }
 
 impl Program {
+    /// Returns whether both are for the same gateways.
+    pub fn is_same_kind(&self, other: &Self) -> bool {
+        self.processor == other.processor && self.has_inference == other.has_inference
+    }
+
     /// Returns the smallest file for a gateway that has the program `base`.
     pub fn smallest_file(&self, base: Option<Hash>) -> Option<&ProgramFile> {
         self.files.iter().filter(|file| file.base.is_none() || file.base == base).min_by_key(|file| file.size)
@@ -199,7 +264,7 @@ mod tests {
 
     #[test]
     fn older_release_needs_a_new_permission_to_go_back() {
-        let plain = Release { version: version("0.3.9"), rollback_from: None, programs: Vec::new() };
+        let plain = Release { version: version("0.3.9"), rollback_from: None, inference: None, programs: Vec::new() };
         assert!(plain.check_follows(version("0.3.2"), 1, 5).is_ok());
         assert!(plain.check_follows(version("0.3.10"), 9, 5).unwrap_err().to_string().contains("--rollback"));
         let back = Release { rollback_from: Some(version("0.4.0")), ..plain };
@@ -212,7 +277,13 @@ mod tests {
     fn patch_is_small_and_gives_the_program_only_with_its_base() {
         let old: Vec<u8> = (0..2000_u32).flat_map(|n| Hash::of(&n.to_le_bytes()).bytes().to_vec()).collect();
         let new = [&old[..30_000], b"one changed line", &old[30_000..]].concat();
-        let program = Program { processor: "x".into(), size: new.len() as u64, blake3: Hash::of(&new), files: vec![] };
+        let program = Program {
+            processor: "x".into(),
+            has_inference: false,
+            size: new.len() as u64,
+            blake3: Hash::of(&new),
+            files: vec![],
+        };
         let (whole, patch) = (pack(&new, &[], drop).unwrap(), pack(&new, &old, drop).unwrap());
         assert!(patch.len() * 100 < whole.len(), "{} of {}", patch.len(), whole.len());
         assert!(program.unpack(&whole, &[]).unwrap() == new && program.unpack(&patch, &old).unwrap() == new);

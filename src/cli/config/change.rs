@@ -24,6 +24,7 @@ other keys. The result is signed and rolled out as by \"tidegate config push\", 
   tidegate config set log.level=debug --gateway press-7 --wait
   tidegate config set mqtt.listen=0.0.0.0:1883 identity.mode=required --group plant-7
   tidegate config set modbus.freezer.interval=5s --gateway press-7   a key of one [[modbus]]
+  tidegate config set inference.pump.model=pump --gateway press-7    its name adds a table
   tidegate config unset log.level modbus.freezer --gateway press-7   the layers below apply again
   tidegate config set document.remove=alert.siren --gateway press-7  a table of a layer below
   tidegate config set identity.mode=required document.lock_out=old-meter --gateway press-7

@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-use toml_edit::{DocumentMut, Item, Table, TableLike, TomlError, Value};
+use toml_edit::{ArrayOfTables, DocumentMut, InlineTable, Item, Table, TableLike, TomlError, Value};
 
 use super::difference::table_names;
+use tidegate_config::tables::TableArray;
 
 const HEADER: &str = "document";
 
@@ -35,8 +36,13 @@ impl LayerText {
     }
 
     /// Sets `key` to `text`, which is a TOML value, or else a string without its quotes.
+    ///
+    /// Setting the name of a missing table, as in `alert.hot.name=hot`, adds that table.
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), KeyError> {
         let mut value: Value = text.parse().unwrap_or_else(|_| text.into());
+        if let Some(name) = value.as_str() {
+            self.add_table_if_named(key, name);
+        }
         let (table, name) = self.table_of(key).ok_or_else(|| KeyError::NoTable(key.to_owned()))?;
         if let Some(old) = table.get_mut(name).and_then(Item::as_value_mut) {
             // The decor has the comment behind the value.
@@ -66,6 +72,22 @@ impl LayerText {
         }
         self.remove_if_empty(section);
         Ok(())
+    }
+
+    fn add_table_if_named(&mut self, key: &str, name: &str) {
+        let Some((section, _)) = key.split_once('.') else { return };
+        let Some(array) = TableArray::of(section).filter(|array| array.has_names()) else { return };
+        let name_key = array.selectors[0];
+        if key != format!("{section}.{name}.{name_key}") || self.index_of(section, name).is_some() {
+            return;
+        }
+        let mut table = InlineTable::new();
+        table.insert(name_key, name.into());
+        match self.0.entry(section).or_insert_with(|| Item::ArrayOfTables(ArrayOfTables::new())) {
+            Item::ArrayOfTables(tables) => tables.push(table.into_table()),
+            Item::Value(Value::Array(tables)) => tables.push(table),
+            _ => {}
+        }
     }
 
     /// Returns the table that holds `key`, and the key's name there. Adds a plain section that is missing.
@@ -126,6 +148,17 @@ mod tests {
         for key in ["modbus.c.unit", "modbus.unit", "lane.a.weight"] {
             assert_eq!(set(METERS, key, "2"), Err(KeyError::NoTable(key.to_owned())));
         }
+    }
+
+    #[test]
+    fn setting_its_name_adds_a_table_once() {
+        let add = |text: &str| changed(text, |text| text.set("modbus.c.name", "c")).unwrap();
+        for (before, count) in [("", 1), (METERS, 3), ("modbus = [{ name = \"a\" }]\n", 2)] {
+            let after: toml::Table = add(&add(before)).parse().unwrap();
+            let names = table_names(after["modbus"].as_array().unwrap());
+            assert_eq!((names.len(), names[count - 1].as_str()), (count, "c"));
+        }
+        assert!(changed(METERS, |text| text.set("modbus.typo.name", "c")).is_err());
     }
 
     #[test]

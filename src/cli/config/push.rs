@@ -11,6 +11,7 @@ use super::{DocumentFile, is_within, layers_of, savings, sign};
 use crate::shared::cloud_client::{CloudArgs, CloudClient};
 use crate::shared::error::CliError;
 use crate::shared::files::secret_key;
+use crate::shared::inference::warn_of_idle_tables;
 use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, print_cloud_warnings};
 use crate::shared::server_files::ARTIFACT_KEY;
 use crate::shared::terminal::print_error;
@@ -154,6 +155,7 @@ impl<'o> Push<'o> {
     fn send(&self, envelope: &Envelope) -> Result<String, CliError> {
         let text = String::from_utf8_lossy(envelope.unverified_payload());
         let new = LayerDocument::parse("document", &text).map_err(CliError::usage)?;
+        warn_of_idle_tables(&new, &self.gateways);
         self.review(&new)?;
         if self.options.dry_run {
             let savings = savings::describe(&self.cloud, &self.gateways, |_, layers| {

@@ -7,6 +7,7 @@ use super::fetch::{describe_reach, reported_raw};
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
 use crate::shared::gateway_state::{labels, last_known_problems, running, state};
+use crate::shared::inference::describe_lack;
 use crate::shared::table::table;
 use crate::shared::text::{ago, document_label, json_line, lasted, or_dash, rough_duration};
 use tidegate_api::gateways::{GatewayView, LinkUsageView, RejectionView};
@@ -86,6 +87,9 @@ pub fn show(args: &ShowArgs) -> Result<String, CliError> {
     if let Some(raw) = reported_raw(&gateway) {
         let reach = describe_reach(raw.since_ms);
         out += &format!("\n{} keeps {} raw events in {}; {reach}\n", gateway.name, raw.kept, size(raw.bytes));
+    }
+    if let Some(lack) = describe_lack(gateways) {
+        out += &format!("\nnote: {lack}\n");
     }
     Ok(out)
 }

@@ -3,6 +3,7 @@
 use super::{ModeFlags, parse_name};
 use crate::shared::cloud_client::{CloudArgs, encode};
 use crate::shared::error::CliError;
+use crate::shared::inference::warn_before_rollout;
 use crate::shared::rollout::request::{TargetArgs, print_cloud_warnings};
 use crate::shared::text::pluralize;
 use tidegate_api::models::{AssignRequest, AssignResult};
@@ -58,7 +59,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         reason: args.reason.clone(),
     };
     let path = format!("/v1/models/{}/assign", encode(args.name.as_str()));
-    let AssignResult { name, version, mode, gateways, warnings, .. } = args.at.client()?.post(&path, &request)?;
+    let cloud = args.at.client()?;
+    warn_before_rollout(&cloud, args.name.as_str(), args.version, &args.to)?;
+    let AssignResult { name, version, mode, gateways, warnings, .. } = cloud.post(&path, &request)?;
     print_cloud_warnings(&warnings);
     // The gateways report the outcome later.
     Ok(format!(

@@ -5,6 +5,7 @@ use clap::ArgGroup;
 use super::{ModeFlags, parse_name};
 use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
+use crate::shared::inference::warn_before_rollout;
 use crate::shared::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, parse_share};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_config::units::{parse_duration, parse_size};
@@ -116,7 +117,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let id = how.id(&format!("{name}-{label}"));
     let mode = ModeFlags { shadow: *shadow, off: *off }.mode();
     let rollout = NewRollout { id: &id, to, plan: &plan, how, rollback: *rollback, yes: false };
-    rollout.run(&args.at.client()?, Change::Model { name: name.as_str(), version: *version, mode })
+    let cloud = args.at.client()?;
+    warn_before_rollout(&cloud, name.as_str(), *version, to)?;
+    rollout.run(&cloud, Change::Model { name: name.as_str(), version: *version, mode })
 }
 
 #[cfg(test)]

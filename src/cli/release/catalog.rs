@@ -21,6 +21,8 @@ const PROCESSOR_KEY: &str = "processor";
 const PROGRAM_KEY: &str = "program";
 const PROGRAM_BYTES_KEY: &str = "program_bytes";
 const BASE_KEY: &str = "base";
+/// The key that marks a file whose program has inference, and a release that names the kind of program.
+const INFERENCE_KEY: &str = "inference";
 
 pub struct Catalog {
     pub cloud: CloudClient,
@@ -46,9 +48,10 @@ impl Catalog {
         self.releases.iter().filter_map(version_of).collect()
     }
 
-    /// Returns the number of the newest release with this version.
+    /// Returns the number of the newest release with this version in which each gateway keeps its kind of program.
     pub fn number(&self, version: Version) -> Option<u64> {
-        self.releases.iter().find(|entry| version_of(entry) == Some(version)).map(|entry| entry.version)
+        let mut plain = self.releases.iter().filter(|entry| !entry.metadata.contains_key(INFERENCE_KEY));
+        plain.find(|entry| version_of(entry) == Some(version)).map(|entry| entry.version)
     }
 
     /// Returns the programs of `version` whose files are published, and not signed by a revoked key.
@@ -56,7 +59,7 @@ impl Catalog {
         let usable = self.files.iter().filter(|entry| version_of(entry) == Some(version) && !entry.revoked);
         let mut programs: Vec<Program> = Vec::new();
         for found in usable.filter_map(program_of) {
-            match programs.iter_mut().find(|known| known.processor == found.processor) {
+            match programs.iter_mut().find(|known| known.is_same_kind(&found)) {
                 Some(known) if known.blake3 == found.blake3 => known.files.extend(found.files),
                 Some(_) => {}
                 None => programs.push(found),
@@ -77,6 +80,7 @@ impl Catalog {
         let about = [
             (VERSION_KEY, Some(version.to_string())),
             (PROCESSOR_KEY, Some(program.processor.clone())),
+            (INFERENCE_KEY, program.has_inference.then(|| true.to_string())),
             (PROGRAM_KEY, Some(program.blake3.to_string())),
             (PROGRAM_BYTES_KEY, Some(program.size.to_string())),
             (BASE_KEY, base.map(|base| base.to_string())),
@@ -92,13 +96,15 @@ impl Catalog {
         &mut self,
         version: Version,
         rollback_from: Option<Version>,
+        inference: Option<bool>,
         key: &SecretKey,
     ) -> Result<u64, CliError> {
-        let json = serde_json::to_vec(&Release { version, rollback_from, programs: self.programs(version) });
+        let json = serde_json::to_vec(&Release { version, rollback_from, inference, programs: self.programs(version) });
         let json = json.map_err(CliError::internal)?;
         let is_same = |newest: &VersionView| newest.blake3 == Hash::of(&json) && !newest.revoked;
         if !self.releases.first().is_some_and(is_same) {
-            let metadata = [(VERSION_KEY.to_owned(), version.to_string())].into();
+            let mut metadata = BTreeMap::from([(VERSION_KEY.to_owned(), version.to_string())]);
+            metadata.extend(inference.map(|is_on| (INFERENCE_KEY.to_owned(), is_on.to_string())));
             let stored = self.publish(NAME, metadata, &json, key)?;
             self.releases.insert(0, stored);
         }
@@ -139,6 +145,7 @@ fn program_of(entry: &VersionView) -> Option<Program> {
     let hash = |key: &str| Hash::try_from(entry.metadata.get(key)?.clone()).ok();
     Some(Program {
         processor: entry.metadata.get(PROCESSOR_KEY)?.clone(),
+        has_inference: entry.metadata.contains_key(INFERENCE_KEY),
         size: entry.metadata.get(PROGRAM_BYTES_KEY)?.parse().ok()?,
         blake3: hash(PROGRAM_KEY)?,
         files: vec![ProgramFile {

@@ -8,6 +8,7 @@ use self::catalog::Catalog;
 use crate::shared::cloud_client::CloudArgs;
 use crate::shared::error::CliError;
 use crate::shared::table::table;
+use tidegate_fleet::release::Build;
 
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ReleaseCommand {
@@ -37,7 +38,8 @@ fn list(catalog: &Catalog) -> String {
                 let files = program.files.iter().filter(|file| file.base.is_some() == is_patch);
                 files.map(|file| megabytes(file.size)).collect::<Vec<_>>().join(", ")
             };
-            rows.push(vec![version.to_string(), program.processor.clone(), sizes(false), sizes(true)]);
+            let build = Build { version, has_inference: program.has_inference };
+            rows.push(vec![build.to_string(), program.processor.clone(), sizes(false), sizes(true)]);
         }
     }
     if rows.is_empty() {

@@ -11,11 +11,13 @@ use crate::shared::error::CliError;
 use crate::shared::progress::ProgressGuard;
 use crate::shared::server_files::RELEASE_KEY;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::release::{self, PROGRAM_BYTES_MAX, Program, Version};
+use tidegate_fleet::release::{self, Build, PROGRAM_BYTES_MAX, Program, Version};
 
 pub(super) const AFTER: &str = "\
 Give one file per processor: a tidegate program, or a .tar.gz archive of a release. Each is signed on this machine with
 a release key, which nothing else needs. \"tidegate release rollout\" then rolls the release out.
+
+A processor can have a second file, tidegate-edge-inference, for the gateways that run models.
 
 With --base, gateways that run that earlier program download only a patch.
 
@@ -54,7 +56,7 @@ pub struct Args {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let key = args.at.signing_key(args.sign.as_deref(), RELEASE_KEY)?;
     let version = args.version;
-    let read_all = |files: &[String]| files.iter().map(|file| read(file)).collect::<Result<Vec<_>, _>>();
+    let read_all = |files: &[String]| files.iter().map(|file| read(file, version)).collect::<Result<Vec<_>, _>>();
     let programs = read_all(&args.files)?;
     let bases = read_all(&args.base)?;
     let mut catalog = Catalog::fetch(args.at.client()?)?;
@@ -62,7 +64,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let known = catalog.programs(version);
     for (program, _) in &programs {
         let mut all = known.iter().chain(programs.iter().map(|(other, _)| other));
-        if all.any(|other| other.processor == program.processor && other.blake3 != program.blake3) {
+        if all.any(|other| other.is_same_kind(program) && other.blake3 != program.blake3) {
             let processor = &program.processor;
             return Err(CliError::usage(format!(
                 "version {version} already has another program for {processor}; use a new version"
@@ -96,7 +98,10 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             out += &format!("{label}: {}\n", megabytes(frame.len() as u64));
         }
     }
-    catalog.add_release(version, None, &key)?;
+    catalog.add_release(version, None, None, &key)?;
+    if programs.iter().any(|(program, _)| program.has_inference) {
+        out += "to let a gateway run models for the first time, add --inference on to the rollout\n";
+    }
     Ok(format!("{out}published {version}; roll it out with: tidegate release rollout {version} --group GROUP\n"))
 }
 
@@ -107,7 +112,7 @@ fn is_published(published: &[Program], program: &Program, base: Option<Hash>) ->
 }
 
 /// Reads `FILE` or `PROCESSOR=FILE`.
-fn read(argument: &str) -> Result<(Program, Vec<u8>), CliError> {
+fn read(argument: &str, version: Version) -> Result<(Program, Vec<u8>), CliError> {
     let named = argument.split_once('=').filter(|(name, _)| PROCESSORS.iter().any(|(_, known)| known == name));
     let path = Path::new(named.map_or(argument, |(_, file)| file));
     let _progress = ProgressGuard::start(format!("reading {}", path.display()));
@@ -120,7 +125,13 @@ fn read(argument: &str) -> Result<(Program, Vec<u8>), CliError> {
     let unknown =
         || CliError::usage(format!("{argument} is neither a Linux program nor the .tar.gz archive of a release"));
     let processor = named.map(|(name, _)| name).or(shown).ok_or_else(unknown)?.to_owned();
-    Ok((Program { processor, size: bytes.len() as u64, blake3: Hash::of(&bytes), files: Vec::new() }, bytes))
+    // A program for another processor cannot be asked, but it contains the answer to `--version`.
+    let answer = Build { version, has_inference: true }.to_string();
+    let has_inference = bytes.windows(answer.len()).any(|window| window == answer.as_bytes());
+    Ok((
+        Program { processor, has_inference, size: bytes.len() as u64, blake3: Hash::of(&bytes), files: Vec::new() },
+        bytes,
+    ))
 }
 
 fn program_in(path: &Path) -> std::io::Result<Vec<u8>> {

@@ -49,7 +49,7 @@ fn read(document: Document, mode: Mode, env: &Env) -> Result<(LoadedConfig, Vec<
 pub fn process_env() -> Env {
     Env::of_process().in_program(Program {
         cloud_variables: tidegate_cloud_config::variables(),
-        lacks_inference: cfg!(not(feature = "inference")),
+        lacks_inference: !tidegate_edge::upgrade::running_build().has_inference,
     })
 }
 

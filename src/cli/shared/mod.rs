@@ -21,6 +21,7 @@ pub mod gateway_state;
 pub mod gateway_status;
 pub mod http_agent;
 pub mod identity_files;
+pub mod inference;
 pub mod installed;
 pub mod interrupt;
 pub mod local_process;

@@ -13,6 +13,10 @@ use tidegate_common::event::pattern::matches;
 /// version is evaluated in shadow mode.
 pub const INFERENCES_MAX: usize = 8;
 
+/// How a joined gateway gets a program that can run models.
+pub const CHANGE_PROGRAM: &str = "publish the archive tidegate-edge-inference with `tidegate release publish`, and run \
+                                  `tidegate release rollout VERSION --inference on`";
+
 section! {
     /// `[[inference]]`: a model from `<data_dir>/models` that scores events before they are stored, available in builds
     /// with the "inference" feature. Scored events get the attributes `tgmodel` and `tgscore`, plus `tgshadowmodel` and
@@ -38,10 +42,28 @@ section! {
 }
 
 impl Inference {
+    /// Returns whether this table, which is one of `all`, gets devices that the table `former` had.
+    pub fn takes_devices_of(&self, former: &Self, all: &[Self]) -> bool {
+        let mut earlier = all.iter().take_while(|table| *table != self);
+        can_overlap(&self.device, &former.device) && !earlier.any(|table| matches(&table.device, &former.device))
+    }
+
     /// Returns the table's line for `tidegate doctor config`.
     pub(super) fn describe(&self) -> String {
         format!("inference {}: scores {}", self.model, self.device)
     }
+}
+
+/// Returns whether some device matches both patterns.
+fn can_overlap(one: &str, other: &str) -> bool {
+    fn ends(pattern: &str) -> Option<(&str, &str)> {
+        Some((pattern.split_once('*')?.0, pattern.rsplit_once('*')?.1))
+    }
+    let (Some((start, end)), Some((other_start, other_end))) = (ends(one), ends(other)) else {
+        return matches(one, other) || matches(other, one);
+    };
+    let starts_agree = start.starts_with(other_start) || other_start.starts_with(start);
+    starts_agree && (end.ends_with(other_end) || other_end.ends_with(end))
 }
 
 pub(crate) fn check(all: &[Inference], reader: &mut ConfigReader<'_>) {
@@ -50,8 +72,8 @@ pub(crate) fn check(all: &[Inference], reader: &mut ConfigReader<'_>) {
     }
     // A configuration for another machine may run on another build, so the feature matters only for this machine.
     if reader.program().lacks_inference && reader.checks_files() {
-        let text = "this build of tidegate has no inference; remove the section, or use a build with the feature \
-                    \"inference\" (cargo build --release --features inference)";
+        let text = "this build of tidegate has no inference; remove the section, install the archive \
+                    tidegate-edge-inference, or build with --features inference";
         reader.error(KeyPath::in_table::<Inference>(0, "model"), text);
         return;
     }

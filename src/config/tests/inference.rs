@@ -1,6 +1,6 @@
 //! Loads `[[inference]]` tables.
 
-use crate::edge::EdgeConfig;
+use crate::edge::{EdgeConfig, Inference};
 use crate::syntax::document::Document;
 use crate::syntax::env::{Env, Program};
 use crate::syntax::value_types::{Float, ValueType};
@@ -25,6 +25,15 @@ fn inference_config_is_validated_and_rejected_without_the_feature() {
         let refused = read(&text).unwrap_err().to_string();
         assert!(refused.contains(told), "{refused}");
     }
+}
+
+#[test]
+fn table_takes_the_devices_that_no_earlier_one_keeps() {
+    let table = |device: &str| Inference { device: device.to_owned(), ..Inference::default() };
+    for (device, takes) in [("pump-7", true), ("*", true), ("*-7", true), ("fan-*", false), ("fan", false)] {
+        assert_eq!(table(device).takes_devices_of(&table("pump-*"), &[table(device)]), takes, "{device}");
+    }
+    assert!(!table("*").takes_devices_of(&table("pump-*"), &[table("pump-*"), table("*")]));
 }
 
 #[test]

@@ -6,6 +6,8 @@ mod devices;
 mod diagnosis;
 mod disasters;
 mod earlier_build;
+#[cfg(feature = "inference")]
+mod inference;
 mod interruptions;
 mod layers;
 mod listeners;

@@ -175,7 +175,7 @@ fn program_of_a_revoked_release_key_never_starts() {
     let state_file = site.gateways[0].data_dir().join("programs/state");
     let format = tidegate_common::sys::state_file::StateFormat::new("upgrade", 1, 1 << 20);
     let mut state: serde_json::Value = format.read(&state_file).unwrap().unwrap();
-    assert_eq!(state["installed"], INSTALLED);
+    assert_eq!(state["installed"].as_str().unwrap().split(' ').next(), Some(INSTALLED));
     state["installed"] = "0.0.1".into();
     format.write(&state_file, &state).unwrap();
     site.gateways[0].start_again();

@@ -13,7 +13,7 @@ pub(super) use crate::support::process::release_script as script;
 use crate::support::process::run;
 
 pub(super) const INSTALLED: &str = env!("CARGO_PKG_VERSION");
-const SHORT_TRIAL: &str = "upgrade_trial = \"2s\"";
+pub(super) const SHORT_TRIAL: &str = "upgrade_trial = \"2s\"";
 
 impl Site {
     pub(super) fn publish(&self, version: &str, content: impl AsRef<[u8]>, options: &str) -> String {

@@ -17,10 +17,11 @@ use toml::de::{DeArray, DeTable, DeValue};
 use super::confinement::Violation;
 use super::layers::{LAYERS_MAX, VARIABLES};
 use super::tables::TableArray;
+use crate::edge::inference::CHANGE_PROGRAM;
 use crate::edge::{EdgeConfig, IdentityMode, listeners};
 use crate::load::EdgeSource;
 use crate::syntax::document::Document;
-use crate::syntax::env::Env;
+use crate::syntax::env::{Env, Program};
 use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
 use crate::syntax::reader::{ConfigReader, FileChecks, KeyPath, OtherMode, UNLESS_RESOLVED, bare};
 use crate::syntax::table::{Section, key, section, variable};
@@ -119,7 +120,7 @@ pub struct OverlaidConfig {
     pub sets: BTreeSet<String>,
     /// Problems that do not prevent the configuration from being used.
     pub warnings: Vec<Warning>,
-    /// The warnings about pushed keys that have another value in effect.
+    /// The warnings about pushed keys that are not in effect.
     pub(super) overridden: Vec<Problem>,
 }
 
@@ -207,12 +208,19 @@ pub(crate) fn read(
     let local_root = source.document.parse().map_err(ConfigErrors::new)?;
     let mut local_reader = source.reader(&local_root, env);
     let local = EdgeConfig::read_keys(&mut local_reader, source.joined());
-    let mut reader = source.reader(&root, env).with_problems(problems);
+    // A gateway that falls back to a program without inference must keep the other keys of its committed document.
+    let with_inference = env.clone().in_program(Program { lacks_inference: false, ..env.program().clone() });
+    let mut reader = source.reader(&root, &with_inference).with_problems(problems);
     let mut config = EdgeConfig::read_keys(&mut reader, source.joined());
     config.lock_out.clone_from(&header.lock_out);
     let written = EdgeConfig::read_keys(&mut ConfigReader::new(&source.document, &root, &Env::empty()), None);
     let changes = diff::sections(&written, &config).into_iter().filter(|change| sets.contains(&change.key));
-    let overridden: Vec<Problem> = changes.map(|change| overridden_key(document.name, change, env)).collect();
+    let mut overridden: Vec<Problem> = changes.map(|change| overridden_key(document.name, change, env)).collect();
+    if env.program().lacks_inference && file_checks == FileChecks::Local && !config.inferences.is_empty() {
+        let location = SourceLocation::File(document.name.to_owned());
+        let text = format!("this gateway's program cannot run models; {CHANGE_PROGRAM}");
+        overridden.push(Problem { location, key: "inference".to_owned(), text });
+    }
     let is_opened_by_variable =
         env.get(&variable("identity", "mode")).is_some() && config.identity.mode == Some(IdentityMode::Open);
     let has_pushed_mode = sets.contains("identity.mode") && !is_opened_by_variable;

@@ -357,3 +357,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn program_without_inference_refuses_a_new_table_but_loads_a_committed_document() {
+    let env = Env::empty().on_host("edge").in_program(Program { lacks_inference: true, ..Program::default() });
+    let local = EdgeSource::new(Document::new("edge.toml", String::new()));
+    let text = "[log]\nlevel = \"warn\"\n[[inference]]\nmodel = \"a\"\n";
+    let overlaid = read(local, PushedDocument { name: "pushed.toml", text }, &env, FileChecks::Local).unwrap();
+    assert_eq!(overlaid.config.log.level, "warn");
+    assert!(overlaid.check_in_effect().unwrap_err().to_string().contains("--inference on"));
+}

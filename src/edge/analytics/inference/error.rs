@@ -13,7 +13,7 @@ use tidegate_fleet::manifest::VerifyError;
 /// The reason why the inference runtime cannot open or run a model.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
-    #[error("this build of tidegate does not support inference")]
+    #[error("this program cannot run models; {}", tidegate_config::inference::CHANGE_PROGRAM)]
     NotBuiltIn,
     #[error("the file is not an ONNX model")]
     NotOnnx,

@@ -13,7 +13,7 @@
 //! new version is loaded alongside the active one and replaces it after a successful test run ([`scorer`]). Only files
 //! that match their signed manifest are run ([`verifier`]), and only if they pass its [`self_test`].
 //!
-//! Models are ONNX files, run by tract. Builds without the `inference` feature reject a configuration that uses
+//! Models are ONNX files, run by tract. Builds without the `inference` feature reject a new configuration that uses
 //! inference.
 
 pub mod annotate;
@@ -69,7 +69,7 @@ use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::polls;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge as config};
-use tidegate_fleet::model_layout::DIR;
+use tidegate_fleet::model_layout::{CURRENT, DIR};
 use tidegate_fleet::report::ModelScores;
 use tidegate_storage::outbox::{Annotator, Outbox, OutboxWriter};
 
@@ -140,6 +140,16 @@ impl Inference {
     /// Returns whether `model` is configured to score events.
     pub fn uses(&self, model: &str) -> bool {
         self.scorers().iter().any(|scorer| scorer.config.model == model)
+    }
+
+    /// Returns whether any model is configured to score events.
+    pub fn has_models(&self) -> bool {
+        !self.scorers().is_empty()
+    }
+
+    /// Returns whether a version of `model` is active on this gateway, loaded or not. Costs one system call.
+    pub fn has_active_version(&self, model: &str) -> bool {
+        self.0.models.join(model).join(CURRENT).is_symlink()
     }
 
     /// Waits up to [`LOAD_WAIT_MAX`] until every installed version has been loaded or has failed to load.

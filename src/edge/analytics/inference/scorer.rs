@@ -43,6 +43,8 @@ const CHECKED_EVENTS: u64 = 50;
 
 /// Number of events in a row without a score from which the gateway reports a problem.
 const UNSCORED_MAX: u64 = 20;
+/// Time without a loaded version from which the gateway reports a problem, even without events.
+const UNLOADED_MAX: Duration = Duration::from_secs(600);
 /// Time since its last score within which a model counts as scoring.
 const RECENT: Duration = Duration::from_secs(30);
 /// Polling interval while a new version is being evaluated.
@@ -56,6 +58,7 @@ pub struct Scorer {
     streak: Mutex<Streak>,
     /// Whether it replaces a section that had other devices and was scoring events.
     expects_events: bool,
+    configured_at: Instant,
     active: Slot,
     shadow: Slot,
     dir: PathBuf,
@@ -90,7 +93,7 @@ pub struct VersionView {
     waiting: Vec<String>,
 }
 
-/// The latest results of the active version, including those that are not the model's fault.
+/// The latest results of the active version, or else of the shadow, including those that are not the model's fault.
 #[derive(Clone, Copy, Default)]
 struct Streak {
     scored_at: Option<Instant>,
@@ -144,6 +147,7 @@ impl Scorer {
             stats: Mutex::default(),
             streak: Mutex::default(),
             expects_events: false,
+            configured_at: Instant::now(),
             active: Slot::default(),
             shadow: Slot::default(),
             dir: models.join(&config.model),
@@ -181,7 +185,7 @@ impl Scorer {
 
     pub fn count(&self, active: Option<ScoreRecord>, shadow: Option<ScoreRecord>, above: Option<f32>) {
         let mut streak = self.streak.lock();
-        match active.map_or(Err(ScoreError::NoModel), |record| record.outcome) {
+        match active.or(shadow).map_or(Err(ScoreError::NoModel), |record| record.outcome) {
             Ok(_) => *streak = Streak { scored_at: Some(Instant::now()), ..Streak::default() },
             Err(ScoreError::Features(FeatureError::Filling)) => {
                 streak.is_filling = true;
@@ -189,6 +193,8 @@ impl Scorer {
             }
             // Once the inputs have been found, this is only an event of another kind.
             Err(ScoreError::Features(FeatureError::NoInput)) if streak.is_filling || streak.scored_at.is_some() => {}
+            // The event is outside the shadow's share.
+            Err(ScoreError::NoModel) if self.shadow().is_some() => {}
             Err(cause) => {
                 let earlier = streak.unscored.map_or(0, |(events, _)| events);
                 streak.unscored = Some((earlier + 1, cause));
@@ -214,11 +220,11 @@ impl Scorer {
     /// Returns whether an event has been scored. Fails if none has, and the reason is not just that none has arrived.
     pub fn has_scored(&self) -> Result<bool, NotScoringError> {
         let streak = self.streak();
-        if streak.scored_at.is_some() {
-            return Ok(true);
-        }
         if self.active().is_none() {
             return Err(self.why_not_loaded());
+        }
+        if streak.scored_at.is_some() {
+            return Ok(true);
         }
         if let Some((events, cause)) = streak.unscored {
             return Err(NotScoringError::Unscored { events, cause });
@@ -229,20 +235,24 @@ impl Scorer {
         Ok(false)
     }
 
-    /// Returns why the latest events got no score, if many in a row did not.
+    /// Returns why the latest events got no score, if many in a row did not, or why no version runs.
     pub fn problem(&self) -> Option<NotScoringError> {
         let full_at = self.active().and_then(|worker| worker.windows.lock().full_at);
         if full_at.is_some_and(|at| at.elapsed() < MEMORY_SHOWN_FOR) {
             return Some(NotScoringError::Memory);
         }
-        let (events, cause) = self.streak().unscored?;
-        if events < UNSCORED_MAX {
-            return None;
-        }
+        let unscored = self.streak().unscored.filter(|(events, _)| *events >= UNSCORED_MAX);
         if self.active().is_none() {
-            return Some(self.why_not_loaded());
+            let why = self.why_not_loaded();
+            if matches!(why, NotScoringError::Load(_)) {
+                return Some(why);
+            }
+            // A first version runs as a shadow, without an active one.
+            if self.shadow().is_none() {
+                return (unscored.is_some() || self.configured_at.elapsed() > UNLOADED_MAX).then_some(why);
+            }
         }
-        Some(NotScoringError::Unscored { events, cause })
+        unscored.map(|(events, cause)| NotScoringError::Unscored { events, cause })
     }
 
     pub fn view(&self) -> Vec<VersionView> {
@@ -348,6 +358,7 @@ impl Scorer {
             Ok((worker, warnings)) => {
                 tracing::info!(model = self.config.model, version, link, "model loaded");
                 slot.set(Some(worker), metrics);
+                self.streak.lock().unscored.take_if(|(_, cause)| *cause == ScoreError::NoModel);
                 for warning in warnings {
                     tracing::warn!(model = self.config.model, version, link, "{warning}");
                 }

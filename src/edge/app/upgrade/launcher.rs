@@ -14,6 +14,7 @@ use std::process::Command;
 
 use rustix::process::{Signal, set_parent_process_death_signal};
 
+use super::own_build;
 use super::programs::Programs;
 use super::state::{Candidate, Program, STARTS_MAX, Stage, UpgradeState};
 use super::supervisor::{self, Ending};
@@ -81,7 +82,7 @@ pub fn launch(config_file: Option<&Path>) {
     }
     // On an unwritable disk, each `update` rereads the old state and so loses the earlier changes. A new installation
     // is safe from that: it clears the candidate and the committed release, so no other `update` follows.
-    let mut state = update(&programs, |state| state.follow_installation(Version::own()));
+    let mut state = update(&programs, |state| state.follow_installation(own_build()));
     if let Some(candidate) = state.on_trial() {
         let stage = run_trial(&programs, &state, candidate, config_file);
         state = update(&programs, |state| state.set_stage(stage.clone()));
@@ -143,7 +144,7 @@ fn run_committed(programs: &Programs, state_before_start: &UpgradeState, config_
         } else {
             StartError::Exec(command(&programs.path(hash), program).exec())
         };
-        eprintln!("tidegate: cannot start version {}: {error}; starting an earlier one", program.version);
+        eprintln!("tidegate: cannot start version {}: {error}; starting an earlier one", program.build);
     }
 }
 
@@ -188,7 +189,7 @@ fn verify(
     let release = Release::parse(candidate.release.as_bytes())?;
     let program = candidate.program;
     let current_version = match state.committed {
-        Some(committed) if committed.is_trusted(&trust) => committed.version,
+        Some(committed) if committed.is_trusted(&trust) => committed.build.version,
         _ => Version::own(),
     };
     release.check_follows(current_version, program.number, state.number_max)?;
@@ -196,13 +197,13 @@ fn verify(
     let is_signed_release = manifest.name.as_str() == release::NAME
         && manifest.version == program.number
         && manifest.blake3 == Hash::of(candidate.release.as_bytes())
-        && release.version == program.version;
+        && release.version == program.build.version;
     if !is_signed_release {
         return Err(CandidateError::OtherProgram);
     }
     let is_in_release = |hash: Hash| release.programs.iter().any(|listed| listed.blake3 == hash);
     match program.blake3 {
-        None if program.version == Version::own() => Ok(installed_program()),
+        None if program.build == own_build() => Ok(installed_program()),
         Some(hash) if is_in_release(hash) && programs.is_intact(hash) => Ok(programs.path(hash)),
         _ => Err(CandidateError::OtherProgram),
     }
@@ -211,7 +212,7 @@ fn verify(
 /// Returns the command that runs `file` with this process's arguments, as the release `program`.
 fn command(file: &Path, program: Program) -> Command {
     let mut command = again(file);
-    command.env(LAUNCHER_VARIABLE, installed_program()).env(RELEASE_VARIABLE, program.version.to_string());
+    command.env(LAUNCHER_VARIABLE, installed_program()).env(RELEASE_VARIABLE, program.build.to_string());
     command
 }
 

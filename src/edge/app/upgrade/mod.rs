@@ -22,10 +22,14 @@ pub mod state;
 mod supervisor;
 
 use tidegate_common::sys::run::RELEASE_VARIABLE;
-use tidegate_fleet::release::Version;
+use tidegate_fleet::release::{Build, Version};
 
-/// Returns the version of the release that this process was started as.
-pub fn running_version() -> Version {
-    let Ok(text) = std::env::var(RELEASE_VARIABLE) else { return Version::own() };
-    Version::parse(&text).unwrap_or_else(|_| Version::own())
+/// Returns the build of the release that this process was started as.
+pub fn running_build() -> Build {
+    let Ok(text) = std::env::var(RELEASE_VARIABLE) else { return own_build() };
+    Build::parse(&text).unwrap_or_else(|_| own_build())
+}
+
+fn own_build() -> Build {
+    Build { version: Version::own(), has_inference: cfg!(feature = "inference") }
 }

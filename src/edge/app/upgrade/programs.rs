@@ -9,7 +9,7 @@ use std::io::{self, BufRead as _, BufReader};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::running_version;
+use super::running_build;
 use super::state::UpgradeState;
 use tidegate_common::sys::run::RELEASE_VARIABLE;
 use tidegate_common::sys::state_file::{ReadError, StateFormat};
@@ -121,7 +121,7 @@ impl Programs {
         let Ok(state) = self.read_state() else { return true };
         let on_trial = state.on_trial().map(|candidate| candidate.program);
         let mut programs = [on_trial, state.committed, state.previous].into_iter().flatten();
-        let running = programs.find(|program| program.version == running_version());
+        let running = programs.find(|program| program.build == running_build());
         running.is_some_and(|program| !program.is_trusted(trust))
     }
 
@@ -137,13 +137,13 @@ impl Programs {
             }
         };
         let committed = state.committed?;
-        if committed.version == running_version() || state.on_trial().is_some() {
+        if committed.build == running_build() || state.on_trial().is_some() {
             return None;
         }
         Some(format!(
-            "version {0} is damaged or failed to start, its release key is revoked, or downlink.upgrades is off; run \
-             \"tidegate release rollout {0}\" again, with a release of a trusted key",
-            committed.version
+            "version {} is damaged or failed to start, its release key is revoked, or downlink.upgrades is off; run \
+             \"tidegate release rollout {}\" again, with a release of a trusted key",
+            committed.build, committed.build.version
         ))
     }
 }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tidegate_fleet::artifact::model::COUNTED_VERSION_MAX;
 use tidegate_fleet::artifact::{KeyId, Role, Sha256Digest, TrustStore};
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::release::Version;
+use tidegate_fleet::release::Build;
 
 /// Number of starts that a candidate gets per trial, and that the committed program gets before an earlier one runs.
 pub const STARTS_MAX: u32 = 3;
@@ -28,9 +28,9 @@ pub const TRIALS_MAX: u32 = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpgradeState {
-    /// The version of the installed program when the last upgrade began. If it has changed, somebody has installed a
+    /// The build of the installed program when the last upgrade began. If it has changed, somebody has installed a
     /// package, and that one runs.
-    pub installed: Option<Version>,
+    pub installed: Option<Build>,
     pub committed: Option<Program>,
     /// The release that was committed before, which runs if the committed one cannot.
     pub previous: Option<Program>,
@@ -48,7 +48,8 @@ pub struct UpgradeState {
 pub struct Program {
     /// The release's place in the order of publication.
     pub number: u64,
-    pub version: Version,
+    #[serde(rename = "version")]
+    pub build: Build,
     /// The hash that names the file, or `None` for the installed program.
     pub blake3: Option<Hash>,
     /// The release key that signed it.
@@ -132,7 +133,7 @@ impl Turn {
 
 impl UpgradeState {
     /// Forgets the releases if the installed program is no longer the one that they were started by.
-    pub fn follow_installation(&mut self, installed: Version) {
+    pub fn follow_installation(&mut self, installed: Build) {
         if self.installed.is_some_and(|known| known != installed) {
             *self = Self { number_max: self.number_max, ..Self::default() };
         }
@@ -213,8 +214,8 @@ mod tests {
     use super::*;
 
     fn program(number: u64) -> Program {
-        let version = Version::parse(&format!("1.0.{number}")).unwrap();
-        Program { number, version, blake3: Some(Hash::of(&number.to_le_bytes())), signer: None, digest: None }
+        let build = Build::parse(&format!("1.0.{number}")).unwrap();
+        Program { number, build, blake3: Some(Hash::of(&number.to_le_bytes())), signer: None, digest: None }
     }
 
     #[test]
@@ -227,11 +228,11 @@ mod tests {
 
     #[test]
     fn a_new_package_replaces_the_releases_but_old_permissions_to_go_back_stay_used() {
-        let mut state = UpgradeState { installed: Some(program(0).version), ..UpgradeState::default() };
+        let mut state = UpgradeState { installed: Some(program(0).build), ..UpgradeState::default() };
         state.commit(program(7));
-        state.follow_installation(program(0).version);
+        state.follow_installation(program(0).build);
         assert_eq!(state.committed, Some(program(7)));
-        state.follow_installation(program(9).version);
+        state.follow_installation(program(9).build);
         assert_eq!(state, UpgradeState { number_max: 7, ..UpgradeState::default() });
     }
 }

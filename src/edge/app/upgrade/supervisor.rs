@@ -274,7 +274,7 @@ impl Supervisor<'_> {
     /// Describes `fault` for the report to the cloud, with the child's last lines.
     async fn describe(&mut self, fault: Fault) -> String {
         self.output.forward_within(DRAIN_MAX).await;
-        let version = self.program.version;
+        let version = self.program.build;
         let lines = self.output.last_lines();
         if lines.is_empty() {
             format!("version {version} {fault} and logged nothing")

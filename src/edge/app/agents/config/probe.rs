@@ -19,7 +19,7 @@
 //! - *Ingest.* Devices that worked before must not be locked out (`device_access`).
 //!
 //! A document must also do what it says: each bridge that it adds or changes must connect, each such Modbus device
-//! must give a value, and each such model must load and score the events that it gets.
+//! must give a value, and each such model with an active version must load and score the events that it gets.
 
 use std::time::Duration;
 

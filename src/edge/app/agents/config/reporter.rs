@@ -78,7 +78,7 @@ impl ReportHeader {
             incarnation: self.incarnation.clone(),
             process: self.process.clone(),
             at_ms: self.at_ms,
-            software: upgrade::running_version().to_string(),
+            software: upgrade::running_build().version.to_string(),
             committed: self.committed,
             trial: self.trial,
             accepted: Some(self.accepted),
@@ -299,9 +299,17 @@ impl Reporter {
         let links = edge.links().snapshot();
         let lanes = edge.backlog();
         let summary = Summary::new(uplink, &links, &lanes, &edge.progress(), &models, self.link.has_signing_key());
-        let mut health =
-            Health { bundle, alerts: Some(alerts), parts: Some(parts), device_configs, trial_waits, ..(self.health)() }
-                .bounded();
+        let has_inference = upgrade::running_build().has_inference;
+        let mut health = Health {
+            bundle,
+            alerts: Some(alerts),
+            parts: Some(parts),
+            device_configs,
+            trial_waits,
+            has_inference,
+            ..(self.health)()
+        }
+        .bounded();
         let now = Instant::now().into_std();
         if self.heartbeats.check(summary.with_health(&health), now) {
             // The cloud ignores unsigned reports.

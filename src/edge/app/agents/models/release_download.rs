@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::steps::{Download, StepContext};
 use super::upgrade::{Refusal, Upgrades};
 use crate::upgrade::programs::{Programs, hash_of};
-use crate::upgrade::running_version;
+use crate::upgrade::running_build;
 use crate::upgrade::state::{Candidate, Program};
 use tidegate_common::sys::command::{self, CommandError};
 use tidegate_common::sys::files;
@@ -16,7 +16,7 @@ use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{ManifestError, SignedManifest};
-use tidegate_fleet::release::{self, Release, Version};
+use tidegate_fleet::release::{self, Build, Release, Version};
 use tidegate_fleet::syntax_error::SyntaxError;
 use tidegate_models::fetch::run::FetchError;
 use tidegate_models::store::model_dir::MANIFEST;
@@ -49,8 +49,13 @@ enum ReleaseError {
     Unsigned(ManifestError),
     #[error(transparent)]
     Older(release::ReleaseError),
-    #[error("version {version} has no program for {}; publish one", release::processor())]
-    NoProgram { version: Version },
+    #[error("version {build} has no program for {}; publish one", release::processor())]
+    NoProgram { build: Build },
+    #[error(
+        "the new program cannot run this gateway's models; remove its [[inference]] tables first, or roll out the \
+         archive tidegate-edge-inference"
+    )]
+    StopsModels,
     #[error("version {version} has no file to download")]
     NoFile { version: Version },
     #[error("the disk has no room for {bytes} bytes")]
@@ -58,7 +63,7 @@ enum ReleaseError {
     #[error("cannot unpack version {version}: {source}")]
     Unpack { version: Version, source: io::Error },
     #[error("version {version} does not run on this {} gateway: it calls itself {found}", release::processor())]
-    OtherVersion { version: Version, found: Version },
+    OtherVersion { version: Version, found: Build },
     #[error(
         "version {version} does not run on this {} gateway: {}",
         release::processor(),
@@ -81,7 +86,7 @@ impl<'c> ReleaseDownload<'c> {
         Self { context, upgrades: &context.upgrades, download }
     }
 
-    /// Makes the `assigned` release the candidate. A release whose version already runs is committed without a trial.
+    /// Makes the `assigned` release the candidate. A release whose build already runs is committed without a trial.
     pub async fn prepare(&self, assigned: &ModelAssignment) -> Result<(), FetchError> {
         if let Some(refusal) = self.upgrades.refusal() {
             return Err(ReleaseError::NotAllowed(refusal).into());
@@ -96,33 +101,33 @@ impl<'c> ReleaseDownload<'c> {
 
         // The version of a thief must not keep the owner's releases out.
         let trusted = state.committed.filter(|committed| committed.is_trusted(&trust));
-        let current_version = trusted.map_or_else(running_version, |committed| committed.version);
-        release.check_follows(current_version, assigned.version, state.number_max).map_err(ReleaseError::Older)?;
+        let current = trusted.map_or_else(running_build, |committed| committed.build);
+        release.check_follows(current.version, assigned.version, state.number_max).map_err(ReleaseError::Older)?;
 
-        let installed_version = match query_version(&installed_program()).await {
-            Ok(version) => version,
+        let installed = match query_build(&installed_program()).await {
+            Ok(build) => build,
             Err(error) => return Err(FetchError::Transient { detail: error.to_string() }),
         };
-        let is_running = release.version == running_version();
-        let blake3 = if release.version == installed_version {
+        let needs_inference = self.context.inference.has_models();
+        let build = release.choose_build(current.has_inference || needs_inference, installed);
+        if needs_inference && !build.has_inference {
+            return Err(ReleaseError::StopsModels.into());
+        }
+        let is_running = build == running_build();
+        let blake3 = if build == installed {
             None
         } else if is_running
-            && current_version == release.version
+            && current == build
             && let Some(committed) = trusted
         {
             committed.blake3
         } else {
-            Some(self.obtain_program(&release, state.committed).await?)
+            Some(self.obtain_program(&release, build, state.committed).await?)
         };
-        let program = Program {
-            number: assigned.version,
-            version: release.version,
-            blake3,
-            signer: Some(signer),
-            digest: Some(assigned.digest),
-        };
+        let program =
+            Program { number: assigned.version, build, blake3, signer: Some(signer), digest: Some(assigned.digest) };
         let saved = self.upgrades.update(move |state| {
-            state.installed = Some(installed_version);
+            state.installed = Some(installed);
             if is_running {
                 state.commit(program);
             } else {
@@ -133,17 +138,21 @@ impl<'c> ReleaseDownload<'c> {
     }
 
     /// Puts this processor's program of `release` on disk, checks that it runs here, and returns its hash.
-    async fn obtain_program(&self, release: &Release, committed: Option<Program>) -> Result<Hash, FetchError> {
+    async fn obtain_program(
+        &self,
+        release: &Release,
+        build: Build,
+        committed: Option<Program>,
+    ) -> Result<Hash, FetchError> {
         let version = release.version;
-        let program = release.programs.iter().find(|program| program.processor == release::processor());
-        let program = program.ok_or(ReleaseError::NoProgram { version })?;
+        let program = release.program(build.has_inference).ok_or(ReleaseError::NoProgram { build })?;
         let hash = program.blake3;
         if !self.upgrades.on_disk(move |programs| Ok(programs.is_intact(hash))).await? {
             self.download_program(program.clone(), version, committed).await?;
         }
         let file = self.upgrades.programs().path(hash);
-        let error = match query_version(&file).await {
-            Ok(found) if found == version => return Ok(hash),
+        let error = match query_build(&file).await {
+            Ok(found) if found == build => return Ok(hash),
             Ok(found) => ReleaseError::OtherVersion { version, found },
             Err(error) => ReleaseError::DoesNotRun { version, file, error },
         };
@@ -237,10 +246,10 @@ fn unpack(
 }
 
 /// Runs `program --version`.
-async fn query_version(program: &Path) -> Result<Version, VersionQueryError> {
+async fn query_build(program: &Path) -> Result<Build, VersionQueryError> {
     let line = [program.display().to_string(), "--version".to_owned()];
     let output = command::secret_output(&line, VERSION_WAIT_MAX, "--version").await?;
     let output = String::from_utf8_lossy(&output);
-    // The output is "tidegate VERSION".
-    Version::parse(output.split_whitespace().nth(1).unwrap_or_default()).map_err(VersionQueryError::Output)
+    // The output is "tidegate BUILD".
+    Build::parse(output.split_once(' ').unwrap_or_default().1).map_err(VersionQueryError::Output)
 }

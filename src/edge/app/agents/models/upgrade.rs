@@ -15,7 +15,7 @@ use super::steps::StepOutcome;
 use crate::agents::config::device_access::LockoutError;
 use crate::agents::config::witness::{DeliveryError, Witness};
 use crate::upgrade::programs::Programs;
-use crate::upgrade::running_version;
+use crate::upgrade::running_build;
 use crate::upgrade::state::{Candidate, Stage, TRIALS_MAX, UpgradeState};
 use tidegate_common::sys::blocking::run_blocking;
 use tidegate_common::sys::machine;
@@ -108,7 +108,7 @@ impl Upgrades {
     /// Returns the committed release if it runs, as the model that it was assigned as.
     pub(super) async fn status(&self) -> Option<ModelStatus> {
         let committed = self.state().await.committed?;
-        if committed.version != running_version() {
+        if committed.build != running_build() {
             return None;
         }
         Some(ModelStatus {
@@ -193,7 +193,7 @@ impl Upgrades {
 
     /// Takes the trial of `candidate` one step further. Returns its outcome if it has ended.
     async fn advance(&self, candidate: Candidate) -> Result<Option<StepOutcome>, FetchError> {
-        let is_this_process = is_supervised() && running_version() == candidate.program.version;
+        let is_this_process = is_supervised() && running_build() == candidate.program.build;
         match candidate.stage {
             Stage::Ready => self.begin_trial().await?,
             Stage::Trial { .. } if !is_this_process => {
@@ -238,7 +238,7 @@ impl Upgrades {
         let delivery = checks.delivery(Duration::MAX).map_err(ProofError::Delivery);
         match tokio::try_join!(delivery, access) {
             Ok(_) => Stage::Trial { is_proven: true },
-            Err(error) => Stage::Failed { detail: format!("version {}: {error}", running_version()) },
+            Err(error) => Stage::Failed { detail: format!("version {}: {error}", running_build()) },
         }
     }
 

@@ -29,6 +29,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::command::{self, CommandError};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Downlink;
+use tidegate_config::inference::Inference as InferenceTable;
 use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EPISODES_LANE, EdgeConfig};
 use tidegate_fleet::artifact::model::ModelName;
@@ -387,6 +388,12 @@ impl Reconfigurable for RunningEdge {
         let bridges = changed_sections(&config.bridges, &committed.bridges);
         let bridges: Vec<String> = bridges.map(|bridge| bridge.name.clone()).collect();
         let models = changed_sections(&config.inferences, &committed.inferences);
+        // A table may come before its model's first version, unless that ends the scoring by another model.
+        let is_active = |section: &InferenceTable| self.inference.has_active_version(&section.model);
+        let models = models.filter(|section| {
+            let mut scoring = committed.inferences.iter().filter(|former| is_active(former));
+            is_active(section) || scoring.any(|former| section.takes_devices_of(former, &config.inferences))
+        });
         let mut models: Vec<String> = models.map(|section| section.model.clone()).collect();
         models.retain(|model| coming.iter().all(|name| name.as_str() != model));
         let modbus = self.modbus.clone();
