@@ -187,7 +187,7 @@ impl Release {
         self.programs.iter().find(|program| program.processor == processor() && program.has_inference == has_inference)
     }
 
-    /// Returns the build that this gateway takes. It keeps its kind, unless the release names one or has only the other.
+    /// Returns the build for this gateway. It keeps its kind, unless the release names one or has only the other.
     pub fn choose_build(&self, has_inference: bool, installed: Build) -> Build {
         let wanted = Build { version: self.version, has_inference: self.inference.unwrap_or(has_inference) };
         let other = Build { has_inference: !wanted.has_inference, ..wanted };
