@@ -1,317 +1,356 @@
 #!/usr/bin/env python3
-"""Trains a model on the stored events, and activates it if it is better than the active version. Run it from cron.
+"""Learns how a machine runs while it is healthy, and has its gateway raise an alert when it runs differently.
 
-A third of the devices, chosen by a hash of the name, is never used for training. On these, the new model must raise
-fewer false alarms at equal recall than the active version did on the gateways, and than random scores.
+  loop.py pump --device pump-7 --healthy 30d      train, draw pump.png, ask, and set everything up
+  loop.py pump --false-alert "2026-12-22 08:10"   note that the alert at this time was false
+  loop.py pump --fault 2026-11-03..2026-11-04     note a fault that later versions must still find
+  loop.py pump --yes                              every night: activate a new version if it is better
 
-A pair of inputs over a range, such as mean(S,30..2000) and std(S,30..2000), is the baseline of the series S. The model
-sees S and its other means and deviations only relative to it. That helps if devices have different normal levels.
-
-Set alarm_above = 0.5 in [[inference]]: each model has its threshold built in. The script calls `tidegate` from
-PATH, which finds the cloud as usual. Options after -- go to both rollouts, such as -- --soak 1h.
-
-Exit codes: 0 activated; 1 error; 2 invalid command line; 3 the new model is not better; 4 too little data;
-5 a rollout was stopped, and the shadow is removed; 75 another run or rollout is not finished.
+Run it in one directory. NAME.json has what you have said, and you may edit it. NAME.loop/ has copies of the versions.
+The script signs, so keep it off the server: it needs `tidegate` in PATH, `tidegate operators login`, and an artifact
+key. You can interrupt or repeat any run.
 """
 
 import argparse
 import fcntl
-import hashlib
 import json
-import math
 import re
-import subprocess
+import shutil
+import signal
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
-import onnx.compose
-import onnx.parser
-import pyarrow.parquet
-from skl2onnx import to_onnx
-from sklearn.ensemble import HistGradientBoostingClassifier
+import onnx
 
-ACTIVATED, ERROR, NOT_BETTER, TOO_LITTLE_DATA, STOPPED, BUSY = 0, 1, 3, 4, 5, 75
-ALARM_ABOVE = 0.5
-SPLIT = "sha256(device)[0] % 3 == 0"  # goes into the manifest; change it together with is_held_out
-FAULTS_MIN = 5  # with fewer held-out faults, one of them decides the comparison
-RECALL_SLACK = 0.15  # the built-in threshold is an estimate, so its recall may fall this far short
-FOLDS = 4
+import cloud
+import deploy
+import detector
+from cloud import BUSY, ERROR, NOT_BETTER, UNUSABLE_DATA, Stop, option
+from detector import ALARM_ABOVE, WINDOW
+from notes import Notes, Span, find_span
 
+EPILOG = """A time is an age such as 30d, a date, or "2026-12-22 08:00" in this machine's zone.
+Options after -- go to `tidegate model rollout`, such as -- --waves 10%,100% --soak 1h.
 
-class Stop(Exception):
-    """Ends the run. The arguments are the exit code and the message."""
-
-
-@dataclass
-class Rows:
-    """Rows of an export."""
-
-    inputs: np.ndarray
-    features: np.ndarray  # the inputs after Scaling
-    device: np.ndarray
-    fault: np.ndarray  # the number of the row's fault, or 0 for a healthy row
-    model: np.ndarray  # the version that scored the row on the gateway
-    score: np.ndarray
-
-    def __getitem__(self, chosen):
-        return Rows(*(column[chosen] for column in vars(self).values()))
-
-
-class Scaling:
-    """Computes features as (input - mean * is_centered) / (deviation * is_scaled + floor), in NumPy and in ONNX."""
-
-    def __init__(self, inputs):
-        columns, plan = json.loads(inputs.read_text())["columns"], []
-        ranges = dict(re.findall(r"^std\((.+),(\d+\.\.\d+)\)$", "\n".join(columns), re.MULTILINE))
-        for index, column in enumerate(columns):
-            series = re.sub(r"^(?:mean|std)\((.+),[^,]+\)$", r"\1", column)
-            baseline = [f"{function}({series},{ranges.get(series)})" for function in ("mean", "std")]
-            if not set(baseline) <= set(columns):
-                plan.append((index, index, index, 0, 0, 1))
-            elif column not in baseline:
-                plan.append((index, *map(columns.index, baseline), int(not column.startswith("std(")), 1, 1e-9))
-        self.width = len(columns)
-        self.input, self.mean, self.deviation = np.array(plan, np.int64).T[:3]
-        self.is_centered, self.is_scaled, self.floor = np.array(plan, np.float32).T[3:]
-
-    def apply(self, inputs):
-        distances = inputs[:, self.input] - inputs[:, self.mean] * self.is_centered
-        return distances / (inputs[:, self.deviation] * self.is_scaled + self.floor)
-
-    def prepend_to(self, trees):
-        graph = onnx.parser.parse_graph(f"""scaling (float[N, {self.width}] inputs) => (float[N, ?] features) {{
-            values = Gather<axis = 1>(inputs, input)
-            means = Gather<axis = 1>(inputs, mean)
-            deviations = Gather<axis = 1>(inputs, deviation)
-            centers = Mul(means, is_centered)
-            distances = Sub(values, centers)
-            scales = Mul(deviations, is_scaled)
-            divisors = Add(scales, floor)
-            features = Div(distances, divisors)
-        }}""")
-        arrays = {name: value for name, value in vars(self).items() if name != "width"}
-        graph.initializer.extend(onnx.numpy_helper.from_array(value, name) for name, value in arrays.items())
-        merged = onnx.compose.merge_graphs(graph, trees.graph, [("features", "X")])
-        opsets = [onnx.helper.make_opsetid("", 13), *(opset for opset in trees.opset_import if opset.domain)]
-        return onnx.helper.make_model(merged, opset_imports=opsets, ir_version=trees.ir_version)
-
-
-def tidegate(*arguments, check=True):
-    command = ["tidegate", *map(str, arguments)]
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
-    if check and done.returncode != 0:
-        raise Stop(ERROR, f"{' '.join(command)} exited with code {done.returncode}")
-    return done
-
-
-def is_held_out(device):
-    return hashlib.sha256(device.encode()).digest()[0] % 3 == 0
-
-
-def export(inputs, labels, out, *selection):
-    """Returns the rows that a gateway would pass to a model with these inputs."""
-    tidegate("export", "--inputs", inputs, "--labels", labels, "--out", out, *selection)
-    table = pyarrow.parquet.read_table(out).sort_by([("device", "ascending"), ("time", "ascending")])
-    spec = json.loads(inputs.read_text())
-    names = table.column_names[3 : 3 + len(spec["columns"])]
-    values = np.column_stack([table[name].to_numpy() for name in names]).astype(np.float32)
-    device, is_faulty = table["device"].to_numpy(), table["label"].to_numpy() == 1
-    continues_fault = np.append(False, is_faulty[:-1] & (device[:-1] == device[1:]))
-    fault = np.cumsum(is_faulty & ~continues_fault) * is_faulty
-    values[np.isnan(values)] = float(spec.get("missing", "nan"))
-    features = Scaling(inputs).apply(values)
-    rows = Rows(values, features, device, fault, table["model"].to_numpy(), table["score"].to_numpy())
-    return rows if "missing" in spec else rows[~np.isnan(values).any(axis=1)]
-
-
-def scores_to_find(score, fault, each):
-    """Returns the score of each faulty reading, or the highest score of each fault."""
-    if each == "reading":
-        return score[fault > 0]
-    return np.array([score[fault == number].max() for number in np.unique(fault[fault > 0])])
-
-
-def threshold_at(recall, score, fault, each):
-    descending = np.sort(scores_to_find(score, fault, each))[::-1]
-    return descending[math.ceil(recall * len(descending)) - 1]
-
-
-def false_alarms_at(recall, score, fault, each):
-    return int((score[fault == 0] >= threshold_at(recall, score, fault, each)).sum())
-
-
-def fit(rows):
-    trees = HistGradientBoostingClassifier(max_depth=3, max_features=0.3, early_stopping=False, random_state=0)
-    return trees.fit(rows.features, (rows.fault > 0).astype(np.int64))
-
-
-def train(rows, recall, each):
-    """Returns a model whose score is above ALARM_ABOVE at about this recall, by cross-validation over devices."""
-    faulty = set(rows.device[rows.fault > 0])
-    if len(faulty) < 2:
-        raise Stop(TOO_LITTLE_DATA, f"{len(faulty)} training devices had a fault, and 2 are needed; label more faults")
-    devices = sorted(set(rows.device), key=lambda device: (device in faulty, device))
-    fold_of = {device: number % FOLDS for number, device in enumerate(devices)}
-    folds, log_odds = np.array([fold_of[device] for device in rows.device]), np.zeros(len(rows.device))
-    for fold in set(fold_of.values()):
-        log_odds[folds == fold] = fit(rows[folds != fold]).decision_function(rows.features[folds == fold])
-    model = fit(rows)
-    # scikit-learn 1.7 has no public way to shift the scores. The self-test fails if the ONNX file lacks the shift.
-    model._baseline_prediction -= threshold_at(recall, log_odds, rows.fault, each)
-    return model
-
-
-def compare(model, held_out, active, options):
-    """Returns the metrics for the manifest, or stops the run if the model is not better."""
-    rows = held_out[held_out.model == f"{options.name}@{active}"] if active else held_out
-    # The rows are sorted by device and time.
-    first, end = (np.searchsorted(rows.device, rows.device, side) for side in ("left", "right"))
-    rows = rows[end - np.arange(len(end)) <= options.newest * (end - first)]
-    faults = len(np.unique(rows.fault[rows.fault > 0]))
-    if faults < FAULTS_MIN:
-        scored = f" that version {active} scored" if active else ""
-        raise Stop(TOO_LITTLE_DATA, f"held-out devices had {faults} faults{scored}, and {FAULTS_MIN} are needed")
-
-    def false_alarms(score):
-        return false_alarms_at(options.recall, score, rows.fault, options.each)
-
-    def recall(score):
-        return (scores_to_find(score, rows.fault, options.each) > ALARM_ABOVE).mean()
-
-    score, random = model.predict_proba(rows.features)[:, 1], np.random.default_rng(0)
-    rivals = {"random": int(np.median([false_alarms(random.random(len(score))) for _ in range(21)]))}
-    if active:
-        rivals["active"] = false_alarms(rows.score)
-    counts = ", ".join(f"{name} {count}" for name, count in {"new": false_alarms(score), **rivals}.items())
-    metrics = {
-        "compared_on": f"{len(score)} readings of {len(set(rows.device))} held-out devices, with {faults} faults",
-        "false_alarms": f"{counts}, at a recall of {options.recall} per {options.each}",
-        "recall": f"{recall(score):.3f} at the built-in threshold",
-    }
-    print("\n".join(f"{key.replace('_', ' ')}: {value}" for key, value in metrics.items()), flush=True)
-    if false_alarms(score) >= (1 - options.margin) * min(rivals.values()):
-        raise Stop(NOT_BETTER, f"the new model is not {options.margin:.0%} better, so nothing changes")
-    if recall(score) < min(options.recall, recall(rows.score) if active else 1) - RECALL_SLACK:
-        raise Stop(NOT_BETTER, "the new model misses too much at its built-in threshold, so nothing changes")
-    return metrics
-
-
-def publish(name, model, rows, inputs, directory, *options):
-    """Publishes the model with a self-test over the whole range of its scores, and returns the version."""
-    file, self_test = directory / "model.onnx", directory / "self-test.json"
-    onnx.save(Scaling(inputs).prepend_to(to_onnx(model, rows.features[:1], options={"zipmap": False})), file)
-    # Rounding decides the answer for a row that lies on a tree's threshold, so the self-test leaves those out.
-    below, above = (model.decision_function(rows.features * factor) for factor in (1 - 1e-5, 1 + 1e-5))
-    by_score = np.argsort(below)
-    by_score = by_score[(below == above)[by_score]] if (below == above).any() else by_score
-    # The manifest has at most 64 KiB, so a model with many inputs gets fewer rows.
-    samples = rows[by_score[np.linspace(0, len(by_score) - 1, min(32, 2000 // rows.inputs.shape[1]), dtype=int)]]
-    answers = {"probabilities": model.predict_proba(samples.features).tolist()}
-    self_test.write_text(json.dumps({"inputs": samples.inputs.tolist(), "outputs": answers}))
-    trained_on = f"trained_on={len(rows.device)} readings of {len(set(rows.device))} devices"
-    about = ["--inputs", inputs, "--self-test", self_test, "--meta", trained_on, "--meta", f"held_out={SPLIT}"]
-    return json.loads(tidegate("model", "publish", name, file, *about, *options, "--json").stdout)["version"]
-
-
-def gateways(group):
-    listed = tidegate("gateways", "list", "--json", *(["--group", group] if group else []))
-    return [json.loads(line) for line in listed.stdout.splitlines()]
-
-
-def versions(name, group, kind, **wanted):
-    """Returns the versions that the gateways are "assigned" or have "reported", among the entries with these values."""
-    entries = [entry for gateway in gateways(group) for entry in (gateway.get("models") or {}).get(kind, [])]
-    return {entry["version"] for entry in entries if (wanted | {"name": name}).items() <= entry.items()}
-
-
-def active_version(name, group):
-    """Returns the version that the gateways run, or None before the first one."""
-    active = versions(name, group, "assigned", mode="active")
-    if len(active) > 1:
-        raise Stop(ERROR, f"the gateways run the versions {sorted(active)}; roll out one of them, or pass --group")
-    if not active:
-        return None
-    shown = json.loads(tidegate("model", "show", name, "--json").stdout)["versions"]
-    if not any(it["version"] in active and it.get("metadata", {}).get("held_out") == SPLIT for it in shown):
-        print("warning: the active version may have trained on the held-out devices, which favors it", flush=True)
-    return active.pop()
-
-
-def roll_out(version, active, options):
-    """Runs the version as a shadow, and then activates it. Both steps are behind gates."""
-    rollout = ["model", "rollout", options.name, *(["--group", options.group] if options.group else ["--all"])]
-    gates = ["--gate-events", options.gate_events, "--gate-errors", "1%", "--gate-alarms", options.gate_alarms]
-    for step, outcome in (["--shadow"], "shadowing"), ([], "active"):
-        rollout_id = f"{options.name}-{version}-{outcome}"
-        wait = ["--id", rollout_id, "--wait", "--timeout", options.timeout, *options.rollout_options]
-        done = tidegate(*rollout, version, *step, *gates, *wait, check=False)
-        print(done.stdout, end="", flush=True)
-        # Code 2 means that some gateways are offline, or failed within the limits. At least one must run the version.
-        if done.returncode in (0, 2) and version in versions(options.name, options.group, "reported", outcome=outcome):
-            continue
-        if any(gateway["rollout"] for gateway in gateways(options.group)):
-            tidegate("rollout", "abort", rollout_id, "--reason", "loop.py stopped waiting", check=False)
-        # An aborted activation restores the shadow. A rollout of the old version ends it, also for late joiners.
-        if version in versions(options.name, options.group, "assigned", mode="shadow"):
-            tidegate(*rollout, active or "--off", "--rollback", "--waves", "100%", "--soak", "0s")
-        raise Stop(STOPPED, f"version {version} is stopped; see `tidegate rollout show {rollout_id}`")
+Exit codes: 0 activated or noted; 1 error; 2 invalid command line; 3 not better, or not confirmed; 4 unusable data;
+5 a rollout was stopped, and the shadow is removed; 75 another run or rollout is not finished; 130 interrupted."""
 
 
 def run(options):
-    directory = options.dir or Path(f"{options.name}.loop")
-    directory.mkdir(parents=True, exist_ok=True)
-    with (directory / "lock").open("w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise Stop(BUSY, f"another run holds {lock.name}") from None
-        if any(gateway["rollout"] for gateway in gateways(options.group)):
-            raise Stop(BUSY, "a gateway is in an unfinished rollout; see `tidegate rollout list`")
-        active = active_version(options.name, options.group)
-        selection = ["--device", options.device, *(["--from", options.since] if options.since else [])]
-        rows = export(options.inputs, options.labels, directory / "rows.parquet", *selection)
-        held_out = np.isin(rows.device, [device for device in set(rows.device) if is_held_out(device)])
-        model = train(rows[~held_out], options.recall, options.each)
-        metrics = compare(model, rows[held_out], active, options)
-        about = [f"--meta={key}={value}" for key, value in metrics.items()]
-        about += ["--parent", active] if active else []
-        about += ["--sign", options.sign] if options.sign else []
-        version = publish(options.name, model, rows[~held_out], options.inputs, directory, *about)
-        roll_out(version, active, options)
-        print(f"version {version} is active")
+    if options.labels:
+        learn_with_labels(options)
+        return
+    name = options.name
+    notes = Notes.load(name)
+    if not notes.healthy and not options.healthy:
+        raise Stop(ERROR, f"this directory has no {name}.json; start with: loop.py {name} --device DEVICE --healthy 30d")
+    if options.healthy and (options.device or options.group):
+        notes.device = options.device or "*"
+        notes.group = options.group
+    elif not notes.healthy:
+        raise Stop(ERROR, "name the devices with --device or --group")
+
+    marks = [(text, False) for text in options.false_alert] + [(text, True) for text in options.fault]
+    for text, is_fault in marks:
+        span = find_span(name, text, options.device or "*")
+        # A mistyped time would stop every later run.
+        export_numbers(notes, span)
+        notes.add(span, is_fault)
+        print(f"{'Fault' if is_fault else 'False alert'}: {span}")
+    if marks and not options.healthy:
+        notes.save(name)
+        print(f"Noted in {name}.json. The next `loop.py {name}` learns from it.")
+        return
+
+    if options.healthy:
+        notes.healthy = options.healthy
+        notes.series = choose_series(notes, options.series)
+    options.device = notes.device
+    options.group = notes.group
+    learn_without_labels(options, notes)
+
+
+def export_numbers(notes, span):
+    device = notes.device if span.device == "*" else span.device
+    gateway_ids = {gateway["gateway"] for gateway in cloud.gateways(notes.group)}
+    if not gateway_ids:
+        where = f"the group {notes.group}" if notes.group else "the fleet"
+        raise Stop(ERROR, f"{where} has no joined gateway; see `tidegate gateways list`")
+    try:
+        return cloud.export_numbers(gateway_ids, "--device", device, *span.selection())
+    except Stop as stop:
+        code, message = stop.args
+        raise Stop(code, f"{message}\nfound no readings of {device} in {span.start}..{span.end}") from None
+
+
+def choose_series(notes, wanted):
+    print(f"Reading {notes.device} in {notes.healthy}")
+    values = export_numbers(notes, notes.healthy)
+    if missing := sorted(set(wanted) - set(values)):
+        raise Stop(UNUSABLE_DATA, f"no series {', '.join(missing)} in that time; there are: {', '.join(sorted(values))}")
+    names, left_out = detector.choose_series({name: values[name] for name in wanted or values})
+    for name, reason in left_out.items():
+        if wanted:
+            raise Stop(UNUSABLE_DATA, f"the series {name} is not usable: {reason}")
+        print(f"Leaving out {name}: {reason}")
+    return names
+
+
+def learn_without_labels(options, notes):
+    print(f"Training on {', '.join(notes.series)}")
+    columns = detector.columns(notes.series)
+    healthy = without_faults(notes, export_span(notes, columns, notes.healthy))
+    expected_alerts = detector.expected_alerts(joined([healthy]))
+    check_devices(notes, healthy)
+    deployment = deploy.Deployment(options, healthy)
+
+    # The windows must be full when a span starts, even if the machine has paused before.
+    intervals = healthy.intervals()
+    lead_seconds = 4 * WINDOW * intervals.mean() + intervals.max()
+    marked = [without_faults(notes, export_span(notes, columns, span, lead_seconds)) for span in notes.false_alerts]
+    faults = [export_span(notes, columns, span, lead_seconds) for span in notes.faults]
+    model = detector.fit(joined([healthy]), joined(marked) if marked else None)
+    file = model.to_onnx()
+    file.doc_string = json.dumps(columns)
+
+    active_file = read_active_file(options, deployment)
+    if not options.healthy and file == active_file:
+        deployment.say_who_is_told()
+        raise Stop(NOT_BETTER, f"there is nothing new to learn, so version {deployment.active} stays")
+
+    import picture  # takes a second, which most runs can save
+
+    parts = {"healthy time": [healthy], "false alerts": marked, "known faults": faults}
+    picture.draw(f"{options.name}.png", f"Model {options.name}\n{expected_alerts}", model, notes.series, parts)
+    print(f"{options.name}.png shows the scores and the threshold.\n{expected_alerts}")
+
+    for span, rows in zip(notes.faults, faults):
+        is_found = finds(model, rows)
+        print(f"The model {'finds' if is_found else 'misses'} the fault {span}")
+        if active_file and not is_found:
+            old_rows = export_span(notes, json.loads(active_file.doc_string), span, lead_seconds)
+            if finds(detector.Detector.from_onnx(active_file), old_rows):
+                remedy = f"check the healthy time and the false alerts in {options.name}.json"
+                raise Stop(NOT_BETTER, f"version {deployment.active} finds that fault, so it stays; {remedy}")
+    if not options.healthy:
+        if active_file.doc_string != file.doc_string:
+            raise Stop(ERROR, f"version {deployment.active} has other inputs; pass --healthy to start anew")
+        require_better(detector.Detector.from_onnx(active_file), model, joined([healthy, *marked]), faults)
+
+    metadata = {"healthy": notes.healthy, "false_alerts": len(marked), "known_faults": len(faults)}
+    candidate = deploy.Candidate(file, {"columns": columns}, model.self_test(healthy.inputs), metadata)
+    activate(options, deployment, candidate)
+    if options.healthy:
+        notes.save(options.name)
+
+
+def export_span(notes, columns, span, lead_seconds=0):
+    selection = ["--device", notes.device, *option("--group", notes.group), *span.selection(lead_seconds)]
+    problem = f"no stored event in {span} has all inputs; name another time, or remove it from the model's JSON file"
+    try:
+        rows = cloud.export_inputs({"columns": columns}, *selection)
+    except Stop as stop:
+        code, message = stop.args
+        raise Stop(code, f"{message}\n{problem}" if code == UNUSABLE_DATA else message) from None
+    rows = rows[span.contains(rows)]
+    if len(rows.inputs) == 0:
+        raise Stop(UNUSABLE_DATA, problem)
+    return rows
+
+
+def without_faults(notes, rows):
+    """Leaves out each row whose window has a reading of a known fault."""
+    is_faulty = np.zeros(len(rows.inputs), bool)
+    for span in notes.faults:
+        is_faulty |= span.contains(rows)
+    return rows[np.convolve(is_faulty, np.ones(WINDOW))[: len(is_faulty)] == 0]
+
+
+def joined(exports):
+    """Returns the exports as the detector's rows. Devices of different gateways can have the same name."""
+    rows = detector.Rows(
+        np.concatenate([it.inputs for it in exports]),
+        np.concatenate([it.device + " on " + it.gateway for it in exports]),
+        np.concatenate([it.seconds for it in exports]),
+    )
+    return rows[np.lexsort((rows.seconds, rows.device))]
+
+
+def check_devices(notes, healthy):
+    """Stops if a device no longer sends an input, and warns of devices that the model has not seen."""
+    known = set(zip(healthy.device, healthy.gateway))
+    for device in cloud.ask("devices", "list", *option("--group", notes.group)):
+        if not cloud.matches(notes.device, device["device"]):
+            continue
+        name = f"{device['device']} on {device['gateway']}"
+        if (device["device"], device["gateway"]) not in known:
+            print(f"warning: {name} has no readings in the healthy time, so the model lacks it", file=sys.stderr)
+            continue
+        for series in device["series"]:
+            if series["name"] in notes.series and device["reading_ms"] - series["at_ms"] > series["silent_after_ms"]:
+                remedy = "repair that, or name the other series with --healthy and --series"
+                raise Stop(UNUSABLE_DATA, f"{name} no longer sends {series['name']}; {remedy}")
+
+
+def copy_path(name, digest):
+    return Path(f"{name}.loop", f"{digest}.onnx")
+
+
+def read_active_file(options, deployment):
+    """Returns the copy of the active detector. Only a run with --healthy can do without one."""
+    path = copy_path(options.name, deployment.active_digest)
+    if path.exists():
+        return onnx.load(path)
+    if options.healthy:
+        return None
+    problem = f"{path.parent} lacks the active version" if deployment.active else "no version is active"
+    raise Stop(ERROR, f"{problem}, so there is nothing to compare with; pass --healthy to start anew")
+
+
+def finds(model, rows):
+    return (model.score(rows.inputs) > ALARM_ABOVE).any()
+
+
+def require_better(old, new, healthy, faults):
+    """Stops unless the new model raises fewer false alarms, or finds a fault that the old one misses."""
+    count = len(healthy.inputs)
+    scores = [model.score(healthy.inputs) for model in (old, new)]
+    is_better, reason = detector.compare(healthy, np.ones(count, bool), np.zeros(count, int), *scores)
+    print(reason)
+    if not is_better and not any(finds(new, rows) and not finds(old, rows) for rows in faults):
+        raise Stop(NOT_BETTER, "the new model is not better, so nothing changes")
+
+
+def learn_with_labels(options):
+    try:
+        import trees
+    except ModuleNotFoundError as error:
+        raise Stop(ERROR, f"--labels needs the package {error.name}; see requirements.txt") from None
+
+    print("Training with labels")
+    options.device = options.device or "*"
+    inputs = json.loads(options.inputs.read_text())
+    selection = ["--device", options.device, *option("--group", options.group), *option("--from", options.since)]
+    rows = cloud.export_inputs(inputs, "--labels", options.labels, *selection)
+    is_held_out = np.isin(rows.device, [device for device in set(rows.device) if trees.is_held_out(device)])
+    model = trees.train(inputs, rows[~is_held_out], options.recall, options.each)
+    deployment = deploy.Deployment(options, rows)
+    candidate = model.to_candidate(rows[~is_held_out])
+    candidate.metadata |= trees.compare(model, rows[is_held_out], deployment.active, options)
+    activate(options, deployment, candidate)
+
+
+def activate(options, deployment, candidate):
+    """Asks the owner, and then publishes the candidate and rolls it out."""
+    if not options.yes:
+        gateways = ", ".join(gateway["name"] for gateway in deployment.gateways)
+        instead = f" instead of version {deployment.active}" if deployment.active else ""
+        print(f"Run this model for {options.device} on {gateways}{instead}, with alerts? [y/N] ", end="", flush=True)
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise Stop(NOT_BETTER, "not confirmed, so nothing changes; answer y, or pass --yes")
+    published = deploy.publish(options.name, candidate, *option("--parent", deployment.active), *deployment.sign)
+    version = published["version"]
+    print(f"Published version {version}")
+    if not options.labels:
+        onnx.save(candidate.file, copy_path(options.name, published["sha256"]))
+    # A nightly run leaves the rule alone, because the owner may have changed it.
+    deployment.run(version, candidate.alarm_share, sets_rule=options.healthy or not deployment.active)
+    deployment.say_who_is_told()
+    print(f"version {version} is active")
 
 
 def parse_options():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        usage="%(prog)s NAME [OPTIONS]",
+        description=__doc__,
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    repeated = {"action": "append", "default": []}
     add = parser.add_argument
-    add("name", help="name of the model")
-    add("--inputs", type=Path, required=True, metavar="FILE", help="JSON file with the new model's inputs")
-    add("--labels", type=Path, required=True, metavar="FILE", help="CSV file of all known faults: device,start,end")
-    add("--device", default="*", metavar="PATTERN", help="devices to learn from (default: all)")
+    add("name", metavar="NAME", help="name of the model, and of its alert rule")
+    add("--yes", action="store_true", help="do not ask before a version is published")
+    add("--sign", metavar="FILE", help="artifact key (default: as for `tidegate model publish`)")
+
+    add = parser.add_argument_group("to start, or to start anew after a repair").add_argument
+    add("--device", metavar="PATTERN", help="a device, or several of one kind, such as 'pump-*'")
+    add("--group", help="the devices of this group's gateways")
+    add("--healthy", metavar="FROM[..TO]", help="a time in which they ran well, in all their usual ways")
+    add("--series", **repeated, help="a series to watch; can be repeated (default: all usable ones)")
+
+    add = parser.add_argument_group("to teach it; both can be repeated, and --device limits them").add_argument
+    add("--false-alert", **repeated, metavar="WHEN", help="a time within the alert, its ID, or FROM..TO")
+    add("--fault", **repeated, metavar="WHEN", help="a real fault, in the same forms")
+
+    add = parser.add_argument_group("the shadow's gates; the defaults follow from the stored events").add_argument
+    add("--gate-events", type=int, metavar="N", help="events to score (default: half an hour's, from 30 to 1000)")
+    add("--gate-alarms", metavar="SHARE", help="most events that may raise an alarm (default: at least 10%%)")
+    add("--timeout", metavar="TIME", help="time after which a rollout is aborted (default: at least 6h)")
+
+    add = parser.add_argument_group("to train boosted trees instead, on many devices with many faults").add_argument
+    add("--labels", type=Path, metavar="FILE", help="CSV file of all known faults: device,start,end")
+    add("--inputs", type=Path, metavar="FILE", help="JSON file with the new model's inputs")
     add("--from", dest="since", metavar="TIME", help="oldest events to use, such as 90d (default: all)")
     add("--recall", type=float, default=0.8, help="share to find (default: 0.8)")
     add("--each", choices=("reading", "fault"), default="reading", help="what recall counts (default: reading)")
     add("--margin", type=float, default=0.2, help="share of the false alarms that must go (default: 0.2)")
     add("--newest", type=float, default=1, help="share of each held-out device's rows to compare on (default: 1)")
-    add("--sign", metavar="FILE", help="artifact key (default: as for `tidegate model publish`)")
-    add("--group", help="gateways that get the model (default: all)")
-    add("--gate-events", default="1000", metavar="N", help="events that each gateway must score (default: 1000)")
-    add("--gate-alarms", default="10%", metavar="SHARE", help="most events that may raise an alarm (default: 10%%)")
-    add("--timeout", default="6h", metavar="TIME", help="time after which a rollout is aborted (default: 6h)")
-    add("--dir", type=Path, help="directory for the lock, the export and the model (default: NAME.loop)")
+
     end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
     options = parser.parse_args(sys.argv[1:end], argparse.Namespace(rollout_options=sys.argv[end + 1 :]))
-    if not (0 < options.recall <= 1 and 0 < options.newest <= 1 and 0 <= options.margin < 1):
-        parser.error("--recall, --newest and --margin must be shares, such as 0.3")
+    try:
+        check_options(options)
+        options.healthy = options.healthy and Span.parse(options.healthy)
+    except ValueError as error:
+        parser.error(str(error))
     return options
 
 
+def check_options(options):
+    has_marks = options.false_alert or options.fault
+    # The name is part of the rollouts' IDs, which are limited too.
+    if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", options.name):
+        raise ValueError("NAME takes up to 40 lowercase letters, digits and hyphens")
+    if not (0 < options.recall <= 1 and 0 < options.newest <= 1 and 0 <= options.margin < 1):
+        raise ValueError("--recall, --newest and --margin must be shares, such as 0.3")
+    if options.labels:
+        if not options.inputs or options.healthy or options.series or has_marks:
+            raise ValueError("--labels needs --inputs, and takes no --healthy, --series, --false-alert or --fault")
+    elif options.inputs or options.since:
+        raise ValueError("--inputs and --from need --labels; without labels, use --series and --healthy")
+    elif not options.healthy and (options.series or options.group or (options.device and not has_marks)):
+        raise ValueError("--device, --group and --series need a time in which the devices ran well: --healthy 30d")
+
+
+def main():
+    options = parse_options()
+    if not shutil.which("tidegate"):
+        raise Stop(ERROR, "tidegate is not in PATH")
+    directory = Path(f"{options.name}.loop")
+    directory.mkdir(exist_ok=True)
+    with (directory / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Stop(BUSY, f"another run holds {lock.name}; try again when it has ended") from None
+        try:
+            run(options)
+        except detector.Unusable as error:
+            raise Stop(UNUSABLE_DATA, str(error)) from None
+
+
 if __name__ == "__main__":
+    sys.stdout.reconfigure(line_buffering=True)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        run(parse_options())
+        main()
     except Stop as stop:
         code, message = stop.args
         print(message, file=sys.stderr)
         sys.exit(code)
+    except (OSError, ValueError) as error:
+        sys.exit(str(error))
+    except KeyboardInterrupt:
+        print("\ninterrupted; repeat the command to start again", file=sys.stderr)
+        sys.exit(130)

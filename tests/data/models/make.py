@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Makes the models of this directory, and JSON files with what scikit-learn says of some rows.
 
-Needs the packages of examples/anomaly/requirements.txt, and onnxruntime. The tests use the committed files.
+Needs the packages of requirements.txt in this directory. The tests use the committed files.
 """
 
 import json
