@@ -20,10 +20,13 @@ from pathlib import Path
 
 import numpy as np
 
-import loop
+import cloud
+import deploy
 import range_check
 import recordings
-from loop import ALARM_ABOVE, Stop, tidegate
+import trees
+from cloud import Stop, tidegate
+from detector import ALARM_ABOVE
 
 MODEL = "anomaly"
 LOOP = Path(__file__).resolve().with_name("loop.py")
@@ -61,7 +64,7 @@ def step(text):
 
 def expect(condition, text):
     if not condition:
-        raise Stop(loop.ERROR, text)
+        raise Stop(cloud.ERROR, text)
 
 
 def wait_until(what, is_done):
@@ -92,8 +95,8 @@ def plant():
     """Runs `tidegate standalone` in the current directory, and joins two more gateways to it."""
     with ExitStack() as sockets:
         listeners = [sockets.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2 + len(GATEWAYS))]
-        cloud, broker, *addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
-    os.environ |= {"TIDEGATE_CLOUD_HTTP_LISTEN": cloud, "TIDEGATE_BROKER_LISTEN": broker}
+        api, broker, *addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
+    os.environ |= {"TIDEGATE_CLOUD_HTTP_LISTEN": api, "TIDEGATE_BROKER_LISTEN": broker}
     with ExitStack() as processes:
         for number, (name, address) in enumerate(zip(GATEWAYS, addresses)):
             GATEWAY_URLS.append(f"http://{address}/v1/events")
@@ -155,7 +158,7 @@ def live_traffic(devices):
             for number, (device, readings) in enumerate(devices.items())
         ]
         while not is_over.wait(1):
-            if any(gateway["rollout"] for gateway in loop.gateways(None)):
+            if any(gateway["rollout"] for gateway in cloud.gateways()):
                 for number, url in enumerate(GATEWAY_URLS):
                     turns = itertools.cycle(streams[number :: len(GATEWAYS)])
                     post(url, [next(next(turns)) for _ in range(BATCH_EVENTS)])
@@ -193,19 +196,27 @@ def activate_first_version():
     tidegate("model", "rollout", MODEL, 1, "--all", *at_once, "--wait", "--timeout", f"{WAIT_SECONDS}s")
 
 
+def export(inputs, labels, device):
+    return cloud.export_inputs(json.loads(inputs.read_text()), "--labels", labels, "--device", device)
+
+
+def assigned_versions():
+    return {model["version"] for gateway in cloud.gateways() for model in gateway["models"]["assigned"]}
+
+
 def run_loop(inputs, labels, *options, expected):
     """Runs loop.py as cron would. Checks its exit code, and that only an activation changes what the gateways have."""
-    before = loop.versions(MODEL, None, "assigned")
-    command = [sys.executable, LOOP, MODEL, "--inputs", inputs, "--labels", labels]
+    before = assigned_versions()
+    command = [sys.executable, LOOP, MODEL, "--inputs", inputs, "--labels", labels, "--yes"]
     code = subprocess.run([*command, "--timeout", "5min", *options, "--", *WAVES], check=False).returncode
     expect(code in expected, f"loop.py exited with code {code}, expected one of {expected}")
-    after = loop.versions(MODEL, None, "assigned")
-    expect(len(after) == 1 and (after != before) == (code == loop.ACTIVATED), f"the gateways have the versions {after}")
+    after = assigned_versions()
+    expect(len(after) == 1 and (after != before) == (code == cloud.DONE), f"the gateways have the versions {after}")
 
 
 def improve(devices, is_quick):
     """Starts from a model that sees one event, and lets the loop replace it with one that sees windows."""
-    held_out = {device: readings for device, readings in devices.items() if loop.is_held_out(device)}
+    held_out = {device: readings for device, readings in devices.items() if trees.is_held_out(device)}
     training = {device: readings for device, readings in devices.items() if device not in held_out}
     series = list(next(iter(devices.values()))[0].values)
     columns = [f"{kind}({name},{extent})" for name in series for extent in (30, BASELINE) for kind in ("mean", "std")]
@@ -214,28 +225,27 @@ def improve(devices, is_quick):
 
     step(f"Train version 1 on single events of {len(training)} devices")
     replay(training)
-    rows = loop.export(one_event, write_labels("faults.csv", training), "rows.parquet", "--device", "pump-*")
-    loop.publish(MODEL, loop.train(rows, 0.8, "reading"), rows, one_event, Path())
+    rows = export(one_event, write_labels("faults.csv", training), "pump-*")
+    deploy.publish(MODEL, trees.train({"columns": series}, rows, 0.8, "reading").to_candidate(rows))
     activate_first_version()
     step(f"Version 1 scores {len(held_out)} held-out devices")
     replay(held_out)
 
     labels, shuffled = write_labels("faults.csv", devices), write_labels("shuffled.csv", devices, is_shuffled=True)
     step("Run the loop with shuffled labels")
-    run_loop(windows, shuffled, "--device", "pump-*", expected=[loop.NOT_BETTER])
+    run_loop(windows, shuffled, "--device", "pump-*", expected=[cloud.NOT_BETTER])
     with live_traffic(training):
         if is_quick:
             step("Run the loop with a gate that the new model cannot meet")
-            run_loop(windows, labels, "--device", "pump-*", "--gate-alarms", "1%", expected=[loop.STOPPED])
+            run_loop(windows, labels, "--device", "pump-*", "--gate-alarms", "1%", expected=[cloud.STOPPED])
         step("Run the loop")
-        # A third of these readings is faulty.
-        run_loop(windows, labels, "--device", "pump-*", "--gate-alarms", "70%", expected=[loop.ACTIVATED])
+        run_loop(windows, labels, "--device", "pump-*", expected=[cloud.DONE])
 
     step("The new version scores the held-out recordings, under new names")
     again = {f"again-{device}": readings for device, readings in held_out.items()}
     replay(again)
-    old = loop.export(windows, write_labels("old.csv", held_out), "old.parquet", "--device", "pump-*")
-    new = loop.export(windows, write_labels("new.csv", again), "new.parquet", "--device", "again-*")
+    old = export(windows, write_labels("old.csv", held_out), "pump-*")
+    new = export(windows, write_labels("new.csv", again), "again-*")
     report(old[np.isin(old.device, list(held_out))], new)
 
 
@@ -247,7 +257,7 @@ def report(old, new):
     print(f"{'false alarms':<22}{'one event':>10}{'windows':>10}{'change':>8}")
     gains = {}
     for recall in (0.6, 0.7, 0.8, 0.9):
-        before, after = (loop.false_alarms_at(recall, rows.score, rows.fault, "reading") for rows in (old, new))
+        before, after = (trees.false_alarms_at(recall, rows.score, rows.fault, "reading") for rows in (old, new))
         gains[recall] = (before - after) / max(before, 1)
         print(f"{f'at a recall of {recall}':<22}{before:>10,}{after:>10,}{-gains[recall]:>+8.0%}")
     for rows in (old, new):
@@ -266,14 +276,14 @@ def defend(devices):
         rest[device] = readings[len(past[device]) :]
 
     step("Publish the range check as version 1")
-    tidegate("model", "publish", MODEL, *range_check.write(Path()), "--meta", f"held_out={loop.SPLIT}")
+    tidegate("model", "publish", MODEL, *range_check.write(Path()), "--meta", f"held_out={trees.SPLIT}")
     activate_first_version()
     windows = [f"{kind}(value,{extent})" for extent in (12, BASELINE) for kind in ("mean", "std")]
     inputs = write_inputs("windows.json", ["value", *windows])
     # NAB's faults are wide spans, and most readings in them look healthy. One alarm in a span finds it.
     # The check raises many alarms while its range is young, so only the newest readings show what it does now.
     options = ["--device", "sensor-*", "--each", "fault", "--newest", "0.3"]
-    kept = [loop.NOT_BETTER, loop.TOO_LITTLE_DATA]
+    kept = [cloud.NOT_BETTER, cloud.UNUSABLE_DATA]
     step("Run the loop after 70% of each series")
     replay(past)
     run_loop(inputs, write_labels("faults.csv", past), *options, expected=kept)
@@ -281,10 +291,10 @@ def defend(devices):
     step("The active version scores the last 30%")
     replay(rest)
     labels = write_labels("faults.csv", devices)
-    rows = loop.export(inputs, labels, "rows.parquet", "--device", "sensor-*")
+    rows = export(inputs, labels, "sensor-*")
     rows = rows[np.concatenate([np.flatnonzero(rows.device == device)[-len(rest[device]) :] for device in rest])]
     expect(np.isfinite(rows.score).all(), "a gateway left readings without a score")
-    found = loop.scores_to_find(rows.score, rows.fault, "fault") > ALARM_ABOVE
+    found = trees.scores_to_find(rows.score, rows.fault, "fault") > ALARM_ABOVE
     false_alarms = (rows.score[rows.fault == 0] > ALARM_ABOVE).sum()
     print(f"{len(rows.score):,} readings: {found.sum()} of {len(found)} faults found, {false_alarms} false alarms")
     step("Run the loop on the whole series")

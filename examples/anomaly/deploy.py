@@ -32,7 +32,7 @@ class Candidate:
     inputs: dict
     self_test: dict
     metadata: dict
-    alarm_share: float = 0  # of the stored events
+    faulty_share: float = 0  # of the stored events
 
 
 def publish(name, candidate, *options):
@@ -125,11 +125,11 @@ class Deployment:
         seconds = max(TIMEOUT_SECONDS_MIN, 2 * (WINDOW + self.shadow_events()) * self.interval_seconds)
         return ["--wait", "--timeout", self.options.timeout or f"{seconds:.0f}s"]
 
-    def run(self, version, alarm_share, sets_rule):
+    def run(self, version, faulty_share, sets_rule):
         """Runs the version as a shadow, and activates it. If that fails, the gateways keep their active version."""
         events = self.shadow_events()
         # One odd moment raises a whole window of alarms, and known faults can come again.
-        alarms_max = min(max(0.1, WINDOW / events, 2 * alarm_share), 0.9)
+        alarms_max = min(max(0.1, WINDOW / events, 2 * faulty_share), 0.9)
         alarms_max = self.options.gate_alarms or f"{alarms_max:.0%}"
         gates = ["--gate-events", events, "--gate-errors", "10%", "--gate-alarms", alarms_max]
         try:

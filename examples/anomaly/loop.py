@@ -255,7 +255,7 @@ def activate(options, deployment, candidate):
     if not options.labels:
         onnx.save(candidate.file, copy_path(options.name, published["sha256"]))
     # A nightly run leaves the rule alone, because the owner may have changed it.
-    deployment.run(version, candidate.alarm_share, sets_rule=options.healthy or not deployment.active)
+    deployment.run(version, candidate.faulty_share, sets_rule=options.healthy or not deployment.active)
     deployment.say_who_is_told()
     print(f"version {version} is active")
 

@@ -29,7 +29,6 @@ if [ -n "${TIDEGATE_BIN:-}" ]; then TIDEGATE_BIN=$(realpath -- "$TIDEGATE_BIN");
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . scripts/lib/need.sh
 example=$PWD/examples/anomaly
-venv=$PWD/.work/anomaly
 
 need python3=python3
 if [ -z "${TIDEGATE_BIN:-}" ]; then
@@ -44,14 +43,7 @@ if ! [ -x "$TIDEGATE_BIN" ]; then
   exit 64
 fi
 
-if ! cmp -s "$example/requirements.txt" "$venv/installed"; then
-  python3 -c 'import venv, ensurepip' >/dev/null 2>&1 || need_package python3-venv
-  echo "anomaly: installing scikit-learn, onnx and others into $venv (once, 600 MB)"
-  rm -rf "$venv"
-  python3 -m venv "$venv"
-  "$venv/bin/pip" install -q -r "$example/requirements.txt"
-  cp "$example/requirements.txt" "$venv/installed"
-fi
+. scripts/lib/anomaly.sh
 
 # Small models train faster on one thread while a gateway shares the processor.
 export TIDEGATE_BIN OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1

@@ -137,7 +137,7 @@ class Trees:
         samples = rows[by_score[np.linspace(0, len(by_score) - 1, min(32, 2000 // rows.inputs.shape[1]), dtype=int)]]
         self_test = {"inputs": samples.inputs.tolist(), "outputs": {"score": self.score(samples).tolist()}}
         metadata = {"trained_on": f"{len(rows.device)} readings of {len(set(rows.device))} devices", "held_out": SPLIT}
-        return Candidate(self.to_onnx(), self.inputs, self_test, metadata, (self.score(rows) > ALARM_ABOVE).mean())
+        return Candidate(self.to_onnx(), self.inputs, self_test, metadata, (rows.fault > 0).mean())
 
 
 def is_held_out(device):
