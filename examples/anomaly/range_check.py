@@ -1,28 +1,26 @@
-"""A model that needs no training: does the value, or the mean of the last 12, leave the range seen so far?"""
+"""The simplest model: does the value, or the mean of the last 12, leave the range that it had in training?
 
-import json
+The limits are constants in the model, so each device needs a model of its own. A window such as max(value,1..10000)
+would need no training, but a restarted gateway refills it only from its newest events, and so forgets the range.
+"""
 
+import numpy as np
+import onnx.numpy_helper
 import onnx.parser
 
-# Each quantity, and then its minimum and maximum over up to 10,000 earlier readings.
-COLUMNS = [
-    column
-    for quantity in ("value", "mean(value,12)")
-    for column in (quantity, f"lag(min({quantity},1..10000),1)", f"lag(max({quantity},1..10000),1)")
-]
+WINDOW = 12
+COLUMNS = ["value", f"mean(value,{WINDOW})"]
 
 # The excess is the distance beyond the nearest limit, in widths of the range. An excess of 0 gives the score 0.5.
-MODEL = """
+GRAPH = """
 <ir_version: 8, opset_import: ["" : 13]>
-range_check (float[N, 6] inputs) => (float[N, 1] score)
-<float[6, 4] to_distances = {-1,1,0,0, 1,0,0,0, 0,-1,0,0, 0,0,-1,1, 0,0,1,0, 0,0,0,-1},
- float[6, 4] to_widths = {0,0,0,0, -1,-1,0,0, 1,1,0,0, 0,0,0,0, 0,0,-1,-1, 0,0,1,1},
- float tiny = {0.000000001}, float half = {0.5}>
+range_check (float[N, 2] inputs) => (float[N, 1] score)
+<float half = {0.5}>
 {
-    distances = MatMul(inputs, to_distances)
-    widths = MatMul(inputs, to_widths)
-    divisors = Add(widths, tiny)
-    excesses = Div(distances, divisors)
+    below = Sub(lowest, inputs)
+    above = Sub(inputs, highest)
+    distances = Max(below, above)
+    excesses = Div(distances, widths)
     excess = ReduceMax<axes = [1]>(excesses)
     bounded = Softsign(excess)
     halved = Mul(bounded, half)
@@ -30,16 +28,15 @@ range_check (float[N, 6] inputs) => (float[N, 1] score)
 }
 """
 
-SELF_TEST = {
-    "inputs": [[5, 0, 10, 5, 4, 6], [10, 0, 10, 5, 4, 6], [20, 0, 10, 5, 4, 6], [5, 0, 10, 2, 4, 6]],
-    "outputs": {"score": [1 / 3, 0.5, 0.75, 0.75]},
-}
 
-
-def write(directory):
-    """Writes the model, and returns the arguments of `tidegate model publish NAME`."""
-    model, inputs, self_test = (directory / f"range-check.{end}" for end in ("onnx", "inputs.json", "self-test.json"))
-    onnx.save(onnx.parser.parse_model(MODEL), model)
-    inputs.write_text(json.dumps({"columns": COLUMNS}))
-    self_test.write_text(json.dumps(SELF_TEST))
-    return [model, "--inputs", inputs, "--self-test", self_test]
+def fit(inputs):
+    """Returns the ONNX model for the range of these rows, and its self-test."""
+    lowest, highest = np.float32(inputs.min(axis=0)), np.float32(inputs.max(axis=0))
+    widths = highest - lowest
+    if not widths.all():
+        raise ValueError("the series is constant, so it has no range; train on a longer time")
+    model = onnx.parser.parse_model(GRAPH)
+    limits = {"lowest": lowest, "highest": highest, "widths": widths}
+    model.graph.initializer.extend(onnx.numpy_helper.from_array(value, name) for name, value in limits.items())
+    rows = np.array([lowest - widths, lowest + widths / 2, highest, highest + widths])
+    return model, {"inputs": rows.tolist(), "outputs": {"score": [0.75, 1 / 3, 0.5, 0.75]}}

@@ -8,7 +8,6 @@ from datetime import datetime, timedelta
 import numpy as np
 
 SKAB_SERIES = ("vibration1", "vibration2", "current", "pressure", "temperature", "fluid_temperature", "voltage", "flow")
-NAB_LABELS = ("anomaly_windows.json", "combined_windows.json")
 
 
 @dataclass
@@ -32,18 +31,15 @@ def skab(folder):
     return devices
 
 
-def nab(folder):
-    """Returns each CSV file of timestamp,value as one device."""
-    labels = [folder / name for name in NAB_LABELS if (folder / name).exists()]
-    paths = sorted(folder.glob("*.csv"))
-    if not labels or not paths:
-        raise ValueError(f"{folder} needs CSV files and {NAB_LABELS[1]}; copy them from github.com/numenta/NAB")
-    windows = {name.rpartition("/")[2]: spans for name, spans in json.loads(labels[0].read_text()).items()}
+def nab(folder, *patterns):
+    """Returns each matching series in a clone of github.com/numenta/NAB as one device."""
+    labels = folder / "labels/combined_windows.json"
+    if not labels.exists():
+        raise ValueError(f"{labels} does not exist; name a clone of github.com/numenta/NAB")
+    windows = json.loads(labels.read_text())
     devices = {}
-    for path in paths:
-        if path.name not in windows:
-            raise ValueError(f"{labels[0]} has no entry for {path.name}")
-        spans = [tuple(map(datetime.fromisoformat, span)) for span in windows[path.name]]
+    for path in sorted(path for pattern in patterns for path in folder.glob(f"data/{pattern}.csv")):
+        spans = [tuple(map(datetime.fromisoformat, span)) for span in windows[f"{path.parent.name}/{path.name}"]]
         _header, *rows = csv.reader(path.read_text().splitlines())
         rows = sorted((datetime.fromisoformat(time), float(value)) for time, value in rows)
         devices[f"sensor-{path.stem}"] = [
