@@ -22,7 +22,6 @@ import numpy as np
 
 import cloud
 import deploy
-import range_check
 import recordings
 import trees
 from cloud import Stop, tidegate
@@ -267,45 +266,10 @@ def report(old, new):
     expect(gains[0.8] >= GAIN_MIN, f"the gain at a recall of 0.8 is below {GAIN_MIN:.0%}")
 
 
-def defend(devices):
-    """Starts from the range check, which the loop must keep unless it has learned something better."""
-    past, rest = {}, {}
-    for device, readings in devices.items():
-        cut = readings[0].time + 0.7 * (readings[-1].time - readings[0].time)
-        past[device] = [reading for reading in readings if reading.time < cut]
-        rest[device] = readings[len(past[device]) :]
-
-    step("Publish the range check as version 1")
-    tidegate("model", "publish", MODEL, *range_check.write(Path()), "--meta", f"held_out={trees.SPLIT}")
-    activate_first_version()
-    windows = [f"{kind}(value,{extent})" for extent in (12, BASELINE) for kind in ("mean", "std")]
-    inputs = write_inputs("windows.json", ["value", *windows])
-    # NAB's faults are wide spans, and most readings in them look healthy. One alarm in a span finds it.
-    # The check raises many alarms while its range is young, so only the newest readings show what it does now.
-    options = ["--device", "sensor-*", "--each", "fault", "--newest", "0.3"]
-    kept = [cloud.NOT_BETTER, cloud.UNUSABLE_DATA]
-    step("Run the loop after 70% of each series")
-    replay(past)
-    run_loop(inputs, write_labels("faults.csv", past), *options, expected=kept)
-
-    step("The active version scores the last 30%")
-    replay(rest)
-    labels = write_labels("faults.csv", devices)
-    rows = export(inputs, labels, "sensor-*")
-    rows = rows[np.concatenate([np.flatnonzero(rows.device == device)[-len(rest[device]) :] for device in rest])]
-    expect(np.isfinite(rows.score).all(), "a gateway left readings without a score")
-    found = trees.scores_to_find(rows.score, rows.fault, "fault") > ALARM_ABOVE
-    false_alarms = (rows.score[rows.fault == 0] > ALARM_ABOVE).sum()
-    print(f"{len(rows.score):,} readings: {found.sum()} of {len(found)} faults found, {false_alarms} false alarms")
-    step("Run the loop on the whole series")
-    run_loop(inputs, labels, *options, expected=kept)
-
-
 def main():
     parser = argparse.ArgumentParser(prog="run.sh")
     source = parser.add_mutually_exclusive_group(required=True)
     source.add_argument("--skab", type=Path)
-    source.add_argument("--nab", type=Path)
     source.add_argument("--quick", action="store_true")
     parser.add_argument("--keep", action="store_true")
     options = parser.parse_args()
@@ -313,7 +277,7 @@ def main():
         if options.quick:
             devices = recordings.simulated()
         else:
-            devices = recordings.skab(options.skab) if options.skab else recordings.nab(options.nab)
+            devices = recordings.skab(options.skab)
     except ValueError as error:
         parser.error(str(error))
 
@@ -327,10 +291,7 @@ def main():
         del os.environ[name]
     try:
         with plant():
-            if options.nab:
-                defend(devices)
-            else:
-                improve(devices, options.quick)
+            improve(devices, options.quick)
     except Stop as stop:
         sys.exit(f"anomaly: {stop.args[1]}")
     except KeyboardInterrupt:

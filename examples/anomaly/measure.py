@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timezone
@@ -19,11 +20,12 @@ from numpy.lib.stride_tricks import sliding_window_view
 import detector
 import range_check
 import recordings
+from cloud import Stop
 from demo import WAIT_SECONDS, expect, post, wait_until
 from detector import ALARM_ABOVE
 
 SKAB_TRAINING_ROWS = 400
-MODELS_MAX = 16  # of one gateway
+MODELS_MAX = 8  # [[inference]] tables of one gateway
 OTHER_TRAFFIC_BYTES = 78_000_000
 OTHER_EVENT_BYTES = 4000
 EDGE_CONFIG = """
@@ -249,3 +251,5 @@ if __name__ == "__main__":
         measurements[options.measurement](options.folder)
     except ValueError as error:
         parser.error(str(error))
+    except Stop as stop:
+        sys.exit(f"anomaly: {stop.args[1]}")

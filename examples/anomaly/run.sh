@@ -4,23 +4,24 @@ set -euo pipefail
 
 usage() {
   cat <<'HELP'
-usage: examples/anomaly/run.sh --skab FOLDER | --nab FOLDER | --quick [--keep]
+usage: examples/anomaly/run.sh --skab FOLDER | --quick [--keep]
+       examples/anomaly/run.sh --measure leaderboard|false-alerts|restart FOLDER
 
 Builds Tidegate with inference, starts `tidegate standalone` and two more gateways in a temporary
 directory, replays recordings through them, and runs loop.py. Exits with 0 if all checks pass.
 
   --skab FOLDER  a clone of github.com/waico/SKAB; the loop must improve a one-event model
-  --nab FOLDER   CSV files of github.com/numenta/NAB, and its combined_windows.json; the loop
-                 must keep an untrained range check
   --quick        a small simulation, which only tests the loop
   --keep         keep the directory, with its events, inputs, labels and models
+  --measure      instead, repeat one of the README's results without labels; FOLDER is a clone
+                 of SKAB for the leaderboard, and otherwise of github.com/numenta/NAB
 
 To skip the build, set TIDEGATE_BIN to a program with inference.
 HELP
 }
 case " $* " in
   *" -h "* | *" --help "*) usage; exit 0 ;;
-  *" --skab"* | *" --nab"* | *" --quick "*) ;;
+  *" --skab"* | *" --quick "* | " --measure "*) ;;
   *) usage >&2; exit 64 ;;
 esac
 
@@ -48,4 +49,5 @@ fi
 # Small models train faster on one thread while a gateway shares the processor.
 export TIDEGATE_BIN OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1
 cd "$caller"
+if [ "$1" = --measure ]; then exec "$venv/bin/python" -B "$example/measure.py" "${@:2}"; fi
 exec "$venv/bin/python" -B "$example/demo.py" "$@"
