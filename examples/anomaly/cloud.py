@@ -45,12 +45,27 @@ class Export:
         return np.diff(self.seconds)[is_same]
 
 
-def tidegate(*arguments, check=True, stdout=subprocess.PIPE, stderr=None):
+def tidegate(*arguments, check=True, stderr=None):
     command = ["tidegate", *map(str, arguments)]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, text=True, check=False)
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, text=True)
     if check and done.returncode != 0:
         raise Stop(ERROR, f"{done.stderr or ''}{shlex.join(command)} exited with code {done.returncode}")
     return done
+
+
+def follow(*arguments):
+    """Prints a command's progress, and returns its exit code."""
+    command = ["tidegate", *map(str, arguments)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            for line in process.stdout:
+                # The command says that its rollout outlasts Ctrl-C, but this script then aborts it.
+                if "Ctrl-C" not in line:
+                    print(f"  {line}", end="")
+        except KeyboardInterrupt:
+            process.terminate()
+            raise
+    return process.returncode
 
 
 def ask(*arguments):

@@ -125,8 +125,11 @@ class Deployment:
         seconds = max(TIMEOUT_SECONDS_MIN, 2 * (WINDOW + self.shadow_events()) * self.interval_seconds)
         return ["--wait", "--timeout", self.options.timeout or f"{seconds:.0f}s"]
 
-    def run(self, version, faulty_share, sets_rule):
-        """Runs the version as a shadow, and activates it. If that fails, the gateways keep their active version."""
+    def run(self, version, faulty_share, is_start):
+        """Runs the version as a shadow, and activates it. If that fails, the gateways keep their active version.
+
+        Only a start sets the rule or changes a table, because the owner may have changed them since.
+        """
         events = self.shadow_events()
         # One odd moment raises a whole window of alarms, and known faults can come again.
         alarms_max = min(max(0.1, WINDOW / events, 2 * faulty_share), 0.9)
@@ -134,12 +137,13 @@ class Deployment:
         gates = ["--gate-events", events, "--gate-errors", "10%", "--gate-alarms", alarms_max]
         try:
             for gateway in self.gateways:
-                self.push_table(gateway, version)
+                if is_start or not self.tables[gateway["gateway"]]:
+                    self.push_table(gateway, version)
             minutes = math.ceil(events * self.interval_seconds / 60)
-            print(f"Running version {version} as a shadow for {events} events, about {minutes} min")
+            print(f"Running version {version} as a shadow for {events} events, about {minutes} min at the stored rate")
             self.roll_out(version, "shadowing", "--shadow", *gates)
             # The rule comes first, so that a killed run cannot leave an active model that alerts nobody.
-            if sets_rule:
+            if is_start:
                 self.set_rule()
             print(f"Activating version {version}")
             self.roll_out(version, "active")
@@ -167,9 +171,9 @@ class Deployment:
         rollout_id = f"{self.rollout_prefix}{version}-{outcome}"
         targets = [f"--gateway={gateway['gateway']}" for gateway in self.gateways]
         options = [*options, "--id", rollout_id, *self.wait(), *self.options.rollout_options]
-        done = tidegate("model", "rollout", self.name, version, *targets, *options, check=False, stdout=None)
+        code = cloud.follow("model", "rollout", self.name, version, *targets, *options)
         wanted = {"name": self.name, "version": version, "outcome": outcome}
-        if done.returncode not in COMPLETED or not any(entry(it, "reported", **wanted) for it in self.read_gateways()):
+        if code not in COMPLETED or not any(entry(it, "reported", **wanted) for it in self.read_gateways()):
             raise Stop(STOPPED, f"version {version} is stopped; see `tidegate rollout show {rollout_id}`")
 
     def set_rule(self):

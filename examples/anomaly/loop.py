@@ -28,8 +28,9 @@ import deploy
 import detector
 from cloud import BUSY, ERROR, NOT_BETTER, UNUSABLE_DATA, Stop, option
 from detector import ALARM_ABOVE, WINDOW
-from notes import Notes, Span, find_span
+from notes import Notes, Span, find_span, parse_time
 
+LEAD_SECONDS = (3600, 86400, 30 * 86400)  # times before a span, which are tried in turn to fill the windows
 EPILOG = """A time is an age such as 30d, a date, or "2026-12-22 08:00" in this machine's zone.
 Options after -- go to `tidegate model rollout`, such as -- --waves 10%,100% --soak 1h.
 
@@ -50,12 +51,15 @@ def run(options):
         notes.group = options.group
     elif not notes.healthy:
         raise Stop(ERROR, "name the devices with --device or --group")
+    if options.healthy:
+        notes.healthy = options.healthy
+        notes.series = choose_series(notes, options.series)
 
     marks = [(text, False) for text in options.false_alert] + [(text, True) for text in options.fault]
     for text, is_fault in marks:
         span = find_span(name, text, options.device or "*")
-        # A mistyped time would stop every later run.
-        export_numbers(notes, span)
+        # This also refuses a mistyped time, which would stop every later run.
+        span.end_with(export_mark(notes, detector.columns(notes.series), span))
         notes.add(span, is_fault)
         print(f"{'Fault' if is_fault else 'False alert'}: {span}")
     if marks and not options.healthy:
@@ -63,32 +67,22 @@ def run(options):
         print(f"Noted in {name}.json. The next `loop.py {name}` learns from it.")
         return
 
-    if options.healthy:
-        notes.healthy = options.healthy
-        notes.series = choose_series(notes, options.series)
     options.device = notes.device
     options.group = notes.group
     learn_without_labels(options, notes)
 
 
-def export_numbers(notes, span):
-    device = notes.device if span.device == "*" else span.device
+def choose_series(notes, wanted):
+    print(f"Reading {notes.device} in {notes.healthy}")
     gateway_ids = {gateway["gateway"] for gateway in cloud.gateways(notes.group)}
     if not gateway_ids:
         where = f"the group {notes.group}" if notes.group else "the fleet"
         raise Stop(ERROR, f"{where} has no joined gateway; see `tidegate gateways list`")
-    try:
-        return cloud.export_numbers(gateway_ids, "--device", device, *span.selection())
-    except Stop as stop:
-        code, message = stop.args
-        raise Stop(code, f"{message}\nfound no readings of {device} in {span.start}..{span.end}") from None
-
-
-def choose_series(notes, wanted):
-    print(f"Reading {notes.device} in {notes.healthy}")
-    values = export_numbers(notes, notes.healthy)
+    values = cloud.export_numbers(gateway_ids, "--device", notes.device, *notes.healthy.selection())
     if missing := sorted(set(wanted) - set(values)):
         raise Stop(UNUSABLE_DATA, f"no series {', '.join(missing)} in that time; there are: {', '.join(sorted(values))}")
+    if values and not any(all(map(len, devices)) for devices in values.values()):
+        raise Stop(UNUSABLE_DATA, "the devices have no series in common; choose those of one kind with --device")
     names, left_out = detector.choose_series({name: values[name] for name in wanted or values})
     for name, reason in left_out.items():
         if wanted:
@@ -100,16 +94,16 @@ def choose_series(notes, wanted):
 def learn_without_labels(options, notes):
     print(f"Training on {', '.join(notes.series)}")
     columns = detector.columns(notes.series)
-    healthy = without_faults(notes, export_span(notes, columns, notes.healthy))
+    healthy = export_span(notes, columns, notes.healthy)
+    healthy = healthy[notes.healthy.contains(healthy)]
+    notes.healthy.end_with(healthy)
+    healthy = without_faults(notes, healthy)
     expected_alerts = detector.expected_alerts(joined([healthy]))
     check_devices(notes, healthy)
     deployment = deploy.Deployment(options, healthy)
 
-    # The windows must be full when a span starts, even if the machine has paused before.
-    intervals = healthy.intervals()
-    lead_seconds = 4 * WINDOW * intervals.mean() + intervals.max()
-    marked = [without_faults(notes, export_span(notes, columns, span, lead_seconds)) for span in notes.false_alerts]
-    faults = [export_span(notes, columns, span, lead_seconds) for span in notes.faults]
+    marked = [without_faults(notes, export_mark(notes, columns, span)) for span in notes.false_alerts]
+    faults = [export_mark(notes, columns, span) for span in notes.faults]
     model = detector.fit(joined([healthy]), joined(marked) if marked else None)
     file = model.to_onnx()
     file.doc_string = json.dumps(columns)
@@ -129,7 +123,7 @@ def learn_without_labels(options, notes):
         is_found = finds(model, rows)
         print(f"The model {'finds' if is_found else 'misses'} the fault {span}")
         if active_file and not is_found:
-            old_rows = export_span(notes, json.loads(active_file.doc_string), span, lead_seconds)
+            old_rows = export_mark(notes, json.loads(active_file.doc_string), span)
             if finds(detector.Detector.from_onnx(active_file), old_rows):
                 remedy = f"check the healthy time and the false alerts in {options.name}.json"
                 raise Stop(NOT_BETTER, f"version {deployment.active} finds that fault, so it stays; {remedy}")
@@ -146,17 +140,31 @@ def learn_without_labels(options, notes):
 
 
 def export_span(notes, columns, span, lead_seconds=0):
-    selection = ["--device", notes.device, *option("--group", notes.group), *span.selection(lead_seconds)]
-    problem = f"no stored event in {span} has all inputs; name another time, or remove it from the model's JSON file"
-    try:
-        rows = cloud.export_inputs({"columns": columns}, *selection)
-    except Stop as stop:
-        code, message = stop.args
-        raise Stop(code, f"{message}\n{problem}" if code == UNUSABLE_DATA else message) from None
-    rows = rows[span.contains(rows)]
-    if len(rows.inputs) == 0:
-        raise Stop(UNUSABLE_DATA, problem)
+    device = notes.device if span.device == "*" else span.device
+    selection = ["--device", device, *option("--group", notes.group), *span.selection(lead_seconds)]
+    rows = cloud.export_inputs({"columns": columns}, *selection)
+    rows = rows[np.isin(rows.device, [name for name in set(rows.device) if cloud.matches(notes.device, name)])]
+    if not span.contains(rows).any():
+        raise Stop(UNUSABLE_DATA, f"no stored event in {span} has all of the series {', '.join(notes.series)}")
     return rows
+
+
+def export_mark(notes, columns, span):
+    """Returns the rows of a false alert or fault. Their windows reach back before it, perhaps across a pause."""
+    rows = None
+    for lead_seconds in LEAD_SECONDS:
+        try:
+            rows = export_span(notes, columns, span, lead_seconds)
+        except Stop as stop:
+            if stop.args[0] != UNUSABLE_DATA:
+                raise
+            continue
+        if rows.seconds.min() < parse_time(span.start):
+            break
+    if rows is None:
+        remedy = "check the time, and remove it from the model's JSON file if the server has deleted its events"
+        raise Stop(UNUSABLE_DATA, f"no stored event in {span} has the model's inputs; {remedy}")
+    return rows[span.contains(rows)]
 
 
 def without_faults(notes, rows):
@@ -254,8 +262,7 @@ def activate(options, deployment, candidate):
     print(f"Published version {version}")
     if not options.labels:
         onnx.save(candidate.file, copy_path(options.name, published["sha256"]))
-    # A nightly run leaves the rule alone, because the owner may have changed it.
-    deployment.run(version, candidate.faulty_share, sets_rule=options.healthy or not deployment.active)
+    deployment.run(version, candidate.faulty_share, is_start=options.healthy or not deployment.active)
     deployment.say_who_is_told()
     print(f"version {version} is active")
 

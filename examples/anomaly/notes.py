@@ -39,6 +39,10 @@ class Span:
         end_seconds = min(parse_time(end or "0s", is_end=True), time.time())
         return cls(format_time(parse_time(start)), format_time(math.ceil(end_seconds)))
 
+    def end_with(self, rows):
+        """Ends the span at its last row, so that a device whose clock is behind cannot add readings to it."""
+        self.end = format_time(rows.seconds.max())
+
     def selection(self, lead_seconds=0):
         """Returns the options of `tidegate export` for this time."""
         start = format_time(parse_time(self.start) - lead_seconds)

@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from detector import ALARM_ABOVE
 
 SERIES_MAX = 8  # more do not fit a screen
-COLORS = {"healthy time": "tab:blue", "false alerts": "tab:green", "known faults": "tab:red"}
+COLORS = {"healthy time": "tab:blue", "false alerts": "tab:orange", "known faults": "darkred"}
 
 
 def draw(path, title, model, series, parts):
