@@ -5,6 +5,7 @@ whole month. Two waiting times differ from the defaults: `latency_max`, and the 
 """
 
 import http.server
+import itertools
 import json
 import os
 import re
@@ -25,9 +26,8 @@ PAGE = (REPOSITORY / "docs/tutorials/models.md").read_text()
 HEALTHY_DAYS = 29 if os.environ.get("TIDEGATE_TEST_SIZE") == "long" else 4
 PATIENCE_SECONDS = 120
 READING_PAUSE_SECONDS = 0.5  # yesterday's readings then last as long as a test may
-STATE_MINUTES = 40  # more than two of the model's windows
 NOT_BETTER, UNUSABLE_DATA = 3, 4
-TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d"
+TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d(?:[+-]\d\d:\d\d)?"
 
 # A busy machine can take longer for a score than the default allows.
 WRAPPER = """#!/bin/sh
@@ -40,39 +40,49 @@ import pump as simulation  # noqa: E402
 
 
 class Pump:
+    """Values never depend on the clock or on how long a step took, so each run has the same scores."""
+
     def __init__(self, gateway):
         self.gateway = gateway
-        self.start = int(time.time()) - 24 * 3600
+        end = int(time.time()) - 24 * 3600
+        simulation.post_days(gateway, HEALTHY_DAYS, end)
+        self.last_seconds = end - 60
+        self.wait_stored()
         # "1d" moves while the test runs. This gap keeps the later readings out of the healthy time.
-        self.minute = 60
-        self.count = HEALTHY_DAYS * simulation.MINUTES_A_DAY
-        simulation.post_days(gateway, HEALTHY_DAYS, self.start)
+        self.last_seconds += 3600
 
-    def run(self, state, minutes):
-        for minute in range(self.minute, self.minute + minutes):
-            simulation.post(self.gateway, [{"time": self.start + 60 * minute, **simulation.reading(minute, state)}])
-        self.minute += minutes
-        self.count += minutes
+    def post(self, minute, state="healthy"):
+        self.last_seconds += 60
+        simulation.post(self.gateway, [{"time": self.last_seconds, **simulation.reading(minute, state)}])
+
+    def pass_through(self, state, day):
+        """Posts the start of a simulated day: healthy, in this state, and healthy again."""
+        states = ["healthy"] * 20 + [state] * 30 + ["healthy"] * 20
+        for minute, current in enumerate(states, day * simulation.MINUTES_A_DAY):
+            self.post(minute, current)
 
     def run_during(self, command, **options):
+        minutes = itertools.count()
         with ThreadPoolExecutor() as pool:
             output = pool.submit(run, command, **options)
             while wait([output], READING_PAUSE_SECONDS).not_done:
-                self.run("healthy", 1)
+                self.post(next(minutes))
         return output.result()
 
+    def last_time(self):
+        return time.strftime("%FT%TZ", time.gmtime(self.last_seconds))
+
     def wait_stored(self):
-        """Waits for the last reading, and returns the events of the last two states."""
-        last = self.start + 60 * (self.minute - 1) if self.minute > 60 else self.start - 60
-        since = time.strftime("%FT%TZ", time.gmtime(last))
-        wait_for(lambda: "flow" in run(f"tidegate export --from {since}", code=None))
+        wait_for(lambda: ",flow," in run(f"tidegate export --from {self.last_time()}", code=None))
 
 
 class Phone(http.server.BaseHTTPRequestHandler):
     lines = []
 
     def do_POST(self):
-        self.lines.extend(self.rfile.read(int(self.headers["content-length"])).decode().splitlines())
+        text = self.rfile.read(int(self.headers["content-length"])).decode()
+        print(f"The phone shows: {text}")
+        self.lines.extend(text.splitlines())
         self.send_response(200)
         self.end_headers()
 
@@ -83,9 +93,13 @@ class Phone(http.server.BaseHTTPRequestHandler):
         return f"http://127.0.0.1:{server.server_port}"
 
     @classmethod
-    def shown(cls, kind):
-        """Returns the messages of this kind about the pump. One that was sent again counts once."""
-        return list(dict.fromkeys(line for line in cls.lines if line.startswith(f"{kind} pump:")))
+    def wait_alert(cls, number):
+        """Returns the message about the start of an alert. One that was sent again counts once."""
+
+        def alerts():
+            return list(dict.fromkeys(line for line in cls.lines if line.startswith("WARNING pump:")))
+
+        return wait_for(lambda: alerts()[number - 1 :])[0]
 
 
 def section(heading):
@@ -139,15 +153,14 @@ def set_up_laptop(program, server_directory, login):
     Path("bin/tidegate").write_text(WRAPPER.format(program=shlex.quote(program)))
     Path("bin/tidegate").chmod(0o755)
     os.environ["PATH"] = f"{home}/bin:{PACKAGES}/bin:{os.environ['PATH']}"
-    os.environ.update(XDG_CONFIG_HOME=str(home), TZ="UTC", PYTHONDONTWRITEBYTECODE="1", OMP_NUM_THREADS="1")
+    os.environ.update(XDG_CONFIG_HOME=str(home), PYTHONDONTWRITEBYTECODE="1", OMP_NUM_THREADS="1")
     run(f"tidegate operators login {login}")
 
 
 def bad_inputs_change_nothing():
     def state():
         listed = [run(f"tidegate {line}") for line in ("model list", "rollout list")]
-        rules = [it["rule"] for it in json.loads(run("tidegate alerts rules --json"))["items"]]
-        return listed, rules, Path("pump.json").exists()
+        return listed, set(rules()), Path("pump.json").exists()
 
     before = state()
     rows = re.findall(r"\| `(.+)` \| `(.+)` \|", section("If the script refuses"))
@@ -157,44 +170,47 @@ def bad_inputs_change_nothing():
     assert state() == before
 
 
-def raise_alert(pump, state):
-    """Returns the notification, which must be about these readings."""
-    count = len(Phone.shown("WARNING"))
-    pump.run(state, STATE_MINUTES)
-    [message] = wait_for(lambda: Phone.shown("WARNING")[count:])
-    print(message)
-    return message
+def alert_starts(state):
+    """Returns the start of each stored alert that has reached this state."""
+    lines = run("tidegate export --type tidegate.episode --format ndjson --from 1d", code=None).splitlines()
+    episodes = [json.loads(line)["data"] for line in lines if line.startswith("{")]
+    return sorted({it["since"] for it in episodes if it["rule"] == "pump" and it["state"] == state})
 
 
-def end_alert(pump):
-    def has_ended():
-        pump.run("healthy", 1)
-        return len(Phone.shown("RESOLVED")) == len(Phone.shown("WARNING"))
+def rules():
+    return {it["rule"]["name"]: it for it in json.loads(run("tidegate alerts rules --json"))["items"]}
 
-    pump.run("healthy", STATE_MINUTES)
-    wait_for(has_ended)
+
+def end_alert(pump, number):
+    """Shortens `for` only while the pump is healthy. A stalled test could otherwise split an alert in two."""
     pump.wait_stored()
+    run("tidegate alerts set pump --for 1s --yes")
+    wait_for(lambda: len(alert_starts("resolved")) == number)
+    run("tidegate alerts set pump --unset for --yes")
+    wait_for(lambda: rules()["pump"]["lacking"]["count"] == 0)
 
 
 def mark(heading, message):
-    return run(re.sub(TIME, re.search(TIME, message)[0], command_of(heading)))
+    since = re.search(rf"\(since ({TIME})", message)[1]
+    return run(re.sub(TIME, since, command_of(heading)))
 
 
 def follow_tutorial(pump):
-    pump.wait_stored()
     bad_inputs_change_nothing()
 
     run(command_of("1.").replace("https://ntfy.example", Phone.start()))
     assert_shows(pump.run_during(command_of("2."), answer="y\n"), *blocks("2.", "text"))
     assert Path("pump.png").read_bytes().startswith(b"\x89PNG")
-    message = raise_alert(pump, "worn")
-    assert_shows(message, *blocks("3.", "text"))
 
-    run("tidegate alerts set pump --for 1s --yes")
-    end_alert(pump)
+    pump.pass_through("worn", day=1)
+    message = Phone.wait_alert(1)
+    assert_shows(message, *blocks("3.", "text"))
+    end_alert(pump, 1)
     mark("3.", message)
-    message = raise_alert(pump, "rinsing")
-    end_alert(pump)
+
+    pump.pass_through("rinsing", day=2)
+    message = Phone.wait_alert(2)
+    end_alert(pump, 2)
     assert_shows(mark("4.", message), *blocks("4.", "text"))
 
     nightly = command_of("5.")
@@ -203,10 +219,10 @@ def follow_tutorial(pump):
     assert_shows(pump.run_during(nightly), improved)
     assert_shows(run(nightly, code=NOT_BETTER), unchanged)
 
-    pump.run("rinsing", STATE_MINUTES)
-    pump.run("healthy", STATE_MINUTES)
-    raise_alert(pump, "worn")
-    assert len(Phone.shown("WARNING")) == 3, Phone.lines
+    pump.pass_through("rinsing", day=3)
+    rinsed = pump.last_time()
+    pump.pass_through("worn", day=4)
+    assert wait_for(lambda: alert_starts("firing")[2:])[0] > rinsed, "the rinse has raised an alert again"
 
 
 if __name__ == "__main__":
