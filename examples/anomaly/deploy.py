@@ -186,11 +186,14 @@ class Deployment:
         rule = self.read_rule()
         if not rule or not rule["rule"]["enabled"]:
             print(f"warning: the alert rule {self.name} is removed or off; see `tidegate alerts rules`", file=sys.stderr)
-        elif not rule["receivers"]:
+        elif rule["receivers"]:
+            print(f"Alerts go to {', '.join(rule['receivers'])}")
+        # The cloud lists a rule's receivers only after the model's first alarm.
+        elif not (rule.get("watched") or {}).get("count") and (receivers := ask("alerts")[0]["receivers"]):
+            print(f"Alerts go to {', '.join(it['name'] for it in receivers)}, unless a receiver's filter excludes them")
+        else:
             remedy = "add one with `tidegate alerts receivers set`"
             print(f"warning: the rule {self.name} has no receiver, so nobody is notified; {remedy}", file=sys.stderr)
-        else:
-            print(f"Alerts go to {', '.join(rule['receivers'])}")
 
     def abort_rollouts(self):
         """Aborts the unfinished rollouts of this run or a killed one, and returns their IDs."""
