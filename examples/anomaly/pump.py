@@ -46,16 +46,16 @@ def post(gateway, readings):
     urllib.request.urlopen(request, timeout=60).close()
 
 
-def post_days(gateway, days, end):
-    """Posts the healthy days before the Unix time `end`, which is minute 0."""
-    for day in range(-days, 0):
-        minutes = range(day * MINUTES_A_DAY, (day + 1) * MINUTES_A_DAY)
-        post(gateway, [{"time": end + 60 * minute, **reading(minute)} for minute in minutes])
+def post_history(gateway, minutes, end):
+    """Posts the healthy readings of these minutes, a minute apart. The last one has the Unix time `end`."""
+    readings = [{"time": end + 60 * step, **reading(minute)} for step, minute in enumerate(minutes, 1 - len(minutes))]
+    for first in range(0, len(readings), MINUTES_A_DAY):
+        post(gateway, readings[first : first + MINUTES_A_DAY])
 
 
 def run(gateway, state):
     if state == "month":
-        post_days(gateway, 30, int(time.time()))
+        post_history(gateway, range(-30 * MINUTES_A_DAY, 0), int(time.time()))
         return
     for minute in itertools.count():
         post(gateway, [reading(minute, state)])

@@ -23,9 +23,11 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 EXAMPLE = REPOSITORY / "examples/anomaly"
 PACKAGES = REPOSITORY / ".work/anomaly"
 PAGE = (REPOSITORY / "docs/tutorials/models.md").read_text()
-HEALTHY_DAYS = 29 if os.environ.get("TIDEGATE_TEST_SIZE") == "long" else 4
+# The simulated minutes of the healthy time. A sample of four days has every load, in fewer readings.
+IS_LONG = os.environ.get("TIDEGATE_TEST_SIZE") == "long"
+HEALTHY_MINUTES = range(-29 * 1440, 0) if IS_LONG else range(-4 * 1440, 0, 8)
 PATIENCE_SECONDS = 120
-READING_PAUSE_SECONDS = 0.5  # yesterday's readings then last as long as a test may
+READING_PAUSE_SECONDS = 0.5  # yesterday's readings then last for nine minutes of rollouts
 NOT_BETTER, UNUSABLE_DATA = 3, 4
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d(?:[+-]\d\d:\d\d)?"
 
@@ -44,9 +46,8 @@ class Pump:
 
     def __init__(self, gateway):
         self.gateway = gateway
-        end = int(time.time()) - 24 * 3600
-        simulation.post_days(gateway, HEALTHY_DAYS, end)
-        self.last_seconds = end - 60
+        self.last_seconds = int(time.time()) - 24 * 3600
+        simulation.post_history(gateway, HEALTHY_MINUTES, self.last_seconds)
         self.wait_stored()
         # "1d" moves while the test runs. This gap keeps the later readings out of the healthy time.
         self.last_seconds += 3600
@@ -62,11 +63,14 @@ class Pump:
             self.post(minute, current)
 
     def run_during(self, command, **options):
+        """Runs a command that rolls out a version, and posts healthy readings once that is published."""
         minutes = itertools.count()
+        versions = set(Path("pump.loop").glob("*.onnx"))
         with ThreadPoolExecutor() as pool:
             output = pool.submit(run, command, **options)
             while wait([output], READING_PAUSE_SECONDS).not_done:
-                self.post(next(minutes))
+                if set(Path("pump.loop").glob("*.onnx")) != versions:
+                    self.post(next(minutes))
         return output.result()
 
     def last_time(self):
@@ -140,7 +144,7 @@ def wait_for(look):
     deadline = time.monotonic() + PATIENCE_SECONDS
     while not (seen := look()):
         assert time.monotonic() < deadline, f"waited in vain; the phone shows {Phone.lines}"
-        time.sleep(1)
+        time.sleep(2)
     return seen
 
 
