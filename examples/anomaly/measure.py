@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import uuid
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timezone
 from pathlib import Path
@@ -98,6 +99,16 @@ class Gateway:
 
     def send(self, device, readings):
         post(self.url, [(device, reading) for reading in readings])
+
+    def wait_for_model(self, device, readings):
+        """Sends these readings under other names until the last gets a score. Ingest starts before the models do."""
+
+        def is_scored():
+            probe = f"{uuid.uuid4()}-{device}"
+            self.send(probe, readings)
+            return np.isfinite(self.scores(probe, len(readings))[-1])
+
+        wait_until(f"the model of {device}", is_scored)
 
     def scores(self, device, count):
         """Returns the scores that the gateway wrote into the device's events, or NaN where it wrote none."""
@@ -218,6 +229,7 @@ def restart(folder):
         for device, readings in rest.items():
             gateway.send(f"{run}-{device}", readings)
             score = gateway.scores(f"{run}-{device}", len(devices[device]))[-len(readings) :]
+            expect(np.isfinite(score[range_check.WINDOW :]).all(), f"readings of {device} have no score")
             fault = faults_of(readings)
             false_alarms = (score[fault == 0] > ALARM_ABOVE).sum()
             found = detector.found_faults(fault, score)
@@ -237,6 +249,8 @@ def restart(folder):
             undisturbed = report(gateway, "undisturbed")
             gateway.send("other", [other_reading() for _ in range(OTHER_TRAFFIC_BYTES // OTHER_EVENT_BYTES)])
         with gateway.running():
+            for device, readings in past.items():
+                gateway.wait_for_model(device, readings[: 2 * range_check.WINDOW])
             expect(report(gateway, "restarted") <= undisturbed, "the restart added false alarms")
 
 
