@@ -302,7 +302,6 @@ def parse_options():
     add("--recall", type=float, default=0.8, help="share to find (default: 0.8)")
     add("--each", choices=("reading", "fault"), default="reading", help="what recall counts (default: reading)")
     add("--margin", type=float, default=0.2, help="share of the false alarms that must go (default: 0.2)")
-    add("--newest", type=float, default=1, help="share of each held-out device's rows to compare on (default: 1)")
 
     end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
     options = parser.parse_args(sys.argv[1:end], argparse.Namespace(rollout_options=sys.argv[end + 1 :]))
@@ -319,8 +318,8 @@ def check_options(options):
     # The name is part of the rollouts' IDs, which are limited too.
     if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", options.name):
         raise ValueError("NAME takes up to 40 lowercase letters, digits and hyphens")
-    if not (0 < options.recall <= 1 and 0 < options.newest <= 1 and 0 <= options.margin < 1):
-        raise ValueError("--recall, --newest and --margin must be shares, such as 0.3")
+    if not (0 < options.recall <= 1 and 0 <= options.margin < 1):
+        raise ValueError("--recall and --margin must be shares, such as 0.3")
     if options.labels:
         if not options.inputs or options.healthy or options.series or has_marks:
             raise ValueError("--labels needs --inputs, and takes no --healthy, --series, --false-alert or --fault")

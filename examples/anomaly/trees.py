@@ -179,9 +179,6 @@ def train(inputs, rows, recall, each):
 def compare(model, held_out, active, options):
     """Returns the metrics for the manifest, or stops the run if the model is not better."""
     rows = held_out[held_out.model == f"{options.name}@{active}"] if active else held_out
-    # The rows are sorted by device and time.
-    first, end = (np.searchsorted(rows.device, rows.device, side) for side in ("left", "right"))
-    rows = rows[end - np.arange(len(end)) <= options.newest * (end - first)]
     faults = len(np.unique(rows.fault[rows.fault > 0]))
     if faults < FAULTS_MIN:
         scored = f" that version {active} scored" if active else ""
