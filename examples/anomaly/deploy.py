@@ -185,7 +185,7 @@ class Deployment:
     def say_who_is_told(self):
         rule = self.read_rule()
         if not rule or not rule["rule"]["enabled"]:
-            print(f"warning: the alert rule {self.name} is removed or off; see `tidegate alerts rules`", file=sys.stderr)
+            print(f"warning: the rule {self.name} is missing or off; see `tidegate alerts rules`", file=sys.stderr)
         elif rule["receivers"]:
             print(f"Alerts go to {', '.join(rule['receivers'])}")
         # The cloud lists a rule's receivers only after the model's first alarm.

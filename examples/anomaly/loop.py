@@ -45,7 +45,7 @@ def run(options):
     name = options.name
     notes = Notes.load(name)
     if not notes.healthy and not options.healthy:
-        raise Stop(ERROR, f"this directory has no {name}.json; start with: loop.py {name} --device DEVICE --healthy 30d")
+        raise Stop(ERROR, f"there is no {name}.json here; start with: loop.py {name} --device DEVICE --healthy 30d")
     if options.healthy and (options.device or options.group):
         notes.device = options.device or "*"
         notes.group = options.group
@@ -80,7 +80,7 @@ def choose_series(notes, wanted):
         raise Stop(ERROR, f"{where} has no joined gateway; see `tidegate gateways list`")
     values = cloud.export_numbers(gateway_ids, "--device", notes.device, *notes.healthy.selection())
     if missing := sorted(set(wanted) - set(values)):
-        raise Stop(UNUSABLE_DATA, f"no series {', '.join(missing)} in that time; there are: {', '.join(sorted(values))}")
+        raise Stop(UNUSABLE_DATA, f"no series {', '.join(missing)} in that time, only {', '.join(sorted(values))}")
     if values and not any(all(map(len, devices)) for devices in values.values()):
         raise Stop(UNUSABLE_DATA, "the devices have no series in common; choose those of one kind with --device")
     names, left_out = detector.choose_series({name: values[name] for name in wanted or values})
