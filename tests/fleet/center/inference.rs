@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::upgrades::{INSTALLED, SHORT_TRIAL, script};
-use super::{Site, WAVES, post};
+use super::{Site, post};
 
 const PUBLISH: &str = "model publish sum tests/data/models/sum.onnx --inputs tests/data/models/inputs.json";
 const ADD_TABLE: &str = "config set inference.sum.model=sum inference.sum.latency_max=10s --gateway gw-0 --wait";
@@ -73,7 +73,7 @@ fn upgrade_of_a_mixed_fleet_keeps_each_kind_of_program() {
     }
     site.ok("release rollout 9.0.1 --inference off --gateway gw-1 --wait");
     site.ok("release rollout 9.0.1 --gateway gw-0 --wait");
-    site.ok(&format!("release rollout 9.0.2 --all --wait {WAVES}"));
+    site.ok("release rollout 9.0.2 --all --wait --waves 100% --soak 0s");
     site.expect_program("gw-0", 2, "9.0.2", true);
     site.expect_program("gw-1", 2, "9.0.2", false);
 
