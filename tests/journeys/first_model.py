@@ -17,6 +17,7 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
+from datetime import datetime
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -195,8 +196,11 @@ def end_alert(pump, number):
 
 
 def mark(heading, message):
-    since = re.search(rf"\(since ({TIME})", message)[1]
-    return run(re.sub(TIME, since, command_of(heading)))
+    """Names an alert by the time in its message. The offset decides in the hour that repeats in autumn."""
+    since, zone = re.search(rf"\(since ({TIME}) (.+?)\)", message).groups()
+    is_winter = zone == time.tzname[0]
+    with_offset = datetime.fromisoformat(since).replace(fold=int(is_winter)).astimezone()
+    return run(re.sub(TIME, str(with_offset), command_of(heading)))
 
 
 def follow_tutorial(pump):
