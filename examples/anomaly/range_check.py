@@ -1,28 +1,32 @@
-"""A model that needs no training: does the value, or the mean of the last 12, leave the range seen so far?"""
+"""The simplest model: does the value, or the mean of the last 12, leave the range seen so far?
 
-import json
+The range from training is a constant in the model, so each device needs a model of its own. The gateway's windows only
+widen that range. A restart can empty the windows, so train again now and then to keep what they have added.
+"""
 
+import numpy as np
+import onnx.numpy_helper
 import onnx.parser
 
-# Each quantity, and then its minimum and maximum over up to 10,000 earlier readings.
-COLUMNS = [
-    column
-    for quantity in ("value", "mean(value,12)")
-    for column in (quantity, f"lag(min({quantity},1..10000),1)", f"lag(max({quantity},1..10000),1)")
-]
+WINDOW = 12
+QUANTITIES = ["value", f"mean(value,{WINDOW})"]
+# The quantities, and then their minimums and maximums over up to 10,000 earlier readings.
+COLUMNS = QUANTITIES + [f"lag({limit}({quantity},1..10000),1)" for limit in ("min", "max") for quantity in QUANTITIES]
 
 # The excess is the distance beyond the nearest limit, in widths of the range. An excess of 0 gives the score 0.5.
-MODEL = """
+GRAPH = """
 <ir_version: 8, opset_import: ["" : 13]>
 range_check (float[N, 6] inputs) => (float[N, 1] score)
-<float[6, 4] to_distances = {-1,1,0,0, 1,0,0,0, 0,-1,0,0, 0,0,-1,1, 0,0,1,0, 0,0,0,-1},
- float[6, 4] to_widths = {0,0,0,0, -1,-1,0,0, 1,1,0,0, 0,0,0,0, 0,0,-1,-1, 0,0,1,1},
- float tiny = {0.000000001}, float half = {0.5}>
+<float half = {0.5}>
 {
-    distances = MatMul(inputs, to_distances)
-    widths = MatMul(inputs, to_widths)
-    divisors = Add(widths, tiny)
-    excesses = Div(distances, divisors)
+    quantities, recent_lowest, recent_highest = Split<axis = 1>(inputs)
+    lowest = Min(recent_lowest, learned_lowest)
+    highest = Max(recent_highest, learned_highest)
+    below = Sub(lowest, quantities)
+    above = Sub(quantities, highest)
+    distances = Max(below, above)
+    widths = Sub(highest, lowest)
+    excesses = Div(distances, widths)
     excess = ReduceMax<axes = [1]>(excesses)
     bounded = Softsign(excess)
     halved = Mul(bounded, half)
@@ -30,16 +34,17 @@ range_check (float[N, 6] inputs) => (float[N, 1] score)
 }
 """
 
-SELF_TEST = {
-    "inputs": [[5, 0, 10, 5, 4, 6], [10, 0, 10, 5, 4, 6], [20, 0, 10, 5, 4, 6], [5, 0, 10, 2, 4, 6]],
-    "outputs": {"score": [1 / 3, 0.5, 0.75, 0.75]},
-}
 
+def fit(quantities):
+    """Returns the ONNX model and its self-test, for rows with one column for each of QUANTITIES."""
+    lowest, highest = np.float32(quantities.min(axis=0)), np.float32(quantities.max(axis=0))
+    if (lowest == highest).any():
+        raise ValueError("the series is constant, so it has no range; train on a longer time")
+    model = onnx.parser.parse_model(GRAPH)
+    limits = {"learned_lowest": lowest, "learned_highest": highest}
+    model.graph.initializer.extend(onnx.numpy_helper.from_array(value, name) for name, value in limits.items())
 
-def write(directory):
-    """Writes the model, and returns the arguments of `tidegate model publish NAME`."""
-    model, inputs, self_test = (directory / f"range-check.{end}" for end in ("onnx", "inputs.json", "self-test.json"))
-    onnx.save(onnx.parser.parse_model(MODEL), model)
-    inputs.write_text(json.dumps({"columns": COLUMNS}))
-    self_test.write_text(json.dumps(SELF_TEST))
-    return [model, "--inputs", inputs, "--self-test", self_test]
+    middle, beyond = (lowest + highest) / 2, 2 * highest - lowest
+    # In the first two rows, the windows have forgotten the range. In the last one, they have widened it.
+    rows = [(lowest, middle, middle), (beyond, middle, middle), (highest, middle, beyond)]
+    return model, {"inputs": [np.concatenate(row).tolist() for row in rows], "outputs": {"score": [0.5, 0.75, 1 / 3]}}
