@@ -18,6 +18,7 @@ import numpy as np
 
 DONE, ERROR, NOT_BETTER, UNUSABLE_DATA, STOPPED, BUSY = 0, 1, 3, 4, 5, 75
 UNREACHABLE = 75  # exit code of `tidegate`
+MODEL_SERIES = ("score.", "shadow-score.", "alarm.")  # prefixes of the series that models write
 
 
 class Stop(Exception):
@@ -104,7 +105,7 @@ def export_numbers(gateway_ids, *selection):
         for batch in arro3.io.read_parquet(file):
             columns = (batch[name].to_pylist() for name in ("gateway", "device", "series", "value", "summary_s"))
             for gateway, device, series, value, summary_seconds in zip(*columns):
-                is_input = value is not None and not summary_seconds and not series.startswith("alarm.")
+                is_input = value is not None and not summary_seconds and not series.startswith(MODEL_SERIES)
                 if is_input and gateway in gateway_ids:
                     values[series, (gateway, device)].append(value)
     names = {series for series, _ in values}
