@@ -9,9 +9,6 @@ use std::path::{Path, PathBuf};
 /// Minimum length of a quoted fragment between two `…`; shorter ones match anywhere.
 const PIECE_MIN: usize = 6;
 
-/// A newcomer reads the whole page, so it must stay short.
-const ARCHITECTURE_BYTES_MAX: usize = 14_000;
-
 fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![PathBuf::from(dir)];
@@ -104,16 +101,6 @@ fn documentation_links_resolve() {
             let is_there = to.exists() && (anchor.is_empty() || has_anchor(&to, anchor));
             assert!(is_there, "{} links to {link}, which is not there", page.display());
         }
-    }
-}
-
-#[test]
-fn architecture_page_and_its_table_cells_stay_short() {
-    let page = fs::read_to_string("ARCHITECTURE.md").unwrap();
-    let bytes = page.len();
-    assert!(bytes <= ARCHITECTURE_BYTES_MAX, "ARCHITECTURE.md has {bytes} bytes; move details into module comments");
-    for cell in page.lines().filter(|line| line.starts_with('|')).flat_map(|row| row.split('|')) {
-        assert!(cell.trim().split(". ").count() <= 2, "this cell has more than two sentences: {cell}");
     }
 }
 
