@@ -40,6 +40,11 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Number of live events used to validate a new model version. The version is rejected if more than half of them fail,
 /// or more than half time out.
 const CHECKED_EVENTS: u64 = 50;
+/// Number of timeouts from which a new version can count as slow. Fewer may be stalls of the machine.
+const TIMEOUTS_MIN: u64 = 3;
+/// A version whose first scores were late is observed up to this many times as long. That makes 150 s out of 5 s,
+/// enough for [`TIMEOUTS_MIN`] at one event a minute.
+const DOUBT_FACTOR: u32 = 30;
 
 /// Number of events in a row without a score from which the gateway reports a problem.
 const UNSCORED_MAX: u64 = 20;
@@ -304,7 +309,7 @@ impl Scorer {
     }
 
     /// Loads `version` if necessary, checks that it is active, and observes it on incoming events for at most
-    /// `observe_for`.
+    /// `observe_for`, or longer if its first scores are late.
     ///
     /// The error explains why the version should not be used. The check passes if no events arrive.
     pub async fn check(&self, version: u64, observe_for: Duration) -> Result<(), UnhealthyError> {
@@ -331,11 +336,15 @@ impl Scorer {
             tokio::time::sleep(CHECK_INTERVAL).await;
             stats = worker.stats();
         }
+        while stats.is_mostly_late() && stats.timeouts < TIMEOUTS_MIN && started.elapsed() < observe_for * DOUBT_FACTOR {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            stats = worker.stats();
+        }
         let events = stats.events();
         if stats.failed * 2 > events {
             return Err(UnhealthyError::Failing { failed: stats.failed, events });
         }
-        if stats.late * 2 > events {
+        if stats.is_mostly_late() && stats.timeouts >= TIMEOUTS_MIN {
             return Err(UnhealthyError::Slow { late: stats.late, events, latency_max: self.config.latency_max });
         }
         Ok(())

@@ -61,11 +61,25 @@ pub struct WorkerStats {
     pub failed: u64,
     /// Events that were not scored before their deadline.
     pub late: u64,
+    /// Missed deadlines. Jobs that have waited at the same time count once, because one stall makes them all late.
+    pub timeouts: u64,
+    last_timeout: Option<Instant>,
 }
 
 impl WorkerStats {
     pub fn events(self) -> u64 {
         self.scored + self.failed + self.late
+    }
+
+    pub fn is_mostly_late(self) -> bool {
+        self.late * 2 > self.events()
+    }
+
+    fn count_timeout(&mut self, submitted: Instant, deadline: Instant) {
+        if self.last_timeout.is_none_or(|last| submitted >= last) {
+            self.timeouts += 1;
+            self.last_timeout = Some(deadline);
+        }
     }
 }
 
@@ -101,6 +115,7 @@ pub struct PendingScores {
     worker: Arc<Worker>,
     ticket: BreakerTicket,
     count: usize,
+    submitted: Instant,
     deadline: Instant,
     outcomes: Arc<Mutex<Vec<Option<Outcome>>>>,
     done: oneshot::Receiver<()>,
@@ -157,10 +172,11 @@ impl Worker {
         let (done, is_done) = oneshot::channel();
         let job = ScoreJob { events, place, deadline, outcomes: outcomes.clone(), done };
         match self.queue.try_send(job) {
-            Ok(()) => Ok(PendingScores { worker: self.clone(), ticket, count, deadline, outcomes, done: is_done }),
+            Ok(()) => Ok(PendingScores { worker: self.clone(), ticket, count, submitted: now, deadline, outcomes, done: is_done }),
             // The model is stuck or cannot keep up, so count this as a late result.
             Err(TrySendError::Full(_)) => {
                 self.breaker().record(ticket, false, now);
+                self.stats.lock().count_timeout(now, deadline);
                 Err(ScoreError::Busy)
             }
             Err(TrySendError::Disconnected(_)) => Err(ScoreError::Model),
@@ -202,6 +218,9 @@ impl PendingScores {
         let circuit_opened = self.worker.breaker().record(self.ticket, !late, Instant::now());
         let outcomes: Vec<Outcome> =
             outcomes.into_iter().map(|outcome| outcome.unwrap_or(Err(ScoreError::Late))).collect();
+        if outcomes.contains(&Err(ScoreError::Late)) {
+            self.worker.stats.lock().count_timeout(self.submitted, self.deadline);
+        }
         self.worker.count(&outcomes);
         (outcomes, circuit_opened)
     }

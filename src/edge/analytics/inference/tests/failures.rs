@@ -175,10 +175,36 @@ async fn model_health_check_reports_why_a_version_is_unhealthy() {
     let nan = checked(b"nan").await.unwrap_err().to_string();
     assert!(nan.contains("no finite score"), "{nan}");
     let site = with(b"sleep 60000", Config { latency_max: Duration::from_millis(50), ..anomaly() }).await;
-    site.score_one(1.0, 2.0).await;
+    for _ in 0..3 {
+        site.score_one(1.0, 2.0).await;
+    }
     let slow = site.inference.check("anomaly", 1, Duration::from_millis(50)).await.unwrap_err().to_string();
     assert!(slow.contains("within 50 ms"), "{slow}");
     let site = with(b"times 1", anomaly()).await;
     site.inference.check("other", 5, Duration::ZERO).await.expect("nobody uses it here");
     assert!(site.inference.check("anomaly", 5, Duration::ZERO).await.is_err());
+}
+
+#[tokio::test]
+async fn one_stall_does_not_make_a_version_unhealthy() {
+    for count in [1, 10] {
+        let site = with(b"sleep 60000", Config { latency_max: Duration::from_millis(50), ..anomaly() }).await;
+        site.score((0..count).map(|id: u64| event(&id.to_string(), 1.0, 2.0)).collect()).await;
+        assert_eq!(site.unscored("active", "late"), count);
+        site.inference.check("anomaly", 1, Duration::from_millis(1)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn slow_version_is_found_although_its_events_are_rare() {
+    let observe_for = Duration::from_secs(2);
+    let site = with(b"sleep 600000", Config { latency_max: Duration::from_millis(50), ..anomaly() }).await;
+    site.score_one(1.0, 2.0).await;
+    let later_events = async {
+        tokio::time::sleep(observe_for + Duration::from_millis(200)).await;
+        site.score_one(1.0, 2.0).await;
+        site.score_one(1.0, 2.0).await;
+    };
+    let (result, ()) = tokio::join!(site.inference.check("anomaly", 1, observe_for), later_events);
+    assert!(matches!(result, Err(UnhealthyError::Slow { late: 3, .. })), "{result:?}");
 }
