@@ -35,9 +35,7 @@ const PLANTS_AT_ONCE: usize = 4;
 /// The camera's lane always has more pictures than its monthly limit lets through.
 const PICTURES: u64 = 2500;
 const PICTURE_BYTES: usize = 1000;
-/// The first burst, before any clock is moved, can overshoot the limit. That was 25 pictures in 1 of about 60 plants.
-const OVERSHOOT_PICTURES_MAX: u64 = 100;
-const PICTURES_PER_MONTH_MAX: u64 = (1 << 20) / PICTURE_BYTES as u64 + OVERSHOOT_PICTURES_MAX;
+const PICTURES_PER_MONTH_MAX: u64 = (1 << 20) / PICTURE_BYTES as u64;
 const LANES: &str = r#"
 [[lane]]
 name = "pictures"

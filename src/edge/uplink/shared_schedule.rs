@@ -416,7 +416,9 @@ impl ScheduleHandle {
         let left = state.remaining(self.lane, &self.shared.clock)?;
         let left = left - left / HEADERS_DIVISOR;
         let beside = |pending| usize::try_from(left.saturating_sub(pending)).unwrap_or(usize::MAX);
-        Ok(SendGrant { bytes: grant.bytes.min(beside(pending)), events: beside(pending_max), ..grant })
+        // Only a receipt proves that a batch has left the buffers of TLS, and was counted.
+        let events = beside(pending_max.max(in_flight as u64));
+        Ok(SendGrant { bytes: grant.bytes.min(beside(pending)), events, ..grant })
     }
 
     /// Checks that no data limit or quiet hours pause this lane.
@@ -538,6 +540,14 @@ mod tests {
                 files::replace(&file, &text).unwrap();
             }
         }
+    }
+
+    #[test]
+    fn unconfirmed_batches_hold_their_part_of_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let board = Board::boot(dir.path(), NOW_MS);
+        let granted = |in_flight| board.lane.grant(in_flight, true, 0, 0).unwrap().events;
+        assert_eq!([0, 60_000, 100_000].map(granted), [93_750, 33_750, 0]);
     }
 
     #[test]

@@ -336,7 +336,8 @@ impl Scorer {
             tokio::time::sleep(CHECK_INTERVAL).await;
             stats = worker.stats();
         }
-        while stats.is_mostly_late() && stats.timeouts < TIMEOUTS_MIN && started.elapsed() < observe_for * DOUBT_FACTOR {
+        while stats.is_mostly_late() && stats.timeouts < TIMEOUTS_MIN && started.elapsed() < observe_for * DOUBT_FACTOR
+        {
             tokio::time::sleep(CHECK_INTERVAL).await;
             stats = worker.stats();
         }

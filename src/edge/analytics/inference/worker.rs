@@ -172,7 +172,15 @@ impl Worker {
         let (done, is_done) = oneshot::channel();
         let job = ScoreJob { events, place, deadline, outcomes: outcomes.clone(), done };
         match self.queue.try_send(job) {
-            Ok(()) => Ok(PendingScores { worker: self.clone(), ticket, count, submitted: now, deadline, outcomes, done: is_done }),
+            Ok(()) => Ok(PendingScores {
+                worker: self.clone(),
+                ticket,
+                count,
+                submitted: now,
+                deadline,
+                outcomes,
+                done: is_done,
+            }),
             // The model is stuck or cannot keep up, so count this as a late result.
             Err(TrySendError::Full(_)) => {
                 self.breaker().record(ticket, false, now);

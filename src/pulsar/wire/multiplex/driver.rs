@@ -48,22 +48,25 @@ pub struct User {
 /// A request to join: the new user, and a sender with which the driver confirms that it has added the user.
 pub type Joining = (User, oneshot::Sender<()>);
 
-/// Charges a socket's traffic to one user at a time. The users' counters thus add up to the socket's.
+/// Divides a socket's traffic among its users, so that their counters add up to the socket's.
+///
+/// A user pays for its frames when it writes them to its channel. The rest goes to one user at a time.
 pub struct TrafficShare {
     pub socket: ByteCounter,
-    charged: u64,
+    /// Bytes that the users have paid. They include frames that have not reached the socket yet.
+    pub charged: Arc<AtomicU64>,
     payer: ByteCounter,
 }
 
 impl TrafficShare {
     pub fn new(payer: &ByteCounter) -> Self {
-        Self { socket: ByteCounter::default(), charged: 0, payer: payer.clone() }
+        Self { socket: ByteCounter::default(), charged: Arc::default(), payer: payer.clone() }
     }
 
-    fn charge(&mut self) {
+    fn charge(&self) {
         let total = self.socket.bytes();
-        self.payer.add(total.saturating_sub(self.charged) as usize);
-        self.charged = self.charged.max(total);
+        let charged = self.charged.fetch_max(total, Ordering::Relaxed);
+        self.payer.add(total.saturating_sub(charged) as usize);
     }
 }
 

@@ -11,7 +11,7 @@ mod router;
 
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{Address, Connection, Connector, LinkError};
 use crate::credentials;
 use driver::{Driver, Joining, TrafficShare, User};
+use tidegate_common::net::ByteCounter;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Secret;
@@ -80,6 +81,8 @@ struct SharedConnection {
     is_tls: bool,
     is_embedded: bool,
     reads: Arc<AtomicU64>,
+    /// See [`TrafficShare::charged`].
+    charged: Arc<AtomicU64>,
     failure: Arc<OnceLock<LinkError>>,
 }
 
@@ -169,8 +172,9 @@ impl Multiplexer {
         let Connection { message_max, is_tls, is_embedded, .. } = connection;
         let broker = connection.broker.clone();
         let reads = connection.shared_reads.clone();
+        let charged = traffic.charged.clone();
         let failure = Arc::default();
-        let shared = SharedConnection { users, broker, message_max, is_tls, is_embedded, reads, failure };
+        let shared = SharedConnection { users, broker, message_max, is_tls, is_embedded, reads, charged, failure };
         let driver = Driver::new(connection, socket, traffic);
         let running = driver.run(joining, shared.failure.clone(), self.tasks.stopping().clone());
         self.tasks.spawn_contained("shared connection", running);
@@ -217,7 +221,13 @@ impl SharedConnection {
         let (presence, present) = oneshot::channel();
         let (admitted, admission) = oneshot::channel();
         self.users.send((User { stream: other_end, traffic: connector.traffic.clone(), presence }, admitted)).ok()?;
-        let channel = Channel { stream, _present: present, failure: self.failure.clone() };
+        let channel = Channel {
+            stream,
+            _present: present,
+            failure: self.failure.clone(),
+            traffic: connector.traffic.clone(),
+            charged: self.charged.clone(),
+        };
         let mut connection = Connection::new(Box::new(channel), self.broker.clone(), connector.credentials.clone());
         connection.message_max = self.message_max;
         connection.is_tls = self.is_tls;
@@ -236,6 +246,9 @@ struct Channel {
     /// Dropping this tells the driver that the user has left.
     _present: oneshot::Receiver<()>,
     failure: Arc<OnceLock<LinkError>>,
+    traffic: ByteCounter,
+    /// See [`TrafficShare::charged`].
+    charged: Arc<AtomicU64>,
 }
 
 impl Channel {
@@ -255,7 +268,11 @@ impl AsyncRead for Channel {
 impl AsyncWrite for Channel {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes));
-        Poll::Ready(written.map_err(|broken| self.check().err().unwrap_or(broken)))
+        let written = written.map_err(|broken| self.check().err().unwrap_or(broken))?;
+        // The user's data limit must see these bytes before the user decides to write more.
+        self.charged.fetch_add(written as u64, Ordering::Relaxed);
+        self.traffic.add(written);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

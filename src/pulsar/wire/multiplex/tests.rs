@@ -228,3 +228,22 @@ async fn user_with_a_shorter_connect_timeout_does_not_join_an_open_connection() 
     let hasty = Connector { connect_timeout: Duration::from_millis(100), ..broker.connector.clone() };
     assert_eq!(hasty.connect(&broker.address, None).await.err().unwrap().class(), "timeout");
 }
+
+#[tokio::test]
+async fn user_pays_for_its_frames_at_once_and_only_once() {
+    let broker = Broker::bind(Duration::from_secs(3600)).await;
+    let (mut peer, [_other, user]) = broker.two_users(&connected()).await;
+    let (mut channel, _, _) = user.unwrap().into_parts();
+    let mut request = BytesMut::new();
+    frame::command(&mut request, &requests::producer(&"t".repeat(10_000), 1, 1, "name", ProducerAccessMode::Shared));
+    let traffic = &broker.connector.traffic;
+    let before = traffic.bytes();
+
+    // A frame that is not complete cannot have reached the socket.
+    channel.write_all(&request[..10_000]).await.unwrap();
+    assert!(traffic.bytes() - before >= 10_000, "{traffic:?}");
+
+    channel.write_all(&request[10_000..]).await.unwrap();
+    assert!(peer.next().await.producer.is_some());
+    assert!(traffic.bytes() - before < 20_000, "{traffic:?}");
+}
