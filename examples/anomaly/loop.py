@@ -20,8 +20,11 @@ import signal
 import sys
 from pathlib import Path
 
-import numpy as np
-import onnx
+try:
+    import numpy as np
+    import onnx
+except ModuleNotFoundError as error:
+    sys.exit(f"the package {error.name} is missing; activate the virtual environment that has requirements.txt")
 
 import cloud
 import deploy
@@ -44,8 +47,6 @@ def run(options):
         return
     name = options.name
     notes = Notes.load(name)
-    if not notes.healthy and not options.healthy:
-        raise Stop(ERROR, f"there is no {name}.json here; start with: loop.py {name} --device DEVICE --healthy 30d")
     if options.healthy and (options.device or options.group):
         notes.device = options.device or "*"
         notes.group = options.group
@@ -162,7 +163,7 @@ def export_mark(notes, columns, span):
         if rows.seconds.min() < parse_time(span.start):
             break
     if rows is None:
-        remedy = "check the time, and remove it from the model's JSON file if the server has deleted its events"
+        remedy = "check the time and the device, or remove it from the model's JSON file if the server has deleted its events"
         raise Stop(UNUSABLE_DATA, f"no stored event in {span} has the model's inputs; {remedy}")
     return rows[span.contains(rows)]
 
@@ -254,7 +255,8 @@ def activate(options, deployment, candidate):
     if not options.yes:
         gateways = ", ".join(gateway["name"] for gateway in deployment.gateways)
         instead = f" instead of version {deployment.active}" if deployment.active else ""
-        print(f"Run this model for {options.device} on {gateways}{instead}, with alerts? [y/N] ", end="", flush=True)
+        devices = "all devices" if options.device == "*" else options.device
+        print(f"Run this model for {devices} on {gateways}{instead}, with alerts? [y/N] ", end="", flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise Stop(NOT_BETTER, "not confirmed, so nothing changes; answer y, or pass --yes")
     published = deploy.publish(options.name, candidate, *option("--parent", deployment.active), *deployment.sign)
@@ -333,7 +335,12 @@ def main():
     options = parse_options()
     if not shutil.which("tidegate"):
         raise Stop(ERROR, "tidegate is not in PATH")
-    directory = Path(f"{options.name}.loop")
+    if options.sign and not Path(options.sign).exists():
+        raise Stop(ERROR, f"there is no key file {options.sign}; pass the path of artifact.key to --sign")
+    name = options.name
+    if not (options.healthy or options.labels or Path(f"{name}.json").exists()):
+        raise Stop(ERROR, f"there is no {name}.json here; start with: loop.py {name} --device DEVICE --healthy 30d")
+    directory = Path(f"{name}.loop")
     directory.mkdir(exist_ok=True)
     with (directory / "lock").open("w") as lock:
         try:

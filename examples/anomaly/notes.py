@@ -27,7 +27,7 @@ class Span:
 
     def __post_init__(self):
         if parse_time(self.start) > parse_time(self.end):
-            raise ValueError(f"{self} ends before it starts")
+            raise ValueError(f"{self} ends before it starts; write the earlier time first")
 
     def __str__(self):
         return f"{self.start}..{self.end}" + ("" if self.device == "*" else f" of {self.device}")
@@ -36,6 +36,8 @@ class Span:
     def parse(cls, text):
         """Reads FROM..TO, or FROM alone for the time until now. A time that has not come yet is left out."""
         start, _, end = text.partition("..")
+        if parse_time(start) > time.time():
+            raise ValueError(f"{start} is in the future; this machine's time is {format_time(time.time())}")
         end_seconds = min(parse_time(end or "0s", is_end=True), time.time())
         return cls(format_time(parse_time(start)), format_time(math.ceil(end_seconds)))
 
