@@ -42,6 +42,9 @@ pub struct Alert {
     pub severity: Severity,
     pub summary: String,
     pub state: State,
+    /// Whether a change of its rule or tables has ended it. The rule still watches the series.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rule_changed: bool,
     /// When the condition began, in Unix milliseconds.
     pub since_ms: i64,
     /// When it ended, in Unix milliseconds.
@@ -74,6 +77,7 @@ impl Alert {
             severity,
             summary: String::new(),
             state: State::Firing,
+            is_rule_changed: false,
             since_ms,
             until_ms: None,
             episodes: 1,

@@ -123,6 +123,7 @@ async fn rule_switches_a_siren_without_a_link_and_notifies_afterward() {
 fn alert_that_a_wider_limit_ends_says_that_the_rule_changed() {
     let plant = Plant::start();
     let phone = plant.receiver("phone", "text");
+    let webhook = plant.receiver("webhook", "webhook");
     plant.ok(TOO_WARM);
     plant.post("sensor-1", json!({ "temperature": 35 }));
     phone.wait_line(SUMMARY);
@@ -130,4 +131,6 @@ fn alert_that_a_wider_limit_ends_says_that_the_rule_changed() {
     plant.ok("alerts set too-warm --above 40 --yes");
     let line = phone.wait_line("the rule or its tables have changed");
     assert!(line.contains("RULE CHANGED too-warm") && !line.contains("no longer watched"), "{line}");
+    let body = webhook.wait_line("the rule or its tables have changed");
+    assert!(!body.contains("no longer watched"), "{body}");
 }

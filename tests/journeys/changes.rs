@@ -4,7 +4,7 @@ use serde_json::json;
 use tidegate_support::gateway::post_event;
 use tidegate_support::mqtt::Options;
 
-use crate::plant::{Plant, words};
+use crate::plant::{Plant, wait, words};
 
 const TO_GATEWAY: &str = "--gateway press-7 --wait";
 const TO_GROUP: &str = "--group plant-7 --waves 100% --soak 0s --wait";
@@ -67,6 +67,39 @@ fn key_that_cannot_take_effect_is_refused() {
     plant.ok(&format!("config set outbox.max_bytes=10GiB {TO_GATEWAY}"));
     let output = plant.fails(&format!("config set outbox.max_bytes=50MiB {TO_GATEWAY}"), "TIDEGATE_OUTBOX_MAX_BYTES");
     assert!(output.contains("remove the variable"), "{output}");
+}
+
+#[test]
+fn variable_that_overrides_a_committed_key_is_a_problem() {
+    let mut plant = Plant::start();
+    plant.ok(&format!("config set http.max_batch=5 {TO_GATEWAY}"));
+    plant.gateway.stop();
+    plant.gateway.env.push(("TIDEGATE_HTTP_MAX_BATCH", "7"));
+    plant.gateway.start_again();
+    plant.wait_output("gateways show press-7", "http.max_batch has no effect, because TIDEGATE_HTTP_MAX_BATCH");
+
+    plant.ok(&format!("config set http.max_batch=7 {TO_GATEWAY}"));
+    wait(|| plant.ok("gateways show press-7"), |shown| !shown.contains("has no effect"));
+}
+
+#[test]
+fn gateway_that_recovers_from_a_damaged_record_keeps_its_document() {
+    let mut plant = Plant::start();
+    plant.ok(&format!("config set http.max_batch=5 {TO_GROUP}"));
+    let path = "/v1/gateways/press-7";
+    let before = plant.server.wait_until(path, |gateway| gateway["decided"]["outcome"] == "committed");
+    plant.gateway.stop();
+    std::fs::write(plant.gateway.data_dir().join("downlink/trial"), "damaged").unwrap();
+    plant.gateway.start_again();
+    plant.gateway.wait_status("to report its recovery", |status| {
+        status["downlink"]["last"]["outcome"] == "committed" && status["downlink"]["reports_waiting"] == 0
+    });
+    plant.server.wait_until(path, |gateway| {
+        gateway["decided"] != before["decided"] && gateway["decided"]["outcome"] == "committed"
+    });
+
+    plant.ok(&format!("config set log.level=warn {TO_GATEWAY}"));
+    plant.wait_output("config show --gateway press-7", "http.max_batch group:plant-7 layer");
 }
 
 #[test]

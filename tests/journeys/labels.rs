@@ -59,3 +59,14 @@ fn removed_device_is_not_shown_as_ok() {
     plant.wait_output("devices list", "probe press-7 removed");
     plant.wait_output("devices credentials --gateway press-7", "probe device removed");
 }
+
+#[test]
+fn device_of_a_removed_gateway_is_not_shown_as_ok() {
+    let mut plant = Plant::start();
+    plant.post("probe", json!({ "t": 4 }));
+    plant.wait_chart("probe", "t", "4");
+    plant.gateway.stop();
+    plant.ok("gateways remove press-7 --yes");
+    plant.server.wait_until("/v1/gateways", |page| page["items"] == json!([]));
+    plant.wait_output("devices list", "probe press-7 stale");
+}

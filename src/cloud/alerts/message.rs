@@ -21,8 +21,6 @@ const VALID_MS: i64 = 86_400_000;
 /// Alertmanager tells nobody of an alert that has ended before its next `group_interval`, by default five minutes. An
 /// alert that it has never seen firing is therefore posted as firing for this time.
 const UNSEEN_VALID_MS: i64 = 6 * 60_000;
-/// A gateway's words for an episode that a change has ended. Messages reword them, because the rule still applies.
-const RULE_CHANGED: &str = "no longer watched, because the rule or its tables have changed";
 /// An alert that is no longer watched fires in Alertmanager for this time, with a label that says so.
 const UNWATCHED_VALID_MS: i64 = 3_600_000;
 /// The end that a firing alert has in Alertmanager's webhooks.
@@ -105,7 +103,7 @@ fn heading(notice: &Notice) -> String {
         _ if notice.alert.is_late() => format!("EARLIER {} (was {})", key.rule, severity.name()),
         State::Resolved if !notice.is_known_to_fire => format!("RESOLVED {} (was {})", key.rule, severity.name()),
         State::Resolved => format!("RESOLVED {}", key.rule),
-        State::Unwatched if notice.alert.summary.contains(RULE_CHANGED) => format!("RULE CHANGED {}", key.rule),
+        State::Unwatched if notice.alert.is_rule_changed => format!("RULE CHANGED {}", key.rule),
         State::Unwatched => format!("NO LONGER WATCHED {}", key.rule),
         _ if notice.is_known_to_fire => format!("STILL {} {}", severity.name().to_uppercase(), key.rule),
         _ => format!("{} {}", severity.name().to_uppercase(), key.rule),
@@ -125,8 +123,7 @@ fn description(Notice { alert, audience, .. }: &Notice) -> String {
     if let Some(stale_since_ms) = alert.stale_since_ms {
         times += &format!("; last known at {}, because the gateway is offline", to_whole_second(stale_since_ms));
     }
-    let summary = alert.summary.replace(RULE_CHANGED, "ended, because the rule or its tables have changed");
-    with_local_times(&format!("{summary} ({times})"), &audience.zone)
+    with_local_times(&format!("{} ({times})", alert.summary), &audience.zone)
 }
 
 fn summary(notice: &Notice) -> String {

@@ -185,6 +185,7 @@ impl EdgeConfig {
             identity,
             outbox,
             log,
+            overridden: new.overridden,
             ..self
         }
     }

@@ -113,6 +113,8 @@ pub struct EdgeConfig {
     pub kept_listeners: Vec<Listener>,
     /// The `document.lock_out` of a pushed document, for its trial.
     pub lock_out: Vec<String>,
+    /// Each key of a pushed document that is not in effect, followed by the reason and the remedy.
+    pub overridden: Vec<String>,
 }
 
 impl Default for EdgeConfig {
@@ -142,6 +144,7 @@ impl Default for EdgeConfig {
             joined: None,
             kept_listeners: Vec::new(),
             lock_out: Vec::new(),
+            overridden: Vec::new(),
         }
     }
 }
@@ -174,6 +177,7 @@ impl EdgeConfig {
             joined: joined.cloned(),
             kept_listeners: Vec::new(),
             lock_out: Vec::new(),
+            overridden: Vec::new(),
         }
     }
 

@@ -34,7 +34,7 @@ function byUrgency(a, b) {
 /** @param {Api["Alert"] & Partial<Api["OpenAlert"]>} alert */
 function mark(alert) {
   if (alert.state === "resolved") return state("ok", "resolved");
-  if (alert.state === "unwatched") return state("off", "no longer watched");
+  if (alert.state === "unwatched") return state("off", alert.is_rule_changed ? "rule changed" : "no longer watched");
   if (alert.is_silenced) return state("off", "silenced");
   return alert.state === "pending" ? state("busy", "pending") : state(SEVERITIES[alert.severity], "firing");
 }

@@ -30,6 +30,9 @@ pub struct Episode {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub series: String,
     pub state: EpisodeState,
+    /// Whether a change of its rule or tables has ended it. The rule still watches the series.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rule_changed: bool,
     /// The time of the first bad reading, or of the last reading before a silence.
     #[cfg_attr(feature = "testing", schemars(with = "String"))]
     pub since: Timestamp,

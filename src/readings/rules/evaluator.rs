@@ -212,7 +212,7 @@ impl Evaluator {
             let ledger = &mut ledger;
             let mut scope =
                 Scope { rules, salt: *salt, device: name, series: &series_name, now_ms: *now_ms, ledger, totals };
-            series.close_all(unix_ms, "the device was removed", &mut scope);
+            series.close_all(unix_ms, &mut scope);
         }
     }
 

@@ -82,7 +82,7 @@ impl Gateway {
             device: "pump",
             time: Timestamp::from_unix_ms(START_MS + own_minute * MINUTE_MS),
             content_type: "application/json",
-            extensions: &Extensions::from_iter([("tgmodel", "anomaly@1"), ("tgscore", "0.9")]),
+            extensions: &Extensions::from_iter([("tgmodel", "anomaly@1"), ("tgscore", "0.53481853")]),
             data: Some("{}"),
         };
         let elapsed_ms = minute * MINUTE_MS;
@@ -113,8 +113,10 @@ fn alarms_with_normal_scores_between_them_are_one_episode() {
         }
     }
     gateway.set(&rules, &json!([]));
-    assert_eq!(gateway.at(49), ["pump Firing 0-: model anomaly raised an alarm with the score 0.9"]);
-    assert!(gateway.at(50)[0].starts_with("pump Resolved 0-20: the model has raised no alarm for 30min"));
+    assert_eq!(gateway.at(49), ["pump Firing 0-: model anomaly raised an alarm with the score 0.5348"]);
+    let end = gateway.at(50).remove(0);
+    assert!(end.starts_with("pump Resolved 0-20: the model has raised no alarm for 30min"), "{end}");
+    assert!(end.ends_with("the worst value was 0.5348"), "{end}");
 }
 
 #[test]
@@ -128,7 +130,7 @@ fn alarm_ends_only_after_a_live_score_without_an_alarm() {
         }
         gateway.post_from_model(200, 90, SCORED);
         gateway.post_as(201, "pump", "/devices/pump", None, &json!({"unscored": 1}));
-        assert_eq!(gateway.at(600), ["pump Firing 0-: model anomaly raised an alarm with the score 0.9"]);
+        assert_eq!(gateway.at(600), ["pump Firing 0-: model anomaly raised an alarm with the score 0.5348"]);
         gateway.post_from_model(600, 600, SCORED);
         assert!(gateway.at(601)[0].starts_with("pump Resolved 0-120"));
     }
@@ -353,7 +355,7 @@ fn changed_rule_applies_to_the_last_value_and_resolves_nothing() {
     assert_eq!(gateway.at(3), [""; 0]);
 
     gateway.set(&warm(&json!({})), &json!([{"no_value": [-5]}]));
-    let reason = "no longer watched, because the rule or its tables have changed; before, t is -5, above -10";
+    let reason = "ended, because the rule or its tables have changed; before, t is -5, above -10";
     assert_eq!(gateway.at(4), [format!("freezer Unwatched 0-3: {reason}")]);
     gateway.set(&warm(&json!({})), &json!([{"scale": 0.1, "unit": "°C"}]));
     assert_eq!(gateway.at(5), ["freezer Firing 0-: t is -0.5 °C, above -15"]);

@@ -232,8 +232,8 @@ impl WatchedSeries {
                 Some(rule) if condition.stands(rule, &definition) => {
                     self.conditions.insert(name, condition);
                 }
-                Some(_) => condition.close(unix_ms, "the rule or its tables have changed", scope),
-                None => condition.close(unix_ms, "the rule was removed, or no longer selects it", scope),
+                Some(_) => condition.close(unix_ms, CloseReason::RuleChanged, scope),
+                None => condition.close(unix_ms, CloseReason::RuleRemoved, scope),
             }
         }
         let Some(last) = &self.last else { return };
@@ -257,9 +257,10 @@ impl WatchedSeries {
         }
     }
 
-    pub fn close_all(self, unix_ms: i64, reason: &str, scope: &mut Scope<'_>) {
+    /// Closes the conditions of a device that was removed.
+    pub fn close_all(self, unix_ms: i64, scope: &mut Scope<'_>) {
         for condition in self.conditions.into_values() {
-            condition.close(unix_ms, reason, scope);
+            condition.close(unix_ms, CloseReason::DeviceRemoved, scope);
         }
     }
 
@@ -303,17 +304,35 @@ impl Condition {
         self.when == rule.when && self.episode.severity == rule.severity && has_cause
     }
 
-    /// Ends a condition that is no longer watched.
-    fn close(self, unix_ms: i64, reason: &str, scope: &mut Scope<'_>) {
+    /// Ends a condition that was not seen to end.
+    fn close(self, unix_ms: i64, reason: CloseReason, scope: &mut Scope<'_>) {
         match self.stage {
             Stage::Pending { .. } => scope.release(),
             Stage::Firing => {
-                let summary = format!("no longer watched, because {reason}; before, {}", self.episode.summary);
-                scope.finish(self.episode, EpisodeState::Unwatched, unix_ms, summary);
+                let summary = format!("{}; before, {}", reason.text(), self.episode.summary);
+                let episode = Episode { is_rule_changed: reason == CloseReason::RuleChanged, ..self.episode };
+                scope.finish(episode, EpisodeState::Unwatched, unix_ms, summary);
             }
             Stage::Ending { until_ms, summary } => {
                 scope.finish(self.episode, EpisodeState::Resolved, until_ms, summary)
             }
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CloseReason {
+    RuleChanged,
+    RuleRemoved,
+    DeviceRemoved,
+}
+
+impl CloseReason {
+    fn text(self) -> &'static str {
+        match self {
+            Self::RuleChanged => "ended, because the rule or its tables have changed",
+            Self::RuleRemoved => "no longer watched, because the rule was removed, or no longer selects it",
+            Self::DeviceRemoved => "no longer watched, because the device was removed",
         }
     }
 }
@@ -406,7 +425,7 @@ impl Step<'_, '_> {
             }
             episode.unit = unit;
             if let Some(number) = number.filter(|number| is_worse(rule, *number, episode.worst.as_ref())) {
-                episode.worst = Number::from_f64(number);
+                episode.worst = Number::from_f64(if rule.when == When::Alarm { round_score(number) } else { number });
             }
         }
         condition.witness = (rule.when == When::Value).then(|| sample.clone());
@@ -464,6 +483,7 @@ impl Step<'_, '_> {
             device: device.to_owned(),
             series: series.to_owned(),
             state: EpisodeState::Firing,
+            is_rule_changed: false,
             since: Timestamp::from_unix_ms(cause.shown_ms),
             until: None,
             summary: String::new(),
@@ -520,7 +540,8 @@ impl Step<'_, '_> {
     fn describe_violation(&self, sample: &Sample) -> String {
         if self.rule.when == When::Alarm {
             let model = self.scope.series.trim_start_matches(ALARM_PREFIX);
-            return escape(&format!("model {model} raised an alarm with the score {}", sample.text)).into_owned();
+            let score = sample.number.map_or_else(|| sample.text.clone(), |score| quantity(round_score(score), None));
+            return escape(&format!("model {model} raised an alarm with the score {score}")).into_owned();
         }
         if let Some(former) = sample.missed_unit(self.rule) {
             let unit = sample.unit.as_deref().unwrap_or_default();
@@ -577,6 +598,11 @@ fn is_worse(rule: &Rule, number: f64, worst: Option<&Number>) -> bool {
         return worst.is_none_or(|worst| number > worst);
     }
     excess(rule, number) > worst.map_or(0.0, |worst| excess(rule, worst))
+}
+
+/// Rounds to four significant digits, for people. The alarm's event keeps the exact score.
+fn round_score(score: f64) -> f64 {
+    format!("{score:.3e}").parse().unwrap_or(score)
 }
 
 /// Formats a number with its unit, such as "-18 °C".

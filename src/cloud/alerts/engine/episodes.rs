@@ -179,6 +179,7 @@ impl Engine {
         let until_ms = episode.until.map_or(at_ms, |until| until.unix_ms()).max(record.alert.since_ms);
         record.end(state, until_ms, now);
         record.alert.summary.clone_from(&episode.summary);
+        record.alert.is_rule_changed = state == State::Unwatched && episode.is_rule_changed;
         add_worst(record, episode);
         let ended = record.alert.clone();
         self.note_change(ended);

@@ -69,6 +69,8 @@ pub struct Alert {
     pub severity: Severity,
     pub summary: String,
     pub state: State,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rule_changed: bool,
     pub since_ms: i64,
     pub until_ms: Option<i64>,
     pub episodes: u32,

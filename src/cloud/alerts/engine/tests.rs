@@ -85,6 +85,7 @@ impl Rig {
             rule: "warm".into(),
             is_local: false,
             is_late: false,
+            is_rule_changed: false,
             severity: Severity::Warning,
             device: "d".into(),
             series: "temp".into(),

@@ -130,13 +130,17 @@ impl DescriptionsTopic {
         self.replica.with(|state| state.members.names())
     }
 
-    /// Returns the gateways that have joined or reported, and are not online now. A restored server has no reports.
+    /// Returns the gateways that have joined or reported, and are not online now. A restored server has no reports, and
+    /// those of a removed gateway are forgotten.
     pub fn offline_gateways(&self) -> Vec<String> {
         let now_ms = self.replica.now_ms();
         let is_online = |reported: &ReportedState| reported.is_online(now_ms, self.replica.present_ms);
         self.replica.with(|state| {
             let offline = state.fleet.after(None).filter(|(_, reported)| !is_online(reported));
-            let joined = state.members.after(None).filter(|(_, gateway)| gateway.standing == Standing::Joined);
+            let joined = state
+                .members
+                .after(None)
+                .filter(|(_, gateway)| gateway.standing == Standing::Joined || !gateway.excluded_by.is_empty());
             let unreported = joined.map(|(name, _)| name).filter(|name| state.fleet.get(name).is_none());
             offline.map(|(name, _)| name).chain(unreported).map(ToString::to_string).collect()
         })

@@ -216,6 +216,7 @@ pub(crate) fn read(
     let written = EdgeConfig::read_keys(&mut ConfigReader::new(&source.document, &root, &Env::empty()), None);
     let changes = diff::sections(&written, &config).into_iter().filter(|change| sets.contains(&change.key));
     let mut overridden: Vec<Problem> = changes.map(|change| overridden_key(document.name, change, env)).collect();
+    config.overridden = overridden.iter().map(|problem| format!("{} {}", problem.key, problem.text)).collect();
     if env.program().lacks_inference && file_checks == FileChecks::Local && !config.inferences.is_empty() {
         let location = SourceLocation::File(document.name.to_owned());
         let text = format!("this gateway's program cannot run models; {CHANGE_PROGRAM}");

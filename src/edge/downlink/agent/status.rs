@@ -25,6 +25,9 @@ pub struct Snapshot {
     /// Whether the gateway was started with `--ignore-pushed` and therefore uses only its local configuration file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub local_only: bool,
+    /// The pushed keys that are not in effect, with the reasons. The status shows them as a problem.
+    #[serde(skip)]
+    pub overridden: Vec<String>,
     /// The last good configuration, which runs unless a new one is being tested.
     pub committed: Configuration,
     /// The new configuration that is being tested or is waiting for another attempt.
@@ -185,6 +188,7 @@ pub fn of(
     Snapshot {
         open: inbox.is_open(),
         local_only: false,
+        overridden: Vec::new(),
         committed: configuration(&record.committed),
         trial: on_trial,
         last: record.last.as_ref().map(|last| Decision {

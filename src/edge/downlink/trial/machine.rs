@@ -505,7 +505,13 @@ impl Machine {
     fn report_recovery(&mut self) {
         let failures = std::mem::take(&mut self.running.failures);
         let committed = self.record.committed;
-        if failures > 0 && committed.source != ConfigSource::Local {
+        // The fallback may be from before a restart.
+        let has_fallen_back = self
+            .record
+            .last
+            .as_ref()
+            .is_some_and(|last| last.outcome == Outcome::Fallback && last.number == committed.number);
+        if (failures > 0 || has_fallen_back) && committed.source != ConfigSource::Local {
             self.record.report(committed.number, Outcome::Committed, None);
             self.mark_changed();
         }

@@ -194,6 +194,7 @@ pub fn check(gateway: &HttpContext) -> Health {
     problems
         .extend(vitals.fallback.iter().map(|why| Problem::warning("upgrade-fallback", "An earlier release runs", why)));
     problems.extend(commands_problem(gateway));
+    problems.extend(overridden_problem(gateway));
     problems.sort_by_key(|problem| problem.severity);
     vitals.add_durations(&mut problems);
     Health {
@@ -217,6 +218,15 @@ pub fn check(gateway: &HttpContext) -> Health {
 fn is_online(gateway: &HttpContext) -> bool {
     let state = gateway.downlink.snapshot().link.state;
     state == LinkState::Up || (state == LinkState::Off && gateway.links.membership().is_none())
+}
+
+/// Returns a problem if a variable that was set after a push overrides one of its keys.
+fn overridden_problem(gateway: &HttpContext) -> Option<Problem> {
+    let keys = gateway.downlink.snapshot().overridden;
+    if keys.is_empty() {
+        return None;
+    }
+    Some(Problem::warning("key-overridden", "A pushed key has no effect", keys.join(". ")))
 }
 
 /// Returns a problem if the control link works, except for the commands. After a connect, they may take a moment.

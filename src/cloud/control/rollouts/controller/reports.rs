@@ -99,7 +99,9 @@ impl ReportProcessor {
             let Some(reported) = state.fleet.get(&gateway) else { continue };
             state.parts_to_check.insert(gateway.clone());
             let assignment = state.rollouts.assignment(&gateway);
-            verdicts.extend(reported.verdicts(&gateway, epoch, assignment.as_ref()));
+            if !is_recovering(state, &gateway, reported) {
+                verdicts.extend(reported.verdicts(&gateway, epoch, assignment.as_ref()));
+            }
             for verdict in reported.model_verdicts(&gateway, epoch, assignment.as_ref()) {
                 if is_counted(state, &verdict) {
                     verdicts.extend(self.gates.apply_gates(&state.rollouts, reported, verdict));
@@ -279,6 +281,16 @@ impl ResendState {
         }
         true
     }
+}
+
+/// Returns whether the gateway is trying to run documents again whose change is decided, as after disk damage.
+///
+/// That is no verdict on them. A failure in the log would give the next assignment their predecessors.
+fn is_recovering(state: &ControlState, gateway: &GatewayName, reported: &ReportedState) -> bool {
+    let rollouts = &state.rollouts;
+    let is_in_document_rollout = rollouts.rollout_of(gateway).is_some() && rollouts.model_of(gateway).is_none();
+    let is_decided = !rollouts.is_outstanding(gateway) && !is_in_document_rollout;
+    is_decided && reported.decided.as_ref().is_some_and(|decided| decided.is_temporary())
 }
 
 /// Returns whether a verdict on a model counts. A gateway that cannot store models reports all of them as failed, and

@@ -201,6 +201,30 @@ fn gateway_that_lost_newest_document_is_not_assigned_an_older_one() {
 }
 
 #[test]
+fn only_a_later_report_ends_a_temporary_fallback() {
+    let press = GatewayName::from("press-7");
+    let previous = TargetDigest([1; 32]);
+    let newest = TargetDigest([2; 32]);
+    for (reason, seq, outcome, standing) in [
+        ("slot-damaged", 4, Outcome::Committed, newest),
+        ("not-applied", 4, Outcome::Committed, newest),
+        ("not-applied", 2, Outcome::Fallback, newest),
+        ("link-lost", 4, Outcome::Fallback, previous),
+    ] {
+        let mut leader = TestLeader::new();
+        assigned(&mut leader, previous, Verdict::Success);
+        let number = assigned(&mut leader, newest, Verdict::Success);
+        leader.hear("press-7", 1, OWN, decided(3, number, Outcome::Fallback, reason));
+        leader.due().into_iter().for_each(|reported| leader.decide(reported));
+        let runs = RunningConfig { epoch: 0, number, sha256: Some(artifact(newest)) };
+        leader.hear("press-7", 2, runs, decided(seq, number, Outcome::Committed, ""));
+        let reported = leader.state.fleet.get(&press).unwrap();
+        assert_eq!((reported.decided.as_ref().unwrap().outcome, reported.lost), (outcome, None), "{reason} {seq}");
+        assert_eq!(leader.state.rollouts.standing_stack(&press).digest(), Some(standing), "{reason} {seq}");
+    }
+}
+
+#[test]
 fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
     for has_new_disk in [false, true] {
         let mut leader = TestLeader::new();

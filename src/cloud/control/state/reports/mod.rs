@@ -134,6 +134,8 @@ pub struct AssignmentResult {
     /// Signing epoch of the update. Operators increase the epoch to invalidate all earlier updates.
     pub epoch: u64,
     pub number: u64,
+    /// The report's sequence number.
+    pub seq: u64,
     pub outcome: Outcome,
     /// Reason code, followed by details.
     pub reason: String,
@@ -373,6 +375,7 @@ impl ReportedState {
         self.trial = report.trial;
         if self.committed.sha256.is_some() {
             self.lost_record = false;
+            self.lost.take_if(|lost| *lost == report.committed.assignment_number());
         }
         if self.accepted.map(|(number, _)| number) != report.accepted {
             self.accepted = report.accepted.map(|number| (number, received_ms));
@@ -414,7 +417,7 @@ impl ReportedState {
                     self.lost = self.lost.max(Some(AssignmentNumber::new(epoch, number)));
                 }
                 let reason = format_reason(reason, detail);
-                let result = AssignmentResult { epoch, number, outcome, reason, received_ms };
+                let result = AssignmentResult { epoch, number, seq, outcome, reason, received_ms };
                 // A result for another number must not replace the result that the rollout is waiting for.
                 if assigned == Some(number) && self.decided.as_ref().is_none_or(|earlier| result.replaces(earlier)) {
                     self.decided = Some(result);
@@ -608,21 +611,6 @@ impl ReportedState {
             .assignment_number()
             .max(self.trial.map_or(AssignmentNumber::default(), |trial| trial.assignment_number()))
             .max(decided)
-    }
-}
-
-impl AssignmentResult {
-    pub fn at(&self) -> AssignmentNumber {
-        AssignmentNumber::new(self.epoch, self.number)
-    }
-
-    /// Returns whether this result takes the place of `earlier`.
-    ///
-    /// Repeated reports arrive in any order. For the same number, the later epoch wins, and then a failure.
-    fn replaces(&self, earlier: &Self) -> bool {
-        self.number != earlier.number
-            || self.at() > earlier.at()
-            || (self.at() == earlier.at() && verdict(self.outcome) >= verdict(earlier.outcome))
     }
 }
 

@@ -104,6 +104,7 @@ impl From<AssignmentResult> for format::AssignmentResult {
         Self {
             epoch: result.epoch,
             number: result.number,
+            seq: result.seq,
             outcome: result.outcome,
             reason: result.reason,
             received_ms: result.received_ms,
@@ -116,6 +117,7 @@ impl From<format::AssignmentResult> for AssignmentResult {
         Self {
             epoch: saved.epoch,
             number: saved.number,
+            seq: saved.seq,
             outcome: saved.outcome,
             reason: saved.reason,
             received_ms: saved.received_ms,

@@ -5,11 +5,13 @@
 //!
 //! Only the trust bundle's epoch counts. Numbers of other epochs come from another log or a stolen key.
 
-use super::{ReportedModel, ReportedState, verdict};
+use super::{AssignmentResult, ReportedModel, ReportedState, verdict};
 use crate::state::artifact;
 use crate::state::rollout::{Assignment, GatewayName, GatewayVerdict, Verdict, VerdictModel};
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
-use tidegate_fleet::report::ModelOutcome;
+use tidegate_fleet::assignment_number::AssignmentNumber;
+use tidegate_fleet::reason::ConfigFailureReason;
+use tidegate_fleet::report::{ModelOutcome, Outcome};
 
 impl ReportedState {
     /// Returns the verdicts on documents. A gateway that runs them has succeeded, even if its result was missed.
@@ -70,6 +72,31 @@ impl ReportedState {
             self.model_results.iter().any(|result| result.number() == number && result.concerns(model))
         };
         self.committed.sha256 == assigned.target.map(artifact) && assigned.models.iter().all(is_reported)
+    }
+}
+
+impl AssignmentResult {
+    pub fn at(&self) -> AssignmentNumber {
+        AssignmentNumber::new(self.epoch, self.number)
+    }
+
+    /// Returns whether this is a fallback after which the gateway tries the same documents again by itself.
+    pub fn is_temporary(&self) -> bool {
+        self.outcome == Outcome::Fallback && !self.reason.starts_with(ConfigFailureReason::LinkLost.code())
+    }
+
+    /// Returns whether this result takes the place of `earlier`.
+    ///
+    /// Repeated reports arrive in any order. For the same number, the later epoch wins, and then a failure. Only a
+    /// temporary one yields to a later report.
+    pub(super) fn replaces(&self, earlier: &Self) -> bool {
+        if self.number != earlier.number {
+            return true;
+        }
+        if self.epoch != earlier.epoch {
+            return self.epoch > earlier.epoch;
+        }
+        verdict(self.outcome) >= verdict(earlier.outcome) || (earlier.is_temporary() && self.seq > earlier.seq)
     }
 }
 

@@ -425,6 +425,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let mut snapshot = self.trial.snapshot(self.reader.inbox());
         snapshot.refused = self.reporter.last_rejection(self.report_header().accepted);
         snapshot.local_only = self.storage.is_ignored();
+        snapshot.overridden.clone_from(&self.edge.desired_config().overridden);
         snapshot.models = self.models.statuses();
         snapshot.models_wait_for = self.models.delay_reason();
         snapshot.open &= self.storage.is_open();

@@ -269,6 +269,12 @@ fn gateway_runs_local_configuration_until_committed_document_can_be_applied() {
     assert!(actions.contains(&Action::Apply { generation: 2, source: ConfigSource::Local }), "{actions:?}");
     let failure = machine.record().reports[0].failure.clone().unwrap();
     assert_eq!((failure.reason, failure.detail), (ConfigFailureReason::NotApplied, in_use()));
+
+    let after_fallback = SlotContents { record: Ok(Some(machine.record().clone())), ..found };
+    let (mut restarted, _) = Machine::start(TrialPolicy::default(), &after_fallback, 0);
+    restarted.handle(0, Input::Applied { generation: 1 });
+    assert_eq!(restarted.record().last.as_ref().unwrap().outcome, Outcome::Committed, "a restart has helped");
+
     machine.handle(0, Input::Applied { generation: 2 });
     let retry = machine.deadline().unwrap();
     let actions = machine.handle(retry, Input::Tick);
