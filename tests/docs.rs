@@ -59,7 +59,9 @@ fn quoted(cell: &str) -> Vec<&str> {
 
 #[test]
 fn messages_quoted_in_troubleshooting_guide_exist_in_source() {
-    let (source, page) = (source(), fs::read_to_string("docs/how-to/troubleshooting.md").unwrap());
+    let source = source();
+    let pages = ["docs/how-to/troubleshooting.md", "docs/how-to/troubleshooting-pulsar.md"];
+    let page = pages.map(|path| fs::read_to_string(path).unwrap()).concat();
     let mut messages = 0;
     for row in page.lines().filter(|line| line.starts_with("| ")) {
         for message in quoted(row.split(" | ").next().unwrap()) {
@@ -69,10 +71,7 @@ fn messages_quoted_in_troubleshooting_guide_exist_in_source() {
             }
             messages += 1;
             for piece in message.split('…').map(str::trim).filter(|piece| piece.len() >= PIECE_MIN) {
-                assert!(
-                    has(&source, piece),
-                    "docs/how-to/troubleshooting.md quotes {message:?}, and no source has {piece:?}"
-                );
+                assert!(has(&source, piece), "a troubleshooting page quotes {message:?}, and no source has {piece:?}");
             }
         }
     }
@@ -100,6 +99,26 @@ fn documentation_links_resolve() {
             let to = if path.is_empty() { page.clone() } else { page.parent().unwrap().join(path) };
             let is_there = to.exists() && (anchor.is_empty() || has_anchor(&to, anchor));
             assert!(is_there, "{} links to {link}, which is not there", page.display());
+        }
+    }
+}
+
+#[test]
+fn path_for_one_server_needs_no_term_of_large_fleets() {
+    let terms =
+        ["region", "shard", "worker", "tag", "epoch", "namespace", "tenant", "provision", "standby", "superuser"];
+    let contents = fs::read_to_string("docs/README.md").unwrap();
+    let section = contents.split("\n## ").find(|section| section.starts_with("One server")).unwrap();
+    let pages: Vec<&str> = section.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()).collect();
+    assert!(pages.len() > 10, "only {} pages were found: is the list written otherwise now?", pages.len());
+    for page in pages {
+        let text = fs::read_to_string(Path::new("docs").join(page)).unwrap().to_lowercase();
+        for word in text.split(|c: char| !c.is_alphabetic()) {
+            let mut stems = ["", "s", "ed", "ing"].into_iter().filter_map(|ending| word.strip_suffix(ending));
+            assert!(
+                !stems.any(|stem| terms.contains(&stem)),
+                "docs/{page} says {word:?}; move that to \"Large fleets\""
+            );
         }
     }
 }

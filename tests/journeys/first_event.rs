@@ -3,14 +3,11 @@
 //!
 //! The only changes are free ports, and the built program in place of the steps that install it.
 
-use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::process::CommandExt as _;
-use std::process::{Command, Stdio};
+use std::fs;
 
-use tidegate_support::binary;
 use tidegate_support::standalone::Workspace;
 
+use crate::pages::{code_blocks, missing_piece, run_script};
 use crate::plant::wait;
 
 const DEFAULT_PORTS: [u16; 4] = [8800, 1883, 6650, 8900];
@@ -21,36 +18,14 @@ fn blocks(page: &str, language: &str, workspace: &Workspace) -> Vec<String> {
     for (default, port) in DEFAULT_PORTS.into_iter().zip(workspace.ports) {
         page = page.replace(&format!("127.0.0.1:{default}"), &format!("127.0.0.1:{port}"));
     }
-    let all = page.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix(language));
+    let all = code_blocks(&page).filter(|block| block.0 == language).map(|block| block.1);
     all.filter(|block| !block.contains("target/debug")).map(|block| block.trim().to_owned()).collect()
 }
 
-/// Runs `script` in Bash, and returns all that it printed. `tidegate` is a script that runs `prelude` first.
-fn run_script(workspace: &Workspace, prelude: &str, script: &str) -> String {
-    let program = workspace.path("tidegate");
-    fs::write(&program, format!("#!/bin/sh\n{prelude}\nexec {:?} \"$@\"\n", binary())).unwrap();
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    let log = File::create(workspace.path("script.log")).unwrap();
-    let mut bash = Command::new("bash");
-    bash.args(["-ec", &format!("PATH=$PWD:$PATH\n{script}")]).current_dir(workspace.dir.path()).process_group(0);
-    let mut bash = bash.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-    let status = bash.wait().unwrap();
-    // A script that failed has left its background jobs.
-    Command::new("kill").args(["-KILL", "--", &format!("-{}", bash.id())]).output().unwrap();
-    let output = workspace.read("script.log");
-    assert!(status.success(), "{status}:\n{output}");
-    output
-}
-
-/// Asserts that `output` has the `samples` in order. `…` stands for any text, and the width of spaces does not count.
+/// Asserts that `output` has the `samples` in order.
 fn assert_shows(output: &str, samples: &[String]) {
     assert!(samples.len() >= 2, "the page has too few samples: is it written otherwise now?");
-    let plain = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let mut rest = plain(output);
-    for piece in samples.iter().flat_map(|sample| sample.split(['…', '\n'])).map(plain) {
-        let at = rest.find(&piece).unwrap_or_else(|| panic!("{piece:?} is missing or out of order in:\n{output}"));
-        rest.drain(..at + piece.len());
-    }
+    assert_eq!(missing_piece(output, &samples.join("\n")), None, "missing or out of order in:\n{output}");
 }
 
 #[test]
@@ -78,7 +53,7 @@ fn readme_quick_start_delivers_its_first_event() {
     let mut workspace = Workspace::new();
     let [start, post] = &blocks(section, "sh", &workspace)[..] else { panic!("expected two commands") };
     workspace.start(start.strip_prefix("tidegate ").unwrap());
-    let output = workspace.read("out") + &run_script(&workspace, "", post);
+    let output = workspace.read("out") + &run_script(workspace.dir.path(), "", post).unwrap();
     assert_shows(&output, &blocks(section, "text", &workspace));
     workspace.wait_audited(1);
 }
@@ -95,5 +70,5 @@ fn get_started_guide_works_as_written() {
     );
     let script =
         blocks(&page, "sh", &workspace).join("\n").replace("mosquitto_pub ", &format!("mosquitto_pub -p {mqtt} "));
-    assert_shows(&run_script(&workspace, &ports, &script), &blocks(&page, "text", &workspace));
+    assert_shows(&run_script(workspace.dir.path(), &ports, &script).unwrap(), &blocks(&page, "text", &workspace));
 }

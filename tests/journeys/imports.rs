@@ -6,6 +6,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
+use crate::pages::code_blocks;
 use crate::plant::{Plant, wait};
 
 const HOURS_PER_YEAR: usize = 365 * 24;
@@ -25,7 +26,7 @@ pub fn post_csv(plant: &Plant, device: &str, body: &str) -> Value {
 /// Runs the command of the guide on a file with `content`.
 fn import_as_documented(plant: &Plant, content: &str) -> Value {
     let page = std::fs::read_to_string("docs/how-to/import.md").unwrap();
-    let command = page.split("```").find_map(|block| block.strip_prefix("sh\n")).unwrap();
+    let (_, command) = code_blocks(&page).find(|block| block.1.starts_with("curl ")).unwrap();
     let file = plant.file("old.csv", content);
     let command = command.replace("http://127.0.0.1:8800", &plant.gateway.url()).replace("old.csv", &file);
     let output = Command::new("sh").args(["-c", &command]).output().unwrap();
