@@ -59,3 +59,15 @@ async fn bad_quality_and_death_resolve_no_alert() {
     let resolution = phone.wait_line("the worst value was 90");
     assert!(resolution.contains("oven/Heat is 21"), "{resolution}");
 }
+
+#[tokio::test]
+async fn rule_reports_that_zigbee2mqtt_has_stopped() {
+    let plant = Plant::with("[[mapping]]\npreset = 'zigbee2mqtt'\n");
+    let phone = plant.receiver("phone", "text");
+    plant.ok("alerts set hub-down --device zigbee2mqtt/bridge --series *state --equals offline");
+    let mut hub = plant.gateway.client(Options::v311("hub")).await;
+    for (state, heading) in [("offline", "WARNING hub-down"), ("online", "RESOLVED hub-down")] {
+        hub.publish_and_wait("zigbee2mqtt/bridge/state", json!({ "state": state }).to_string()).await;
+        phone.wait_line(heading);
+    }
+}

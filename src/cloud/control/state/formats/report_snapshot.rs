@@ -111,6 +111,7 @@ pub struct ReportedAlerts {
 pub struct AssignmentResult {
     pub epoch: u64,
     pub number: u64,
+    #[serde(default)]
     pub seq: u64,
     pub outcome: Outcome,
     pub reason: String,
