@@ -165,6 +165,15 @@ pub enum SegmentEnd {
     Torn,
 }
 
+impl SegmentEnd {
+    fn limit(self, bytes: &[u8]) -> usize {
+        match self {
+            Self::At(len) => len.min(bytes.len()),
+            Self::File | Self::Torn => bytes.len(),
+        }
+    }
+}
+
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SegmentContents {
     /// Byte ranges of the records, in order.
@@ -178,11 +187,37 @@ pub struct SegmentContents {
 
 /// Finds the records and the damaged ranges in `bytes`, which hold a whole segment including its header.
 pub fn scan(bytes: &[u8], header: &Header, end: SegmentEnd) -> SegmentContents {
-    let limit = match end {
-        SegmentEnd::At(len) => len.min(bytes.len()),
-        SegmentEnd::File | SegmentEnd::Torn => bytes.len(),
-    };
-    let walk = walk(&bytes[..limit], header.salt);
+    contents_of(bytes, walk(&bytes[..end.limit(bytes)], SaltMask::of(header.salt)), end)
+}
+
+/// Like [`scan`], for a segment whose header is damaged. Returns `None` unless its frames prove their salt, and that
+/// some of them were durable.
+///
+/// Two adjacent frames with the same [`SaltMask`] are no accident, but a device can put such a pair into its data. So
+/// all pairs must agree, and the segment must end with one of their frames.
+pub fn salvage(bytes: &[u8], end: SegmentEnd) -> Option<SegmentContents> {
+    if Header::decode(bytes).is_ok() {
+        return None;
+    }
+    let frames = &bytes[..end.limit(bytes)];
+    let mut masks = (HEADER_LEN..frames.len()).filter_map(|at| {
+        let first = Frame::at(frames, at)?;
+        (Frame::at(frames, first.record.end)?.mask == first.mask).then_some(first.mask)
+    });
+    let mask = masks.next()?;
+    if masks.any(|other| other != mask) {
+        return None;
+    }
+    let walk = walk(frames, mask);
+    let rest = walk.bad.last().filter(|bad| bad.end == frames.len()).map_or(frames.len(), |bad| bad.start);
+    if walk.durable_len <= HEADER_LEN || frames[rest..].iter().any(|byte| *byte != 0) {
+        return None;
+    }
+    Some(contents_of(bytes, walk, end))
+}
+
+fn contents_of(bytes: &[u8], walk: Walk, end: SegmentEnd) -> SegmentContents {
+    let limit = end.limit(bytes);
     let mut found = SegmentContents { durable_len: limit, ..SegmentContents::default() };
     let mut cut = limit;
     if end == SegmentEnd::Torn {
@@ -212,8 +247,9 @@ pub fn scan(bytes: &[u8], header: &Header, end: SegmentEnd) -> SegmentContents {
 /// holds no synced data.
 pub fn is_complete(bytes: &[u8], header: &Header) -> bool {
     let end = HEADER_LEN + header.carried as usize;
-    let carried = bytes.get(..end).map(|b| walk(b, header.salt));
-    carried.is_some_and(|w| w.bad.is_empty()) || walk(bytes, header.salt).durable_len >= end
+    let mask = SaltMask::of(header.salt);
+    let carried = bytes.get(..end).map(|b| walk(b, mask));
+    carried.is_some_and(|w| w.bad.is_empty()) || walk(bytes, mask).durable_len >= end
 }
 
 #[derive(Default)]
@@ -223,20 +259,21 @@ struct Walk {
     durable_len: usize,
 }
 
-fn walk(bytes: &[u8], salt: u64) -> Walk {
+fn walk(bytes: &[u8], mask: SaltMask) -> Walk {
+    let valid_frame = |at| Frame::at(bytes, at).filter(|frame| frame.mask == mask && frame.has_intact_record(bytes));
     let mut walk = Walk::default();
     let mut at = HEADER_LEN;
     while at < bytes.len() {
-        match frame(bytes, at, salt) {
-            Some(f) if f.is_valid => {
+        match valid_frame(at) {
+            Some(f) => {
                 walk.durable_len = walk.durable_len.max(f.settled);
                 if f.record.start < f.record.end {
                     walk.records.push(f.record.clone());
                 }
                 at = f.record.end;
             }
-            _ => {
-                let next = (at + 1..bytes.len()).find(|i| frame(bytes, *i, salt).is_some_and(|f| f.is_valid));
+            None => {
+                let next = (at + 1..bytes.len()).find(|i| valid_frame(*i).is_some());
                 let next = next.unwrap_or(bytes.len());
                 walk.bad.push(at..next);
                 at = next;
@@ -246,23 +283,40 @@ fn walk(bytes: &[u8], salt: u64) -> Walk {
     walk
 }
 
-struct Frame {
-    record: Range<usize>,
-    settled: usize,
-    is_valid: bool,
+/// The bits that a salt flips in a frame's checksum. A CRC is linear, so they are the same in all frames of a segment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct SaltMask(u32);
+
+impl SaltMask {
+    fn of(salt: u64) -> Self {
+        Self(frame_crc(&[0; 12], salt, 0) ^ frame_crc(&[0; 12], 0, 0))
+    }
 }
 
-fn frame(bytes: &[u8], at: usize, salt: u64) -> Option<Frame> {
-    let head = bytes.get(at..at.checked_add(FRAME_LEN)?)?;
-    let len = u32_at(head, 0) as usize;
-    let settled = u32_at(head, 4) as usize;
-    let record = at + FRAME_LEN..(at + FRAME_LEN).checked_add(len)?;
-    let possible = len <= RECORD_BYTES_MAX && record.end <= bytes.len() && (HEADER_LEN..=at).contains(&settled);
-    if !possible || u32_at(head, 12) != frame_crc(&head[..12], salt, u32::try_from(at).ok()?) {
-        return None;
+/// Bytes that can be a frame. They are one if `mask` is that of their segment.
+struct Frame {
+    record: Range<usize>,
+    record_crc: u32,
+    settled: usize,
+    mask: SaltMask,
+}
+
+impl Frame {
+    fn at(bytes: &[u8], at: usize) -> Option<Self> {
+        let head = bytes.get(at..at.checked_add(FRAME_LEN)?)?;
+        let len = u32_at(head, 0) as usize;
+        let settled = u32_at(head, 4) as usize;
+        let record = at + FRAME_LEN..(at + FRAME_LEN).checked_add(len)?;
+        if len > RECORD_BYTES_MAX || record.end > bytes.len() || !(HEADER_LEN..=at).contains(&settled) {
+            return None;
+        }
+        let mask = SaltMask(u32_at(head, 12) ^ frame_crc(&head[..12], 0, u32::try_from(at).ok()?));
+        Some(Self { record, record_crc: u32_at(head, 8), settled, mask })
     }
-    let is_valid = CRC32C.checksum(&bytes[record.clone()]) == u32_at(head, 8);
-    Some(Frame { record, settled, is_valid })
+
+    fn has_intact_record(&self, bytes: &[u8]) -> bool {
+        CRC32C.checksum(&bytes[self.record.clone()]) == self.record_crc
+    }
 }
 
 fn frame_crc(head: &[u8], salt: u64, offset: u32) -> u32 {
@@ -350,6 +404,21 @@ mod tests {
         for end in [SegmentEnd::File, SegmentEnd::Torn, SegmentEnd::At(ends[2])] {
             let found = scan(&bytes, &HEADER, end);
             assert_eq!((contents(&bytes, &found), found.damage), (records.to_vec(), Vec::new()), "{end:?}");
+        }
+    }
+
+    #[test]
+    fn frames_within_a_record_are_never_salvaged() {
+        let start = (HEADER_LEN + FRAME_LEN) as u32;
+        let mut inner = Vec::new();
+        push(&mut inner, b"one");
+        push(&mut inner, b"two");
+        seal(&mut inner, 7, start, start);
+        for later_records in 1..=2 {
+            let records = [vec![inner.clone()], vec![b"real".to_vec(); later_records]].concat();
+            let (mut bytes, _) = segment(&records, &[0, 1, 2]);
+            bytes[..start as usize].fill(0);
+            assert_eq!(salvage(&bytes, SegmentEnd::Torn), None);
         }
     }
 

@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 
 use super::OpenError;
-use super::frame::{self, Header, HeaderError, SegmentEnd};
+use super::frame::{self, Header, HeaderError, SegmentContents, SegmentEnd};
 use super::log::{LogEnd, SealedSegment};
 use super::segment;
 use crate::bad_sectors;
@@ -74,7 +74,7 @@ enum UnusableHeaderError {
 
 type Headers = BTreeMap<u64, Result<Header, UnusableHeaderError>>;
 
-/// Reads a segment's header. The inner error explains why there is no valid header, which makes the segment unreadable.
+/// Reads a segment's header. The inner error explains why there is no valid header.
 fn read_header(path: &Path, number: u64) -> Result<Result<Header, UnusableHeaderError>, OpenError> {
     let read = fs::File::open(path).and_then(|file| {
         let mut bytes = vec![0; frame::HEADER_LEN];
@@ -142,7 +142,11 @@ impl RecoveredLog {
                 Ok(header) => {
                     read_segment(&dir.join(segment::name(*number)))?.is_ok_and(|b| !frame::is_complete(&b, header))
                 }
-                Err(reason) => matches!(reason, UnusableHeaderError::Empty),
+                Err(UnusableHeaderError::Empty) => {
+                    let bytes = read_segment(&dir.join(segment::name(*number)))?.unwrap_or_default();
+                    frame::salvage(&bytes, SegmentEnd::Torn).is_none()
+                }
+                Err(_) => false,
             }
         {
             let number = *number;
@@ -170,48 +174,51 @@ impl RecoveredLog {
     ) -> io::Result<()> {
         let path = dir.join(segment::name(number));
         let mut kept = SealedSegment { number, bytes: 0, damaged: true };
-        match (header, read_segment(&path)?) {
-            (Some(header), Ok(bytes)) => {
+        match read_segment(&path)? {
+            Ok(bytes) => {
                 kept.bytes = bytes.len() as u64;
-                let found = frame::scan(&bytes, header, end);
-                kept.damaged = !found.damage.is_empty();
-                for range in &found.damage {
-                    self.report(
-                        &path,
-                        range.start,
-                        range.len(),
-                        "the bytes are corrupt, and the records in them are lost",
-                    );
-                }
-                for record in &found.records {
-                    each(&bytes[record.clone()]);
-                }
-                // A segment with no known durable frames may vanish in a power cut, so the next segment must not link
-                // to it.
-                self.tail = match found.durable_len {
-                    frame::HEADER_LEN => LogEnd { number: header.previous, len: header.previous_len },
-                    vouched => LogEnd { number, len: u32::try_from(vouched).unwrap_or(u32::MAX) },
-                };
-                let unvouched = found.records.iter().filter(|r| end == SegmentEnd::Torn && r.end > found.durable_len);
-                for record in unvouched {
-                    frame::push(&mut self.carry, &bytes[record.clone()]);
+                if let Some(found) = self.scan(&path, &bytes, header, end) {
+                    kept.damaged = header.is_none() || !found.damage.is_empty();
+                    for record in &found.records {
+                        each(&bytes[record.clone()]);
+                    }
+                    // A segment with no known durable frames may vanish in a power cut, so the next segment must not
+                    // link to it.
+                    self.tail = match (found.durable_len, header) {
+                        (frame::HEADER_LEN, Some(header)) => LogEnd { number: header.previous, len: header.previous_len },
+                        (vouched, _) => LogEnd { number, len: u32::try_from(vouched).unwrap_or(u32::MAX) },
+                    };
+                    // Without this segment's header, the one before it was taken for the last.
+                    self.carry.clear();
+                    let unvouched = found.records.iter().filter(|r| end == SegmentEnd::Torn && r.end > found.durable_len);
+                    for record in unvouched {
+                        frame::push(&mut self.carry, &bytes[record.clone()]);
+                    }
                 }
             }
-            (None, read) => {
-                kept.bytes = read.map_or(0, |b| b.len() as u64);
-                self.report(
-                    &path,
-                    0,
-                    kept.bytes as usize,
-                    "the segment has no valid header, and all its records are lost",
-                );
-            }
-            (_, Err(e)) => {
+            Err(e) => {
                 self.report(&path, 0, 0, &format!("the segment cannot be read ({e}), and all its records are lost"));
             }
         }
         self.sealed.push(kept);
         Ok(())
+    }
+
+    /// Finds the records of a segment, and reports its damage.
+    fn scan(&mut self, path: &Path, bytes: &[u8], header: Option<&Header>, end: SegmentEnd) -> Option<SegmentContents> {
+        let found = if let Some(header) = header {
+            frame::scan(bytes, header, end)
+        } else if let Some(found) = frame::salvage(bytes, end) {
+            self.report(path, 0, frame::HEADER_LEN, "the segment's header is corrupt, which costs no record");
+            found
+        } else {
+            self.report(path, 0, bytes.len(), "the segment has no valid header, and all its records are lost");
+            return None;
+        };
+        for range in &found.damage {
+            self.report(path, range.start, range.len(), "the bytes are corrupt, and the records in them are lost");
+        }
+        Some(found)
     }
 
     fn report(&mut self, path: &Path, offset: usize, bytes: usize, reason: &str) {

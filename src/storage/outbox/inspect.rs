@@ -114,6 +114,7 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
     let waiting = found.segments.iter().filter_map(|s| s.summary.as_ref().map(|summary| (s.first, summary)));
     let waiting: Vec<_> = waiting.filter(|(_, summary)| summary.last > cursor.confirmed()).collect();
     let absent: u64 = waiting.iter().map(|(first, summary)| summary.absent_after(*first, cursor.confirmed())).sum();
+let disk_bytes = found.segments.iter().map(|s| s.disk).sum();
     let mut status = LaneStatus {
         lane: name.to_owned(),
         run: None,
@@ -124,9 +125,9 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
         oldest_ms: waiting
             .first()
             .map(|(_, summary)| found.backlog_start.map_or(summary.oldest_ms, |start| start.accepted_ms)),
-        disk_bytes: found.segments.iter().map(|s| s.disk).sum(),
+        disk_bytes,
         dead_letters: 0,
-        largest_devices: lane_usage.top_devices(TOP_DEVICES),
+        largest_devices: lane_usage.top_devices(TOP_DEVICES, disk_bytes),
         refusing: None,
         lost: loss_log.totals(),
     };

@@ -479,6 +479,7 @@ impl OutboxLane {
         let confirmed = state.cursor.confirmed();
         // Raw events wait for no delivery.
         let delivered = if self.name == RAW_LANE { state.last } else { confirmed };
+let disk_bytes = state.segments.iter().map(|s| s.disk).sum();
         LaneStatus {
             lane: self.name.clone(),
             run: Some(self.runs.current().id),
@@ -487,9 +488,9 @@ impl OutboxLane {
             backlog_events: state.waiting().min(state.last - delivered),
             backlog_bytes: state.segments.iter().map(|s| s.summary.payload_after(s.first, delivered)).sum(),
             oldest_ms: state.accepted_ms(delivered + 1),
-            disk_bytes: state.segments.iter().map(|s| s.disk).sum(),
+            disk_bytes,
             dead_letters,
-            largest_devices: self.usage.top_devices(TOP_DEVICES),
+            largest_devices: self.usage.top_devices(TOP_DEVICES, disk_bytes),
             refusing: state.refusing.clone(),
             lost: state.loss_log.totals(),
         }

@@ -112,9 +112,13 @@ impl LaneUsage {
     }
 
     /// Returns the `count` devices with the highest disk usage, largest first.
-    pub fn top_devices(&self, count: usize) -> BytesByName {
+    ///
+    /// The estimates are scaled down if those of all devices exceed `disk_bytes`, the size of the lane.
+    pub fn top_devices(&self, count: usize, disk_bytes: u64) -> BytesByName {
+        let all = self.devices.fold(0_u64, |sum, _, used| sum.saturating_add(used.load(Ordering::Relaxed)));
+        let scale = (disk_bytes as f64 / all.max(1) as f64).min(1.0);
         self.devices.fold(BytesByName::new(), |mut top, device, used| {
-            let used = used.load(Ordering::Relaxed);
+            let used = (used.load(Ordering::Relaxed) as f64 * scale) as u64;
             let at = top.partition_point(|(_, other)| *other >= used);
             if at < count && used > 0 {
                 top.insert(at, (device.into(), used));
@@ -283,13 +287,14 @@ mod tests {
         first.charge(&holders, Some("collector"), "b", 40);
         second.charge(&holders, None, "b", 30);
         assert_eq!(holders.used_by("collector"), 140);
-        assert_eq!(holders.top_devices(1), sums(&[("a", 100)]));
+        assert_eq!(holders.top_devices(1, 170), sums(&[("a", 100)]));
+        assert_eq!(holders.top_devices(2, 85), sums(&[("a", 50), ("b", 35)]), "no more than the lane has");
         assert_eq!(holders.largest_devices(), names(&["a", "b"]));
         let again = SegmentUsage::restore(&holders, first.summary().scaled_to(14));
         assert_eq!((holders.used_by("collector"), again.bytes_of(&names(&["a"]))), (154, 10));
         drop(first);
         drop(again);
-        assert_eq!((holders.used_by("collector"), holders.top_devices(3)), (0, sums(&[("b", 30)])));
+        assert_eq!((holders.used_by("collector"), holders.top_devices(3, 170)), (0, sums(&[("b", 30)])));
     }
 
     #[test]

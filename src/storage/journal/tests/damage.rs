@@ -134,6 +134,33 @@ proptest! {
 }
 
 #[tokio::test]
+async fn damaged_journal_header_costs_only_the_records_beside_it() {
+    // The first record is larger than a page.
+    for (zeroed_bytes, first_kept) in [(1, 0), (HEADER_LEN, 0), (4096, 1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (journal, _) = open(dir.path(), roomy());
+        for number in 0..4 {
+            journal.durable(journal.append(&[record(number)]).unwrap()).await.unwrap();
+        }
+        journal.close().await;
+        let path = dir.path().join(segment::name(1));
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[..zeroed_bytes].fill(0);
+        fs::write(&path, bytes).unwrap();
+
+        // At the second start, the damaged segment is no longer the last.
+        for next in [4, 5] {
+            let (journal, found) = open(dir.path(), roomy());
+            let found: Vec<u32> = found.iter().map(|bytes| number_of(bytes).unwrap()).collect();
+            assert_eq!(found, Vec::from_iter(first_kept..next), "{zeroed_bytes} bytes");
+            assert!(journal.0.shared.lock().damaged);
+            journal.durable(journal.append(&[record(next)]).unwrap()).await.unwrap();
+            journal.close().await;
+        }
+    }
+}
+
+#[tokio::test]
 async fn damaged_journal_segments_are_quarantined_up_to_a_limit() {
     let dir = tempfile::tempdir().unwrap();
     for round in 0..4 {
