@@ -28,6 +28,9 @@ use tidegate_api::damage;
 use tidegate_audit::EventArrival;
 use tidegate_common::sys::{files, quarantine, random};
 
+/// Suffix of a damaged log that was set aside.
+pub(super) const SET_ASIDE: &str = ".damaged";
+
 type State = (FileSinkState, Checkpoint);
 
 /// A partial or completed file.
@@ -318,7 +321,7 @@ fn truncate(path: &Path, length: u64) -> io::Result<()> {
 /// Renames a damaged file so that readers do not match its name, and puts a copy of its `intact` bytes in its place.
 fn set_aside(file: &EventFile, intact: u64) -> Result<(), FilesError> {
     let stem = file.name.strip_suffix(EXTENSION).unwrap_or_default();
-    let aside = file.path.with_file_name(format!("{stem}-{}.damaged", random::hex16()));
+    let aside = file.path.with_file_name(format!("{stem}-{}{SET_ASIDE}", random::hex16()));
     let copy = file.path.with_file_name("repair.new");
     let repair = || {
         files::remove_if_exists(&copy)?;

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
-use super::files::{FilesError, PARTIAL};
+use super::files::{EXTENSION, FilesError, PARTIAL};
 use super::recovery;
 use super::state::{self, CurrentFile, FileSinkState, StateError};
 use crate::stored::loss::Loss;
@@ -35,6 +35,16 @@ impl LostCommit {
                 Some(Self { log: state.current?, audit: checkpoint.audit, modified })
             });
         }
+    }
+
+    /// Opens the damaged log that the sink has set aside, and returns it with what it was before.
+    pub fn open_original(&self, dir: &Path) -> Option<(File, StoredFile)> {
+        let stem = self.log.name.strip_suffix(EXTENSION)?;
+        let is_original = |name: &String| name.starts_with(stem) && name.ends_with(recovery::SET_ASIDE);
+        let content = File::open(dir.join(listing::names(dir).ok()?.into_iter().find(is_original)?)).ok()?;
+        let written_ms = listing::modified_ms(&content.metadata().ok()?);
+        let log = StoredFile::named(dir, self.log.name.clone(), FileKind::OpenLog)?;
+        Some((content, StoredFile { bytes: self.log.committed, written_ms, ..log }))
     }
 }
 

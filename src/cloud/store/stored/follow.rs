@@ -230,6 +230,7 @@ impl LaneFollower {
             return Err(Interruption::Stop);
         }
         let mut logs = listing::logs(&self.dir)?;
+        pass.finish_damaged_log()?;
         pass.note_lost_commit();
         let newest_begun = seen.0.as_ref().map(|state| state.next.saturating_sub(1));
         let newest = logs.last().map(StoredFile::first_log).max(newest_begun).unwrap_or(0);
@@ -443,9 +444,28 @@ impl<C: Consumer> Pass<'_, C> {
         self.consumer.take(&event, time, stored_ms).map_err(Interruption::Consumer)
     }
 
+    /// Reads the rest of an open log whose damage lies in the part that the consumer has had. All events that the sink
+    /// stores again are then repeats.
+    fn finish_damaged_log(&mut self) -> Result<(), Interruption<C::Error>> {
+        LostCommit::refresh(self.lost_commit, self.dir);
+        let Some(lost) = &*self.lost_commit else { return Ok(()) };
+        if self.bookmark.repeated.as_ref().is_some_and(|log| log.name == lost.log.name) {
+            return Ok(());
+        }
+        let is_begun = |log: &&UnfinishedLog| log.name == lost.log.name && log.position.bytes < lost.log.committed;
+        if let Some(start) = self.bookmark.unfinished.iter().find(is_begun).map(|log| log.position)
+            && let Some((content, log)) = lost.open_original(self.dir)
+            && let Some(mut reader) = LogReader::resume(content, &log, start)
+        {
+            // An earlier damaged log must not be compared with this one's audit.
+            self.bookmark.repeated = None;
+            self.read_log(&log, &mut reader)?;
+        }
+        Ok(())
+    }
+
     /// Remembers if the consumer has had all events that a damaged open log has lost.
     fn note_lost_commit(&mut self) {
-        LostCommit::refresh(self.lost_commit, self.dir);
         let Some(LostCommit { log: lost, .. }) = &*self.lost_commit else { return };
         let is_read = |log: &&UnfinishedLog| log.name == lost.name && log.position.bytes == lost.committed;
         self.bookmark.repeated = self.bookmark.unfinished.iter().chain(&self.bookmark.repeated).find(is_read).cloned();

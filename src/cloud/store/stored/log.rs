@@ -67,12 +67,24 @@ impl LogReader {
         Ok(reader)
     }
 
+    /// Goes on at `start` in `content`, the original of `log`. Returns `None` unless the rest is intact.
+    pub fn resume(content: File, log: &StoredFile, start: LogPosition) -> Option<Self> {
+        let mut reader = Self::new(Some(content), log, log.bytes, Losses::default());
+        reader.position = start;
+        reader.seek(start.bytes);
+        reader.verify_rest().ok()?;
+        Some(reader)
+    }
+
     /// Fails unless `content` consists of intact frames.
     pub fn verify(content: File, log: &StoredFile) -> io::Result<()> {
         let end = content.metadata()?.len();
-        let mut reader = Self::new(Some(content), log, end, Losses::default());
-        while reader.offset() < end {
-            reader.decompress(reader.offset())?;
+        Self::new(Some(content), log, end, Losses::default()).verify_rest()
+    }
+
+    fn verify_rest(&mut self) -> io::Result<()> {
+        while self.offset() < self.reader.get_ref().end {
+            self.decompress(self.offset())?;
         }
         Ok(())
     }

@@ -3,6 +3,12 @@
 //! The statistics of the times, and Bloom filters of gateways and devices, are the index. The `parquet` crate writes no
 //! checksums, so the footer gets those of each row group. Its own lies in a *seal* just before it, where other readers
 //! do not look.
+//!
+//! A file of several row groups has its footer twice, so that one fault cannot hide them all:
+//!
+//! ```text
+//! row groups | seal, footer | filler up to a page's end, and one whole page of it | seal, footer
+//! ```
 
 use std::fs::File;
 use std::io;
@@ -32,6 +38,9 @@ pub const VERSION: &str = "2";
 /// The seal is this mark, and the CRC-32 of the rest of the file in little-endian order.
 pub const SEAL_MARK: &[u8; 4] = b"TGCK";
 pub const SEAL_BYTES: usize = 8;
+
+/// The page between the two footers. No device can put it into a file: it is not UTF-8, and would be compressed.
+pub const FILLER_PAGE: [u8; 4096] = [0xff; 4096];
 
 /// The key in the footer whose value is a JSON array with a [`GroupChecksum`] for each row group.
 pub const CHECKSUMS_KEY: &str = "tidegate.checksums";
@@ -124,6 +133,9 @@ impl ParquetWriter {
         let file = self.writer.inner();
         let crc = crc_of(file, seal_start + SEAL_BYTES as u64..file.metadata()?.len())?;
         file.write_all_at(&[*SEAL_MARK, crc.to_le_bytes()].concat(), seal_start)?;
+        if self.checksums.len() > 1 {
+            repeat_footer(file, seal_start)?;
+        }
         file.try_clone()
     }
 
@@ -177,6 +189,14 @@ pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> 
     let mut bytes = vec![0; (range.end - range.start) as usize];
     file.read_exact_at(&mut bytes, range.start)?;
     Ok(bytes)
+}
+
+/// Appends the filler, and a copy of the file's end from `seal_start` on.
+fn repeat_footer(file: &File, seal_start: u64) -> io::Result<()> {
+    let end = file.metadata()?.len();
+    let rest_of_page = (end.next_multiple_of(FILLER_PAGE.len() as u64) - end) as usize;
+    let footer = read_range(file, seal_start..end)?;
+    file.write_all_at(&[&FILLER_PAGE[..rest_of_page], &FILLER_PAGE[..], &footer[..]].concat(), end)
 }
 
 fn crc_of(file: &File, range: Range<u64>) -> io::Result<u32> {

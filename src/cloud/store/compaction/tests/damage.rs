@@ -176,6 +176,42 @@ fn follower_gets_the_events_of_a_damaged_open_log_once() {
 }
 
 #[test]
+fn follower_that_is_behind_in_a_damaged_open_log_gets_each_event_once() {
+    for damaged_frame in 0..4 {
+        let mut lane = converted_lane(5);
+        let mut reader = Reader::default();
+        let mut logs = Vec::new();
+        for frame in 0..4 {
+            lane.commit(1, false);
+            logs.append(&mut listing::logs(&lane.dir()).unwrap());
+            if frame < 2 {
+                reader.follow(&lane, usize::MAX);
+            }
+        }
+        flip(&logs[damaged_frame].path(), logs[damaged_frame].bytes as usize - 1);
+
+        // The broker delivers the lost events again.
+        lane.lines.truncate(lane.counted());
+        lane.commit(10, false);
+        reader.follow(&lane, 1);
+        lane.assert_whole(&mut reader);
+    }
+}
+
+#[test]
+fn damaged_footer_hides_no_row_group() {
+    let lane = converted_lane(13_000);
+    let file = lane.largest_file();
+    let intact = flip(&file.file.path(), file.file.bytes as usize - 100);
+    assert!(lane.scan(Selection::default()).unwrap() == sorted(lane.lines.clone()));
+    assert_ne!(inventory::verify(&file, &mut |_| Ok(())).unwrap(), Verdict::Intact);
+
+    fs::write(file.file.path(), &intact[..intact.len() - 100]).unwrap();
+    inventory::accept_loss(&file).unwrap();
+    lane.assert_whole(&mut Reader::default());
+}
+
+#[test]
 fn one_fault_in_manifest_or_state_hides_no_missing_file() {
     let lane = converted_lane(30);
     let file = lane.largest_file();
