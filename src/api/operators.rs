@@ -113,6 +113,9 @@ pub struct OperatorLogView {
     /// Whether the log has older entries that are no longer cached in memory and can be read only from its topic in
     /// the broker.
     pub truncated: bool,
+    /// Whether the broker has lost entries of the log.
+    #[serde(default)]
+    pub has_lost_entries: bool,
 }
 
 /// A change that an operator has requested. The log's topic stores it in this form.

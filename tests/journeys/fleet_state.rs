@@ -71,3 +71,22 @@ fn record_lost_in_both_copies_is_named_and_costs_no_other() {
     plant.wait_output("alerts rules", "thawing");
     plant.ok("backup repair");
 }
+
+#[test]
+fn hole_in_the_operator_log_is_shown() {
+    let mut plant = Plant::start();
+    for rule in ["first", "second", "third"] {
+        plant.ok(&format!("alerts set {rule} --series temperature --above 0"));
+    }
+    let log = plant.server.wait_until("/v1/operator-log", |log| log.to_string().contains("third"));
+    let second = log["items"].as_array().unwrap().iter().find(|entry| entry.to_string().contains("second")).unwrap();
+    plant.server.stop();
+    for folder in ["segments", "segments-copy"] {
+        flip_bit(&plant, folder, &format!(r#""what":{}"#, second["what"]));
+    }
+    plant.server.restart();
+
+    let shown = plant.wait_output("operators log", "third");
+    assert!(shown.contains("has lost entries of this log"), "{shown}");
+    plant.wait_output("doctor", "the operator log after");
+}

@@ -119,6 +119,21 @@ fn damaged_configuration_and_keys_come_back_and_edits_stay() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn repair_takes_no_copy_of_another_user_without_asking() {
+    const NOBODY: u32 = 65_534;
+    let mut server = Server::init();
+    server.cli(&["backup", "repair"]);
+    server.stop();
+    std::os::unix::fs::chown(server.path("cloud/second-copy"), Some(NOBODY), None).unwrap();
+    fs::remove_file(server.path("operators.toml")).unwrap();
+
+    let (code, _, said) = server.cli(&["backup", "repair"]);
+    assert!(!server.path("operators.toml").exists());
+    assert!(code == 1 && said.contains("in a terminal"), "{said}");
+}
+
+#[test]
 fn repair_heals_the_backup_and_the_state_of_alerts() {
     let (mut plant, backup) = plant_with_backup();
     plant.ok("alerts silence gateway-offline --for 1h --reason moving-day");

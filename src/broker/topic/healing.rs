@@ -59,8 +59,9 @@ pub(super) fn report_loss(topic: &Topic, file: &Path, entries: u64) {
         let remedy = "check the disk and the audit, and then run \"tidegate backup repair --accept-loss\"";
         damage::report(file, format!("{text}; {effect}"), remedy);
     } else if namespace == names::REPORTS || namespace.starts_with(names::CONTROL) {
-        // Reports and inboxes only carry what their senders still have.
-        damage::healed(file, format!("{text}; state and reports are sent again, and a command expires"));
+        let effect = "state is sent again, but a command or its answer may be lost";
+        let remedy = "check the disk, and then run \"tidegate backup repair --accept-loss\"";
+        damage::report(file, format!("{text}; {effect}"), remedy);
     } else {
         damage::report(file, text, crate::ACCEPT_LOSS);
     }

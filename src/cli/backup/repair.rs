@@ -91,8 +91,7 @@ fn heal_config(config_file: &Path, request: RepairRequest) -> Result<(), CliErro
     let Some(files) = ConfigFiles::load(config_file) else { return Ok(()) };
     let user = rustix::process::geteuid().as_raw();
     // A service that was broken into can put anything into its copy.
-    let asks =
-        io::stdin().is_terminal() && !fs::symlink_metadata(files.copy_path()).is_ok_and(|copy| copy.uid() == user);
+    let asks = !fs::symlink_metadata(files.copy_path()).is_ok_and(|copy| copy.uid() == user);
     for file in files.names().iter().filter_map(|name| files.fault_of(name)) {
         if request.accept_loss && file.is_optional && file.fault == Fault::Missing {
             continue;
@@ -100,6 +99,13 @@ fn heal_config(config_file: &Path, request: RepairRequest) -> Result<(), CliErro
         let failed = |error| CliError::cannot_write(&file.path, &error);
         let _owner = server::act_as_path_owner(files.dir(), &file.path).map_err(failed)?;
         show_returning_lines(&file);
+        if asks && !io::stdin().is_terminal() {
+            return Err(CliError::failed(format!(
+                "{}: {}; the service can write its second copy, so run this command in a terminal to confirm that copy",
+                file.path.display(),
+                file.fault
+            )));
+        }
         if !asks || confirm(&format!("{}: {}. Take its second copy?", file.path.display(), file.fault))? {
             file.put_back().map_err(failed)?;
         }

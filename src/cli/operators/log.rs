@@ -32,6 +32,9 @@ pub struct OperatorLogArgs {
 
 pub fn run(args: &OperatorLogArgs) -> Result<String, CliError> {
     let log: OperatorLogView = args.at.client()?.get(&format!("/v1/operator-log?limit={}", args.limit))?;
+    if log.has_lost_entries {
+        eprintln!("tidegate: warning: the broker has lost entries of this log, so it is not complete");
+    }
     let entries = log.items;
     if args.json {
         return Ok(entries.iter().map(json_line).collect());

@@ -185,12 +185,15 @@ impl RecoveredLog {
                     // A segment with no known durable frames may vanish in a power cut, so the next segment must not
                     // link to it.
                     self.tail = match (found.durable_len, header) {
-                        (frame::HEADER_LEN, Some(header)) => LogEnd { number: header.previous, len: header.previous_len },
+                        (frame::HEADER_LEN, Some(header)) => {
+                            LogEnd { number: header.previous, len: header.previous_len }
+                        }
                         (vouched, _) => LogEnd { number, len: u32::try_from(vouched).unwrap_or(u32::MAX) },
                     };
                     // Without this segment's header, the one before it was taken for the last.
                     self.carry.clear();
-                    let unvouched = found.records.iter().filter(|r| end == SegmentEnd::Torn && r.end > found.durable_len);
+                    let unvouched =
+                        found.records.iter().filter(|r| end == SegmentEnd::Torn && r.end > found.durable_len);
                     for record in unvouched {
                         frame::push(&mut self.carry, &bytes[record.clone()]);
                     }

@@ -114,7 +114,7 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
     let waiting = found.segments.iter().filter_map(|s| s.summary.as_ref().map(|summary| (s.first, summary)));
     let waiting: Vec<_> = waiting.filter(|(_, summary)| summary.last > cursor.confirmed()).collect();
     let absent: u64 = waiting.iter().map(|(first, summary)| summary.absent_after(*first, cursor.confirmed())).sum();
-let disk_bytes = found.segments.iter().map(|s| s.disk).sum();
+    let disk_bytes = found.segments.iter().map(|s| s.disk).sum();
     let mut status = LaneStatus {
         lane: name.to_owned(),
         run: None,

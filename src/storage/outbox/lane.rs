@@ -479,7 +479,7 @@ impl OutboxLane {
         let confirmed = state.cursor.confirmed();
         // Raw events wait for no delivery.
         let delivered = if self.name == RAW_LANE { state.last } else { confirmed };
-let disk_bytes = state.segments.iter().map(|s| s.disk).sum();
+        let disk_bytes = state.segments.iter().map(|s| s.disk).sum();
         LaneStatus {
             lane: self.name.clone(),
             run: Some(self.runs.current().id),

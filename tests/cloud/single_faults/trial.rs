@@ -21,7 +21,7 @@ pub enum Outcome {
     Reported,
     /// The server named the damage. Nothing was missing after one command.
     NamedThenHealed,
-    /// The restore named the one file that it lacks, or the broker the entries that a lane has lost.
+    /// The restore named the one file that it lacks, or the broker the entries that it kept only once.
     NamedLoss,
 }
 
@@ -54,12 +54,12 @@ fn repair(original: &mut Original, fault: &Fault) -> Result<Outcome, String> {
 
     let line = ["backup", "repair", "--config", original.server.config()];
     let (code, out, err) = run_with_env(binary(), &original.server.env, &line);
-    // No copy has the entries of a lane. The sink has their events, so every answer must still be as before.
+    // No copy has the entries of a lane, of the reports or of an inbox. But every answer must still be as before.
     let mut unhealed = out.lines().filter(|line| line.starts_with("damaged ")).peekable();
-    let has_lost_replays = fault.file.kind.contains("broker/segments")
+    let has_lost_entries = fault.file.kind.contains("broker/segments")
         && unhealed.peek().is_some()
-        && unhealed.all(|line| line.contains("replays lack them"));
-    let (code, out, err) = if has_lost_replays {
+        && unhealed.all(|line| line.contains("replays lack them") || line.contains("state is sent again"));
+    let (code, out, err) = if has_lost_entries {
         run_with_env(binary(), &original.server.env, &[&line[..], &["--accept-loss"][..]].concat())
     } else {
         (code, out, err)
@@ -83,7 +83,7 @@ fn repair(original: &mut Original, fault: &Fault) -> Result<Outcome, String> {
     if let Some(left) = damage.iter().find(|damage| damage["is_healed"] != true) {
         return Err(format!("the repair has succeeded, but has left {left}"));
     }
-    if has_lost_replays {
+    if has_lost_entries {
         return Ok(Outcome::NamedLoss);
     }
     if !was_whole {

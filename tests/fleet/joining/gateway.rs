@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::post;
+use crate::support::bad_sector::BadSector;
 use crate::support::files::read_events;
 use crate::support::gateway::Gateway;
 use crate::support::http_devices::{HttpDevices, Plan, simulated};
@@ -215,6 +216,22 @@ fn gateway_delivers_with_its_key_after_all_but_one_of_its_files_are_damaged() {
     fs::remove_file(gateway.data_dir().join("broker-ca.pem")).unwrap();
     let (_, doctor, _) = gateway.cli(&["doctor"]);
     assert!(doctor.contains("broker-ca.pem is missing") && !doctor.contains("uplink.ca_file"), "{doctor}");
+}
+
+#[test]
+fn gateway_delivers_with_a_bad_sector_in_its_credentials() {
+    let sector = BadSector::build();
+    let mut server = Server::init();
+    let mut gateway = Gateway::builder().name("press-7").join(&server.join_token(&[])).start();
+    gateway.wait_joined();
+    gateway.env = sector.env().to_vec();
+    for (round, name) in (1..).zip(["membership", "broker.token", "broker-ca.pem"]) {
+        gateway.kill9();
+        sector.set(&gateway.data_dir().join(name), 0);
+        gateway.start_again();
+        post(&gateway, 1);
+        server.wait_delivered(round);
+    }
 }
 
 #[test]

@@ -145,9 +145,18 @@ fn entry_that_no_file_has_is_reported_once_it_is_read() {
 
 #[test]
 fn lost_entry_of_a_lane_is_not_called_healed() {
+    assert_loss_is_reported(tidegate_pulsar::names::TELEMETRY, "replays lack them");
+}
+
+#[test]
+fn lost_report_is_not_called_healed() {
+    assert_loss_is_reported(tidegate_pulsar::names::REPORTS, "a command or its answer may be lost");
+}
+
+fn assert_loss_is_reported(namespace: &str, effect: &str) {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let namespace = format!("public/{}", tidegate_pulsar::names::TELEMETRY);
+    let namespace = format!("public/{namespace}");
     let server = Server::start(dir, MIB);
     server.admin("PUT", &format!("namespaces/{namespace}"), "{}");
     server.admin("PUT", &format!("persistent/{namespace}/lane/partitions"), "1");
@@ -157,7 +166,7 @@ fn lost_entry_of_a_lane_is_not_called_healed() {
     let server = Server::start(dir, MIB);
     server.check_files();
     let damage = damage_in(dir).remove(0);
-    assert!(!damage.is_healed && damage.text.contains("replays lack them"), "{damage:?}");
+    assert!(!damage.is_healed && damage.text.contains(effect), "{damage:?}");
     server.stop();
 }
 

@@ -15,6 +15,7 @@ use super::Request;
 use super::response::{Problem, RequestSummary};
 use tidegate_alerts::EpisodeIds;
 use tidegate_api::alerts::{Acknowledgment, EpisodeList, EpisodeView};
+use tidegate_api::damage;
 use tidegate_api::operators::{OperatorLogEntry, OperatorLogView};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::event::Timestamp;
@@ -36,6 +37,10 @@ const TEXT_MAX: usize = 300;
 ///
 /// On timeout, the API responds anyway. The change may then appear only in the process log.
 const WRITE_MAX: Duration = Duration::from_secs(5);
+
+const LOSS_TEXT: &str = "the broker has lost the record of at least one request, but not the change itself";
+const LOSS_REMEDY: &str =
+    "look for the request in the server's own log, and run \"tidegate backup repair --accept-loss\"";
 
 /// Writes the operator log and caches its newest entries. Cheap to clone.
 #[derive(Clone)]
@@ -133,7 +138,8 @@ impl OperatorLog {
             }
             TopicEvent::Skipped => {
                 cache.has_lost_entries = true;
-                tracing::warn!("the broker has lost entries of the operator log");
+                let place = cache.lines.back().map_or("at its start".to_owned(), |line| format!("after {}", line.at));
+                damage::report(format!("the operator log {place}"), LOSS_TEXT, LOSS_REMEDY);
             }
             TopicEvent::Rewound => *cache = EntryCache::default(),
             TopicEvent::Problem(reason) => cache.problem = Some(reason),
@@ -213,7 +219,7 @@ impl OperatorLog {
         }
         let items = cache.lines.iter().rev().take(limit).cloned().collect();
         let truncated = cache.lines.len() >= LINES_MAX;
-        Ok(OperatorLogView { items, truncated })
+        Ok(OperatorLogView { items, truncated, has_lost_entries: cache.has_lost_entries })
     }
 }
 

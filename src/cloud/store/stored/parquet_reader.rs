@@ -102,7 +102,8 @@ impl ParquetFile {
 
     /// Reads the footer of `file`, which has the content of `stored`.
     pub fn new(file: File, stored: &StoredFile) -> io::Result<Self> {
-        let bytes = read_footer(&file, file.metadata()?.len()).or_else(|error| read_spare_footer(&file).ok_or(error))?;
+        let bytes =
+            read_footer(&file, file.metadata()?.len()).or_else(|error| read_spare_footer(&file).ok_or(error))?;
         let footer = ParquetMetaDataReader::decode_metadata(&bytes).map_err(to_io)?;
         match footer_value(&footer, VERSION_KEY) {
             Some(VERSION) => {}
