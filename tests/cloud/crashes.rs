@@ -490,7 +490,7 @@ async fn cloud_trusts_tls_broker_only_through_its_configured_ca() {
     cloud.stop();
 }
 
-/// Disaster recovery (docs/how-to/disasters.md): the checkpoint survives, but Pulsar's positions start over.
+/// Disaster recovery (docs/how-to/clusters.md): the checkpoint survives, but Pulsar's positions start over.
 #[tokio::test(flavor = "multi_thread")]
 async fn cloud_reads_replacement_cluster_from_the_beginning() {
     const EVENTS: u64 = 400;

@@ -39,9 +39,7 @@ pub struct PromoteArgs {
 pub fn run(args: &PromoteArgs) -> Result<(), CliError> {
     let config = embedded::load_cloud_config(args.config.as_deref())?;
     let Some(sites) = Sites::of(&config).map_err(CliError::usage)? else {
-        return Err(CliError::usage(
-            "this server has only one cluster; to add a standby, see \"A region is lost\" in docs/how-to/disasters.md",
-        ));
+        return Err(CliError::usage("this server has only one cluster; to add a standby, see docs/how-to/clusters.md"));
     };
     block_on(async {
         let promotion = promote(&sites, &args.cluster).await.map_err(|error| match error {

@@ -66,7 +66,7 @@ The cluster needs TLS, token authentication and authorization. The server signs 
 token key, which can also make superuser tokens. To keep that key elsewhere, use --token-command.
 
 With --pulsar twice, gateways and server use the first cluster, and fail over to the second. Both must accept the same
-tokens. See docs/how-to/disasters.md.
+tokens. See docs/how-to/clusters.md.
 
 Exit codes: 0 success; 64 the options or the directory must be fixed first; 75 temporary failure.";
 

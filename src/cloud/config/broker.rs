@@ -121,7 +121,7 @@ section! {
 section! {
     /// `[[cluster]]`: the addresses of one Pulsar cluster. For geo-replication, add one table for each name in
     /// `pulsar.clusters`. The cluster of `pulsar.service` has the control plane until `tidegate broker promote` moves
-    /// it. See docs/how-to/disasters.md.
+    /// it. See docs/how-to/clusters.md.
     "cluster" => Cluster {
         /// Name of the cluster as configured in Pulsar.
         name: String = String::new(), key(PULSAR_NAME).required().example("\"east\"");
