@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Runs one edge, one cloud process, a broker and 50 devices. Kills the broker and the edge midway, then checks
-# that every acknowledged event arrived, and leaves everything running.
+# Builds Tidegate, and runs the demo of the README.
 # `scripts/demo.sh --help` lists the options.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -10,15 +9,20 @@ if [ "${1:-}" = -h ] || [ "${1:-}" = --help ]; then
   cat <<'HELP'
 usage: scripts/demo.sh [--events N] [--devices N] [--rate N] [--data FILE.csv …] [--exit] [--pulsar]
 
-Builds Tidegate, starts and provisions its embedded broker on free ports, and starts an edge and a cloud process. While 50 devices
-post 20,000 events, it kills and restarts the broker and the edge. It prints a summary table, and fails if an event is missing,
-duplicated, altered or out of order. Otherwise the devices keep posting, and you can watch their charts until you press Ctrl-C.
+Builds Tidegate, and starts a server, a broker and a gateway on free ports. It then shows and checks four things:
 
-  --events N     total number of events (default: 20000)
+  1. Devices post while the broker and the gateway are killed. Every event arrives once, in order and unchanged.
+  2. The server pushes a good configuration and a bad one. The gateway reverts the bad one.
+  3. A signed model arrives on the gateway. The demo does not run it.
+  4. The console has named devices, a day of readings and one alert.
+
+It fails if a check fails. Otherwise everything runs until you press Ctrl-C. Data and logs are in .work/demo.
+
+  --events N     number of events in part 1 (default: 10000)
   --devices N    number of devices (default: 50)
-  --rate N       events per second across all devices (default: 1000)
-  --data FILE…   replay real readings from CSV files with a header line (instead of simulated ones)
-  --exit         stop everything after the summary
+  --rate N       events per second across all devices in part 1 (default: 1000)
+  --data FILE…   send real readings in part 1, from CSV files with a header line
+  --exit         stop everything after the last check
   --pulsar       use Apache Pulsar instead of the embedded broker (needs Java and Maven, and downloads 240 MB)
 HELP
   exit 0

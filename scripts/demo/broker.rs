@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::START_MAX;
+use super::PATIENCE;
 use tidegate_support::ports::{free_port, free_ports};
 use tidegate_support::process::Tidegate;
 
@@ -69,7 +69,7 @@ impl Broker {
 }
 
 fn wait_until_listening(process: &mut Tidegate, port: u16) {
-    process.wait_for("to listen", START_MAX, |_| TcpStream::connect(("127.0.0.1", port)).is_ok());
+    process.wait_for("to listen", PATIENCE, |_| TcpStream::connect(("127.0.0.1", port)).is_ok());
 }
 
 pub struct Pulsar {

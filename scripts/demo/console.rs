@@ -1,0 +1,76 @@
+//! Gives the console something to show: names, a day of readings, and one alert.
+
+use std::time::Duration;
+
+use super::freezers::{self, Freezers, THAWING};
+use super::system::{GATEWAY, System, write};
+use super::{PATIENCE, confirm};
+use tidegate_support::process::Tidegate;
+use tidegate_support::{binary, web};
+
+const RULE: &str = "too-warm";
+
+/// Names the freezers, and imports their past.
+pub fn fill(system: &mut System, freezers: Freezers) -> Result<(), String> {
+    let mut names = format!("[[series]]\nseries = \"temperature\"\nunit = \"°C\"\n\n[labels.{GATEWAY}]\n");
+    for freezer in 0..freezers.count {
+        let id = freezers::id(freezer);
+        names += &format!("{id} = {{ name = {:?} }}\n", freezers::name(freezer));
+        let request = web::post(format!("{}/v1/devices/{id}/events", system.gateway.url()));
+        let request = request.config().timeout_global(Some(PATIENCE)).build().content_type("text/csv");
+        request.send(freezers.past(freezer)).map_err(|e| format!("cannot import the past of {id}: {e}"))?;
+    }
+    let file = system.dir.join("series.toml");
+    write(&file, names)?;
+    system.run(&["devices", "series", "apply", &file.to_string_lossy()])?;
+
+    for freezer in 0..freezers.count {
+        let path = format!("/v1/series?device={}&name=temperature", freezers::id(freezer));
+        system.server.wait_for(&format!("to show a name and a past at {path}"), PATIENCE, |server| {
+            let chart = server.get(&path).unwrap_or_default();
+            chart["labels"]["name"] == freezers::name(freezer)
+                && chart["series"][0]["first_ms"] == freezers.past_start_ms()
+        });
+    }
+    confirm("each freezer has a name, and a day of simulated readings from a CSV import");
+    Ok(())
+}
+
+pub fn raise_alert(system: &mut System) -> Result<(), String> {
+    system.type_command(&format!("alerts set {RULE} --series temperature --above -15"))?;
+    let thawing = [freezers::id(THAWING)];
+    system.server.wait_for("to show one alert", PATIENCE, |server| devices_with_alert(server) == thawing);
+    confirm(&format!("the alert fires for {}, and for no other", freezers::name(THAWING)));
+    Ok(())
+}
+
+fn devices_with_alert(server: &Tidegate) -> Vec<String> {
+    let page = server.get("/v1/alerts").unwrap_or_default();
+    let alerts = page["items"].as_array().into_iter().flatten();
+    let firing = alerts.filter(|alert| alert["rule"] == RULE && alert["state"] == "firing");
+    firing.filter_map(|alert| alert["device"].as_str().map(str::to_owned)).collect()
+}
+
+/// Says where to look. Returns only if a process ends.
+pub fn keep_running(mut system: System) -> Result<(), String> {
+    let link = system.run(&["operators", "link"])?;
+    let programs = binary().parent().ok_or("the program is in no directory")?;
+    println!("\nOpen the console:  {}/#/devices", system.server.url());
+    println!("To make changes there, sign in within ten minutes:\n   {}", link.trim());
+    println!("\nOr go on in a second terminal:");
+    println!("   export PATH=\"{}:$PATH\" TIDEGATE_CONFIG=\"{}\"", programs.display(), system.server.config());
+    println!("   tidegate devices list");
+    println!(
+        "   curl -H 'content-type: application/json' -d '{{\"temperature\":-3}}' {}/v1/devices/my-freezer/events",
+        system.gateway.url()
+    );
+    println!("   tidegate alerts");
+    println!("\nThe freezers keep posting until you press Ctrl-C.");
+    if let Some(command) = system.broker.stop_command() {
+        println!("Ctrl-C does not stop Pulsar. To stop it, run:\n   {command}");
+    }
+    while system.gateway.exited().is_none() && system.server.exited().is_none() {
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    Err("the gateway or the server has stopped".into())
+}
