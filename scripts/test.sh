@@ -48,6 +48,8 @@ export TIDEGATE_TEST_SIZE=${TIDEGATE_TEST_SIZE:-$tier}
 [[ ${TIDEGATE_TEST_BROKER:-embedded} =~ ^(embedded|pulsar)$ ]] || refuse "unknown TIDEGATE_TEST_BROKER $TIDEGATE_TEST_BROKER"
 # A gateway reports a data directory in memory as a problem, and Debian 13 keeps /tmp there.
 [ "$(stat -f -c %T "${TMPDIR:-/tmp}")" != tmpfs ] || export TMPDIR=/var/tmp
+# With RUST_BACKTRACE, libraries also record a backtrace for each error that they handle, which slows the loading of models.
+export RUST_LIB_BACKTRACE=${RUST_LIB_BACKTRACE:-0}
 work=$(realpath "$(mktemp -d)")
 trap 'kill_jobs; kill_test_processes; kill_shared_pulsar; rm -rf "$work"' EXIT
 trap 'show_unfinished_tests; exit 130' INT

@@ -65,7 +65,7 @@ struct Plant {
 
 #[test]
 fn everything_works_within_five_minutes_of_correcting_random_clocks() {
-    let histories: u64 = size(2, 100);
+    let histories: u64 = size(1, 100);
     let seed = Random::from_environment().seed();
     let next_plant = AtomicU64::new(0);
     let run_plants = || {

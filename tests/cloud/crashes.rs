@@ -16,7 +16,7 @@ use crate::support::lane_producer::{BATCH, LaneProducer, PARTITIONS};
 use crate::support::ports::free_port;
 use crate::support::postgres::Postgres;
 use crate::support::process::{Tidegate, run};
-use crate::support::{binary, web};
+use crate::support::{binary, eventually, web};
 use pulsar::producer::Message;
 use serde_json::json;
 
@@ -265,7 +265,9 @@ async fn thousands_of_rejected_rows_in_one_commit_are_dead_lettered() {
         gateway.send("press-1.00ff00ff00ff00ff.telemetry", seq).await;
     }
     gateway.flush().await;
-    cloud.wait_delivered_to("postgres", EVENTS);
+    // Each rejected row costs six round trips, so this commit takes minutes on a busy machine.
+    let delivered = || cloud.get("/v1/audit?sink=postgres").and_then(|audit| audit["totals"]["delivered"].as_u64());
+    eventually("the commit", Duration::from_secs(400), delivered, |count| *count == Some(EVENTS as u64)).await;
     assert_eq!(database.sql("select count(*) from events_rejected"), EVENTS.to_string());
     assert_eq!(database.sql("select count(*) from events"), "0");
 }

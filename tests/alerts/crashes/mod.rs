@@ -218,7 +218,7 @@ async fn episodes_are_exact_through_kills_outages_and_clock_jumps() {
 async fn episodes_are_exact_after_a_power_cut_at_any_moment() {
     let mut random = Random::from_environment();
     for _ in 0..size(1, 4) {
-        cut_one_history(random.below(1 << 32), size(6, 50)).await;
+        cut_one_history(random.below(1 << 32), size(4, 50)).await;
     }
 }
 

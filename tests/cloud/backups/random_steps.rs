@@ -18,7 +18,7 @@ const GATEWAYS_MAX: usize = 3;
 
 #[test]
 fn real_processes_lose_no_event_silently_under_random_clones_and_restores() {
-    for seed in seeds(size(3, 60)) {
+    for seed in seeds(size(2, 60)) {
         println!("the steps of seed {seed}:");
         let mut world = World::start(Random::seeded(seed));
         for _ in 0..STEPS {

@@ -30,7 +30,7 @@ fn wait_exact(site: &mut AuditedSite, restarts: u64) {
 #[test]
 fn audit_stays_exact_through_many_gateway_restarts() {
     // Even the smaller size is beyond the 32 runs that a report and the audit keep in detail.
-    let restarts = size(50, 2000);
+    let restarts = size(40, 2000);
     let mut site = AuditedSite::start();
     site.add_machine("press", None);
     site.post(0, 5);

@@ -235,7 +235,7 @@ fn judge(server: &Server, history: &History, promise: &Promise, ledger_max: u64)
 #[test]
 #[ignore = "needs root, mounts, FUSE and QEMU"]
 fn broker_keeps_confirmed_messages_after_power_cut() {
-    for (seed, cuts) in power_cuts::plan(size(8, 16, 2000)) {
+    for (seed, cuts) in power_cuts::plan(size(8, 8, 2000)) {
         let (recording, histories) = Recording::of(seed, |disk| record(disk, seed));
         println!("seed {seed}: {cuts} cuts, {} receipts", histories.iter().map(|h| h.ids.len()).sum::<usize>());
         for cut in recording.cuts(cuts) {

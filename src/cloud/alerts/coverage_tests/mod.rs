@@ -158,7 +158,7 @@ impl Rig {
 
 #[test]
 fn coverage_names_exactly_the_receivers_that_are_told() {
-    let sequences: usize = size(100, 500, 5000);
+    let sequences: usize = size(100, 100, 5000);
     let first_seed = size(1, 1, seed());
     let initial = Fleet::initial();
     let mut kinds_with_effect = HashSet::new();

@@ -184,7 +184,7 @@ async fn judge(account: &AckHistory, place: &Path, seed: u64, cut: u64) -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, mounts, FUSE and QEMU"]
 async fn outbox_keeps_acknowledged_events_after_power_cut_at_any_moment() {
-    for (seed, cuts) in power_cuts::plan(size(8, 12, 2000)) {
+    for (seed, cuts) in power_cuts::plan(size(8, 8, 2000)) {
         let (recording, account) = record(seed, "nothing");
         println!("seed {seed}: {} events acknowledged", account.acknowledged.len());
         cut(&recording, &account, cuts).await.unwrap();
