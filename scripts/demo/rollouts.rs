@@ -31,6 +31,7 @@ pub fn push_bad_configuration(system: &mut System) -> Result<(), String> {
     ));
     let mistake = r#"'uplink.pulsar=["pulsar://127.0.0.1:1"]'"#;
     system.roll_out("wrong-address", &format!("config set {mistake}"), 1)?;
+    system.gateway.wait_for("to end the trial", PATIENCE, |gateway| gateway.log().contains("was not adopted"));
     reload(&mut system.gateway, &local)?;
 
     if committed_digest(&system.gateway)? != good {
