@@ -68,7 +68,8 @@ ln -s ../check.service "$root/etc/systemd/system/default.target.wants/"
 for unit in apt-daily.timer apt-daily-upgrade.timer getty@tty1.service serial-getty@ttyS0.service systemd-hwdb-update.service systemd-udev-trigger.service; do
   ln -sf /dev/null "$root/etc/systemd/system/$unit"
 done
-mke2fs -q -t ext4 -d "$root" "$work/root.img" 1200M
+# An upgrade holds five copies of the program, and a debug build has 200 MB. The image is sparse.
+mke2fs -q -t ext4 -d "$root" "$work/root.img" 3G
 rm -rf "$root"
 
 # life STAGE UNTIL: boots the VM, cuts its power once it prints UNTIL, and shows its results.
