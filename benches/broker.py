@@ -1,6 +1,13 @@
 """Compares `tidegate standalone` with a Pulsar standalone, in turns: `scripts/bench.sh broker -- [options]`.
 
-benches/README.md describes the method.
+The official Go client sends keyed messages of 256 and 1,024 bytes to one topic, without compression, deduplication or
+consumers. Both brokers sync before they send a receipt. After a warm-up, they take turns at saturation and at a fixed
+rate. The client shares the processor with them, and can limit the throughput of small messages.
+
+The targets are 1.5 times Pulsar's throughput, half its p99 at the fixed rate, a tenth of its memory, and a start in 0.5 s.
+
+The default ports of `tidegate standalone` must be free. A run takes up to four minutes. It writes at most 5.4 GB of
+payload to each broker in .work, and deletes it afterward.
 """
 
 import argparse

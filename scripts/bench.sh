@@ -1,11 +1,17 @@
 #!/usr/bin/env bash
 # Runs the benchmarks against real servers and prints their ratios. See benches/README.md for how to read them.
-# usage: scripts/bench.sh [http_ingest|drain|cloud|broker|footprint] [-- benchmark options]    (default: the first two)
+# usage: scripts/bench.sh                     repeats the run of that page, and rewrites its results and plot
+#        scripts/bench.sh http_ingest|drain|cloud|broker|footprint [-- benchmark options]
 #        scripts/bench.sh fleet N [--help]    simulates N gateways on a Pulsar with two brokers
-# For `broker`, TIDEGATE_BIN names a program that is already built.
+# Without arguments, and for `broker`, TIDEGATE_BIN names a program that is already built.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib/need.sh
+case ${1:-} in
+  '') exec benches/compare/run.sh --report ;;
+  http_ingest | drain | cloud | broker | footprint | fleet) ;;
+  *) sed -n 's/^# //p' scripts/bench.sh >&2 && exit 64 ;;
+esac
 if [ "${1:-}" = footprint ]; then
   need python3=python3
   shift
@@ -21,10 +27,10 @@ if [ "${1:-}" = fleet ]; then
   exec python3 -B benches/fleet/run.py --programs "${CARGO_TARGET_DIR:-target}/release" "$@"
 fi
 need protoc=protobuf-compiler cc=build-essential java=openjdk-17-jre-headless mvn=maven curl=curl go=golang-go
-which=${1:-all}
-[ $# -gt 0 ] && shift
+which=$1
+shift
 [ "${1:-}" = -- ] && shift
-if [ "$which" = http_ingest ] || [ "$which" = all ]; then
+if [ "$which" = http_ingest ]; then
   cargo bench --bench http_ingest -- "$@"
 fi
 prepare_pulsar_and_client() {
@@ -36,7 +42,7 @@ against_official_client() {
   prepare_pulsar_and_client
   TIDEGATE_BENCH_CLIENT="$PWD/.work/official-client" cargo bench --bench "$@"
 }
-if [ "$which" = drain ] || [ "$which" = all ]; then
+if [ "$which" = drain ]; then
   against_official_client drain -- "$@"
 fi
 if [ "$which" = cloud ]; then

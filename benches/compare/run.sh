@@ -5,6 +5,7 @@ set -euo pipefail
 usage() {
   cat <<'HELP'
 usage: benches/compare/run.sh [--before PROGRAM] [--rate] [--quick] [--debug]
+       benches/compare/run.sh --report
 
 Measures the servers in turns on one real Pulsar broker, in five to nine rounds, and prints tables of medians and ratios:
 
@@ -19,6 +20,8 @@ Measures the servers in turns on one real Pulsar broker, in five to nine rounds,
   --rate             only the HTTP rate, against the Gin server that answers from memory; also for --edge programs
   --quick            one short round, for a first look; a full run takes about half an hour
   --debug            with a debug build, to try this script; its figures mean nothing
+  --report           the run of benches/README.md, which scripts/bench.sh starts: measures the shipped gateway, and
+                     rewrites that page's results and plot; needs root or sudo
 
 The first call builds Tidegate and its benchmarks with the dist profile, which adds to that time.
 TIDEGATE_BIN names another program to measure, such as a static one from scripts/build.sh. The tables are also in
@@ -26,7 +29,7 @@ TIDEGATE_BIN names another program to measure, such as a static one from scripts
 HELP
 }
 
-quick='' rate='' profile=bench
+quick='' rate='' report='' profile=bench
 while [ $# -gt 0 ]; do
   case $1 in
     --before)
@@ -34,6 +37,7 @@ while [ $# -gt 0 ]; do
       TIDEGATE_BENCH_BEFORE=$(realpath "$2") && export TIDEGATE_BENCH_BEFORE && shift
       ;;
     --rate) rate=yes ;;
+    --report) report=yes profile=release ;;
     --quick) quick=--quick ;;
     --debug) profile=dev ;;
     -h | --help) usage && exit 0 ;;
@@ -64,8 +68,20 @@ benches=(--bench compare)
 if [ -z "$rate" ]; then
   need_mosquitto
   [ -x "$out/bin/nats-server" ] || GOBIN="$out/bin" go install "github.com/nats-io/nats-server/v2@$NATS"
+  benches+=(--bench mqtt)
+fi
+if [ -n "$report" ]; then
+  need python3=python3 ip=iproute2 mkfs.ext4=e2fsprogs
+  build=${TIDEGATE_BIN:-}
+  if [ -z "$build" ]; then
+    build="commit \`$(git describe --always --dirty)\`"
+    scripts/build.sh "$(uname -m)" --edge --dir "$out/bin"
+    TIDEGATE_BIN=$out/bin/tidegate-edge-$(uname -m)
+    export TIDEGATE_BIN
+  fi
+elif [ -z "$rate" ]; then
   (cd benches/official-client && go build -o "$out/bin/official-client" .)
-  benches+=(--bench mqtt --bench drain --bench outbox)
+  benches+=(--bench drain --bench outbox)
 fi
 export TIDEGATE_BENCH_GIN="$out/bin/compare-gin" TIDEGATE_BENCH_CLIENT="$out/bin/official-client"
 cargo bench --profile $profile --no-run "${benches[@]}"
@@ -97,6 +113,39 @@ run() {
   wait "$part" || { failed+=" $name" && say "$name failed or took longer than $seconds s"; }
   part=''
 }
+
+machine() {
+  awk -F': *' '/^model name/ { print $2 ","; exit }' /proc/cpuinfo
+  printf '%s cores, %s GB of memory, ' "$(nproc)" "$(awk '/^MemTotal/ { printf "%.0f", $2 / 1e6 }' /proc/meminfo)"
+  df --output=source,fstype "${TIDEGATE_BENCH_DIR:-${TMPDIR:-/tmp}}" | awk 'NR == 2 { printf "%s on %s, ", $2, $1 }'
+  printf 'Linux %s; load average at the end %s\n' "$(uname -r)" "$(cut -d' ' -f1-3 /proc/loadavg)"
+}
+
+# count NAME CASES VARIABLE=VALUE…: runs benches/costs/NAME.sh for two minutes. Its priority keeps the devices' pace.
+count() {
+  local server
+  server=$(realpath "${CARGO_TARGET_DIR:-target}/release/tidegate")
+  as_root env PATH="$PATH" HOME="$HOME" TIDEGATE="$TIDEGATE_BIN" SERVER="$server" DURATION=120 "${@:3}" \
+    timeout --foreground 600 nice -n -15 "benches/costs/$1.sh" "$2" >"$out/$1.txt"
+}
+
+if [ -n "$report" ]; then
+  run 600 rate compare rates 2> >(tee "$out/rounds.txt" >&2)
+  run 240 mqtt mqtt publish 2 5
+  # The other parts count bytes and events, so they share the machine. sudo cannot ask for a password in the background.
+  as_root true
+  count link '^(tidegate|tidegate, metered|mosquitto)$' RATES=1 PULSAR=4.0.7 &
+  link=$!
+  count flash 'qos1 clean down|nats down|sqlite' RATES=10 &
+  flash=$!
+  run 600 losses compare killed away
+  wait $link || failed+=' link'
+  wait $flash || failed+=' flash'
+  [ -z "$failed" ] || { say "failed:$failed" && exit 1; }
+  echo "Measured on $(date -u +%F) with $build, on $(machine | paste -sd' ')." >"$out/about.txt"
+  python3 -B benches/compare/report.py "$out"
+  exit 0
+fi
 if [ -n "$rate" ]; then
   run 600 rate compare rates --at-once ${quick:+"$quick"}
   cat "$out/rate.txt"
@@ -114,13 +163,6 @@ else
   run 500 drain drain --pairs 5
 fi
 run 90 outbox outbox single many
-
-machine() {
-  awk -F': *' '/^model name/ { print $2; exit }' /proc/cpuinfo
-  printf '%s cores, %s GB of memory, ' "$(nproc)" "$(awk '/^MemTotal/ { printf "%.0f", $2 / 1e6 }' /proc/meminfo)"
-  df --output=source,fstype "${TIDEGATE_BENCH_DIR:-${TMPDIR:-/tmp}}" | awk 'NR == 2 { printf "%s on %s, ", $2, $1 }'
-  printf 'Linux %s; load average at the end %s\n' "$(uname -r)" "$(cut -d' ' -f1-3 /proc/loadavg)"
-}
 
 others() {
   echo '| others | Tidegate | other | ratio |'
