@@ -23,7 +23,7 @@ LINK = {"Tidegate": "tidegate", "Tidegate, metered": "tidegate, metered", "mosqu
 FLASH = {"Tidegate": "tidegate qos1 clean down", "Bare sync": "floor", "SQLite": "sqlite", "NATS": "nats down"}
 
 PANEL_WIDTH, PANEL_HEIGHT = 420, 156
-NAME_WIDTH, BAR_WIDTH, ROW_HEIGHT = 140, 205, 24
+NAME_WIDTH, BAR_WIDTH, ROW_HEIGHT = 146, 200, 24
 
 
 @dataclasses.dataclass
