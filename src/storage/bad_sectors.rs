@@ -15,7 +15,7 @@ use std::time::Duration;
 use rustix::fs::{Advice, OFlags};
 
 use crate::preallocation::PAGE_BYTES;
-use tidegate_common::sys::files;
+use tidegate_common::sys::{files, quarantine};
 
 /// Number of retries of an unreadable sector. The pauses double, and add up to 6.3 s.
 const RETRIES_MAX: u32 = 6;
@@ -111,6 +111,30 @@ pub fn open_retrying(path: &Path, dir: &Path) -> io::Result<File> {
         })?;
     }
     opened.map_err(|e| if is_unreadable(&e) { io::Error::new(io::ErrorKind::NotFound, e) } else { e })
+}
+
+/// Quarantines `dir` if a bad sector keeps it from being listed, so that its owner can start with a new one. Returns
+/// whether it was unreadable. Fails if the whole disk does.
+pub fn quarantine_unreadable_dir(dir: &Path) -> io::Result<bool> {
+    let is_readable = || {
+        let listed = fs::read_dir(dir).and_then(|mut entries| entries.try_for_each(|entry| entry.map(drop)));
+        !listed.as_ref().is_err_and(is_unreadable)
+    };
+    if is_readable() || retry(dir.parent().unwrap_or(dir), None, || Ok(is_readable()))? {
+        return Ok(false);
+    }
+    quarantine::keep(dir, "the disk cannot list this directory");
+    Ok(true)
+}
+
+/// Calls [`quarantine_unreadable_dir`] for each directory in `parent`.
+pub fn quarantine_unreadable_dirs_in(parent: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(parent).into_iter().flatten().map_while(Result::ok) {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !quarantine::is_quarantined(&entry.path()) {
+            quarantine_unreadable_dir(&entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Repeats `attempt` until it returns `true`. Returns `false` if it never does, although the disk of `dir` works.

@@ -168,6 +168,7 @@ impl Journal {
             return Err(OpenError::Settings { segment_bytes_max, total_bytes_max });
         }
         let failed = |e: std::io::Error| OpenError::Io { dir: dir.to_owned(), reason: e.to_string() };
+        metrics.damaged.inc_by(u64::from(crate::bad_sectors::quarantine_unreadable_dir(dir).map_err(failed)?));
         files::create_dir_durable(dir).map_err(failed)?;
         let lock = DirLock::claim(dir).map_err(failed)?.ok_or_else(|| OpenError::InUse { dir: dir.to_owned() })?;
         // Recovery would take such segments for damaged, and only the last few of those are kept.

@@ -16,6 +16,7 @@ use super::segment::SPARE;
 use super::usage::{LaneUsage, SegmentUsage};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
 use tidegate_common::sys::files::{DirLock, LockHolder};
+use tidegate_common::sys::quarantine;
 use tidegate_config::RAW_LANE;
 
 #[derive(Clone, Debug)]
@@ -227,7 +228,7 @@ pub fn lane_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let dirs = entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir()));
     let mut names: Vec<_> = dirs.map(|e| e.file_name().to_string_lossy().into_owned()).collect();
-    names.retain(|name| dir.join(name).join("mark").exists());
+    names.retain(|name| !quarantine::is_quarantined(Path::new(name)) && dir.join(name).join("mark").exists());
     names.sort();
     names
 }

@@ -329,9 +329,7 @@ impl Outbox {
         let data = &config.gateway.data_dir;
         let dir = data.join(DIR);
         let durable = config.outbox.durability == Durability::Disk;
-        let made = files::create_data_dir(data).and_then(|()| files::create_dir_durable(&dir));
-        made.map_err(|e| dir_error("create", &dir, &e))?;
-        let lock = lock(data)?;
+        let lock = prepare_dirs(data, &dir)?;
         let codec = Codec::new(&config.outbox)?;
         let letters = DeadLetterDir::of(data, codec.clone());
         let mut identity = Identity::open(&dir)?;
@@ -648,6 +646,21 @@ fn thread_error(error: &std::io::Error) -> OpenError {
 fn dir_error(what: &str, dir: &Path, error: &std::io::Error) -> OpenError {
     let remedy = "set gateway.data_dir to a directory on a writable disk that this user can write to";
     OpenError(format!("cannot {what} {}: {error}; {remedy}", dir.display()))
+}
+
+/// Creates and locks the data directory with the outbox `dir`, and quarantines the unreadable directories in both.
+fn prepare_dirs(data: &Path, dir: &Path) -> Result<DirLock, OpenError> {
+    let create = || {
+        let made = files::create_data_dir(data).and_then(|()| files::create_dir_durable(dir));
+        made.map_err(|e| dir_error("create", dir, &e))
+    };
+    create()?;
+    let lock = lock(data)?;
+    for parent in [data, dir] {
+        crate::bad_sectors::quarantine_unreadable_dirs_in(parent).map_err(|e| dir_error("read", parent, &e))?;
+    }
+    create()?;
+    Ok(lock)
 }
 
 /// Locks the data directory against other processes.

@@ -18,7 +18,7 @@ const SECTOR_BYTES: u64 = 512;
 
 /// Needs root, FUSE and QEMU's storage daemon.
 pub struct FaultyDisk {
-    _file_system: Mounted, // the fields are dropped in this order
+    file_system: Option<Mounted>, // the fields are dropped in this order
     daemon: Daemon,
     dir: Mount,
     faults: u64,
@@ -36,7 +36,7 @@ impl FaultyDisk {
         fs::create_dir(path.join("fs")).unwrap();
         let daemon = Daemon::start(path);
         let file_system = mounted("loop", &path.join("disk"), &path.join("fs"));
-        Self { _file_system: file_system, daemon, dir, faults: 0 }
+        Self { file_system: Some(file_system), daemon, dir, faults: 0 }
     }
 
     pub fn root(&self) -> PathBuf {
@@ -57,6 +57,13 @@ impl FaultyDisk {
         });
         let sector = on_disk.unwrap_or_else(|| panic!("no page {page} in {listing}")) * PAGE_BYTES / SECTOR_BYTES;
         self.inject(&[json!({ "event": "none", "iotype": "read", "errno": libc::EIO, "sector": sector })]);
+    }
+
+    /// Makes the kernel forget the directories that it has read, as a reboot does.
+    pub fn remount(&mut self) {
+        drop(self.file_system.take());
+        drop_cached_pages(&self.dir.path().join("disk"));
+        self.file_system = Some(mounted("loop", &self.dir.path().join("disk"), &self.root()));
     }
 
     /// Makes all reads and writes fail.

@@ -168,3 +168,22 @@ async fn bad_sector_does_not_stop_thinning() {
     let reasons: Vec<_> = outbox.status()[0].lost.iter().map(|(reason, _)| *reason).collect();
     assert_eq!(reasons, [LossReason::Damaged, LossReason::Thinned]);
 }
+
+#[tokio::test]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
+async fn unreadable_directory_is_quarantined_and_prevents_no_start() {
+    for name in ["outbox/a", "outbox"] {
+        let mut disk = FaultyDisk::new();
+        let config = on(&disk);
+        stopped(&config).await;
+        disk.spoil(&config.gateway.data_dir.join(name), 0);
+        disk.remount();
+        for earlier_events in 0..2 {
+            let outbox = open(&config);
+            let receipt = outbox.writer("a").unwrap().append(vec![ours("next")]).await.unwrap();
+            assert_eq!(receipt.first, earlier_events + 1, "{name}");
+            outbox.close().await;
+        }
+        assert!(config.gateway.data_dir.join(format!("{name}.quarantined-1")).is_dir());
+    }
+}
