@@ -86,7 +86,7 @@ fn follow(plant: &Plant, page: &str) {
         eprintln!("{code}");
         let run = || run_script(plant.server.dir(), &prelude, &script);
         if let Some((_, sample)) = blocks.next_if(|block| block.0 == "text") {
-            wait(run, |result| result.as_ref().is_ok_and(|output| missing_piece(output, sample).is_none()));
+            wait(run, |result| result.as_ref().is_ok_and(|output| missing_piece(output, sample).is_none())).unwrap();
         } else {
             run().unwrap();
         }
