@@ -1,4 +1,4 @@
-# Runs .ci/run for each pull request and for main. A second machine checks the doc comments meanwhile.
+# Runs .ci/run for each pull request and for main.
 name: Pull request
 
 on:
@@ -24,14 +24,3 @@ jobs:
       - uses: ./.github/actions/debian
         with:
           run: .ci/run
-
-  rustdoc:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - uses: ./.github/actions/debian
-        with:
-          run: scripts/checks/rustdoc.sh

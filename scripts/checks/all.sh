@@ -26,12 +26,12 @@ check_dependencies() {
 }
 
 # The tests have all features. This compiles the code with those of the server's program and of the gateway's.
-check_features() {
-  cargo check --quiet --locked --bin tidegate
+check_documentation_and_features() {
+  cargo doc --quiet --locked --no-deps --document-private-items
   cargo check --quiet --locked --bin tidegate --no-default-features --features edge
 }
 
-start_job features check_features
+start_job 'cargo doc and features' check_documentation_and_features
 run_job demo "$built/examples/demo" --exit
 # The checks copy, hash and pack the program many times.
 strip -o "$work/tidegate" "$built/tidegate"

@@ -33,7 +33,7 @@ readonly PULSAR_SHARES=8
 long_parts() {
   printf '%s\n' "${TEST_PARTS[@]%% *}" pulsar-2.10.5 pulsar-5.0.1
   seq -f 'all-on-pulsar-%g' "$PULSAR_SHARES"
-  printf '%s\n' readme systemd libreoffice upgrade anomaly advisories rustdoc
+  printf '%s\n' readme systemd libreoffice upgrade anomaly advisories
 }
 
 # run_test_part PART
@@ -80,7 +80,6 @@ run_part() {
     upgrade) scripts/checks/upgrade.sh ;;
     anomaly) examples/anomaly/run.sh --quick ;;
     advisories) need_cargo_deny && cargo deny --locked check advisories ;;
-    rustdoc) scripts/checks/rustdoc.sh ;;
     *) run_test_part "$1" ;;
   esac
 }
