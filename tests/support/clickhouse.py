@@ -12,6 +12,8 @@ from chdb import session
 engine = session.Session(sys.argv[2])
 # The engine runs one query at a time.
 turn = threading.Lock()
+# A query with the parameter `before` waits here for the next query that contains this text.
+deferred = {}
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -26,7 +28,12 @@ class Handler(BaseHTTPRequestHandler):
         with turn:
             try:
                 engine.query(f"use {database}")
-                answer = engine.query(query + "\n" + body.decode() if body else query, "TabSeparated").bytes()
+                for text in [text for text in deferred if text in query]:
+                    engine.query(deferred.pop(text))
+                if "before" in parameters:
+                    deferred[parameters["before"][0]] = query
+                else:
+                    answer = engine.query(query + "\n" + body.decode() if body else query, "TabSeparated").bytes()
             except Exception as error:
                 answer = str(error).encode()
                 status = 404 if b"UNKNOWN" in answer else 400

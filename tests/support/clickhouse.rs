@@ -58,6 +58,12 @@ impl ClickHouse {
         self.ask(query).unwrap_or_else(|e| panic!("{query}: {e}"))
     }
 
+    /// Makes the server run `query` once, just before the next query that contains `text`.
+    pub fn sql_before(&self, text: &str, query: &str) {
+        let url = format!("http://127.0.0.1:{}/", self.port);
+        ureq::post(url).query("before", text).query("query", query).send_empty().unwrap();
+    }
+
     fn ask(&self, query: &str) -> Result<String, ureq::Error> {
         let url = format!("http://127.0.0.1:{}/", self.port);
         let text = ureq::post(url).query("query", query).send_empty()?.body_mut().read_to_string()?;

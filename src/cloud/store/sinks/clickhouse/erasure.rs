@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::time::Duration;
 
-use super::{ClickHouseError, Server, ServerError};
+use super::{ClickHouseError, Server, ServerError, literal};
 use crate::erasure::eraser::{Database, TRUSTED_AFTER_S};
 use crate::erasure::set::{covers, range_ms};
 use crate::stored::StoredEvent;
@@ -144,8 +144,4 @@ fn is_named(erasure: &Erasure, field: impl Fn(&str) -> String) -> String {
         conditions.push(format!("({subject} = {name} or {subject} = '' and {source} = {name})"));
     }
     conditions.join(" and ")
-}
-
-fn literal(text: &str) -> String {
-    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
 }

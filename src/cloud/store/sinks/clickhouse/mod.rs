@@ -5,9 +5,12 @@
 //! of the table's key, so ClickHouse collapses them when it merges, or immediately in queries with `final`. Each insert
 //! carries a deduplication token, so an insert that a proxy repeats counts once.
 //!
-//! Processes share a lane through the versions of its checkpoint's rows (`shared`). ClickHouse cannot write a row on a
-//! condition, so the token of a checkpoint names the newest version that its writer has checked. Of all checkpoints
-//! that follow the same version, the server stores only the first.
+//! Processes share a lane through the versions of its checkpoint's rows (`shared`). ClickHouse cannot lock a row, so
+//! the token of a checkpoint names the newest version that its writer has checked. Of all checkpoints that follow the
+//! same version, the server stores only the first.
+//!
+//! A restore during a commit removes events that the new checkpoint would count. So a commit begins with a marker,
+//! which the restore removes too, and the insert of the checkpoint fails without it.
 
 mod erasure;
 
@@ -41,6 +44,9 @@ const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum number of attempts to store one checkpoint. Each commit of another process in between costs one.
 const CHECKPOINT_ATTEMPTS: u32 = 64;
+
+/// ClickHouse error code of the function `throwIf`.
+const THROW_IF_CODE: u32 = 395;
 
 /// ClickHouse settings for inserts. `async_insert` is off so that the server only responds after storing the rows.
 ///
@@ -165,6 +171,10 @@ fn read_text(mut body: Body) -> Result<String, ServerError> {
     Ok(body.with_config().limit(RESPONSE_BYTES_MAX).read_to_string()?)
 }
 
+fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
+}
+
 fn password(path: &Path) -> Result<String, ClickHouseError> {
     http::secret(path).map_err(|reason| ClickHouseError::Password { path: path.to_owned(), reason: reason.to_string() })
 }
@@ -173,6 +183,15 @@ fn password(path: &Path) -> Result<String, ClickHouseError> {
 pub fn check(config: &ClickHouseSink) -> Result<(), ClickHouseError> {
     let server = Server::new(config)?;
     server.query("select 1", b"").map(|_| ()).map_err(server.failed("cannot run a test query"))
+}
+
+/// A row of the `_streams` table that a commit writes before its events.
+///
+/// All markers have version 0, so the newest replaces the others of its name.
+struct Marker {
+    /// `!` and the first row that the commit changes. Two commits that share this name conflict anyway.
+    name: String,
+    token: String,
 }
 
 struct Table {
@@ -250,7 +269,8 @@ impl Table {
         // Subscription and lane names cannot contain quotes.
         let query = format!(
             "select encodeURLComponent(stream), number, state from {table}_streams final \
-             where subscription = '{subscription}' and lane = '{lane}' and stream != '' and (startsWith(stream, '#') \
+             where subscription = '{subscription}' and lane = '{lane}' and stream != '' and number > 0 \
+             and (startsWith(stream, '#') \
              or {merged} = 0 or number > {merged} and number % {WRITERS} != {writer} or number = {written}) \
              format TabSeparated"
         );
@@ -338,15 +358,27 @@ impl Table {
         Ok(Some(RejectedEvents { events: rejected.len() as u64, location, reason: first_reason.clone() }))
     }
 
-    /// Stores `changes`, unless another process has changed one of their rows.
-    fn store_checkpoint(&mut self, changes: &[RowChange]) -> Result<(), ClickHouseError> {
+    fn insert_marker(&self, first: &RowChange) -> Result<Marker, ClickHouseError> {
+        let marker = Marker { name: format!("!{}", first.name), token: random::hex16() };
+        let row = serde_json::json!({
+            "subscription": self.subscription, "lane": self.lane, "stream": marker.name, "number": 0,
+            "state": marker.token,
+        });
+        let table = &self.server.config.table;
+        let query = format!("insert into {table}_streams settings {INSERT_SETTINGS} format JSONEachRow");
+        self.server.query(&query, row.to_string().as_bytes()).map_err(self.server.failed("cannot begin a commit"))?;
+        Ok(marker)
+    }
+
+    /// Stores `changes`, unless another process has changed one of their rows, or `marker` is gone.
+    fn store_checkpoint(&mut self, changes: &[RowChange], marker: &Marker) -> Result<(), ClickHouseError> {
         let mut newest = self.check(changes)?;
         let mut repeats = 0;
         for attempt in 1..=CHECKPOINT_ATTEMPTS {
             // The server still knows the tokens of commits that a restore has removed. All writers skip them alike.
             let turn = if attempt == CHECKPOINT_ATTEMPTS { random::hex16() } else { repeats.to_string() };
             let version = self.shared.version_after(newest);
-            self.insert_checkpoint(changes, version, &format!("{newest} {turn}"))?;
+            self.insert_checkpoint(changes, marker, version, &format!("{newest} {turn}"))?;
             let rows = self.read_checkpoint(version)?;
             if rows.iter().any(|row| row.version == version) {
                 self.shared.record(changes, version);
@@ -361,26 +393,42 @@ impl Table {
         Err(self.overtaken())
     }
 
-    fn insert_checkpoint(&self, changes: &[RowChange], version: i64, token: &str) -> Result<(), ClickHouseError> {
-        let subscription = &self.subscription;
-        let lane = &self.lane;
-        let mut rows = String::new();
+    fn insert_checkpoint(
+        &self,
+        changes: &[RowChange],
+        marker: &Marker,
+        version: i64,
+        token: &str,
+    ) -> Result<(), ClickHouseError> {
+        let Self { subscription, lane, .. } = self;
+        let table = &self.server.config.table;
+        // One failing value fails the whole insert, so only the first row needs this.
+        let mut version_if_marked = Some(format!(
+            "(select {version} + throwIf(count() = 0) from {table}_streams final \
+             where subscription = '{subscription}' and lane = '{lane}' and stream = {} and state = '{}')",
+            literal(&marker.name),
+            marker.token
+        ));
+        let mut rows = Vec::new();
         for RowChange { name, state, delivered, summary, .. } in changes {
             let (missing, last_ms) = summary.as_ref().map_or((0, 0), |stream| (stream.missing, stream.last_ms));
-            let row = serde_json::json!({
-                "subscription": subscription, "lane": lane, "stream": name, "delivered": delivered, "missing": missing,
-                "last_at": Timestamp::from_unix_ms(last_ms).to_string(), "number": version,
-                "state": STANDARD.encode(state),
-            });
-            // Writing to a string cannot fail.
-            let _ = writeln!(rows, "{row}");
+            let stream = literal(name);
+            let last_at = Timestamp::from_unix_ms(last_ms);
+            let number = version_if_marked.take().unwrap_or_else(|| version.to_string());
+            let state = STANDARD.encode(state);
+            rows.push(format!(
+                "('{subscription}', '{lane}', {stream}, {delivered}, {missing}, '{last_at}', {number}, '{state}')"
+            ));
         }
         let query = format!(
-            "insert into {}_streams settings {INSERT_SETTINGS}, \
-             insert_deduplication_token = '{subscription} {lane} {token}' format JSONEachRow",
-            self.server.config.table
+            "insert into {table}_streams (subscription, lane, stream, delivered, missing, last_at, number, state) \
+             settings {INSERT_SETTINGS}, insert_deduplication_token = '{subscription} {lane} {token}' format Values"
         );
-        self.server.query(&query, rows.as_bytes()).map(drop).map_err(self.server.failed("cannot store the checkpoint"))
+        match self.server.query(&query, rows.join(",").as_bytes()) {
+            Ok(_) => Ok(()),
+            Err(error) if error.code == THROW_IF_CODE => Err(self.overtaken()),
+            Err(error) => Err(self.server.failed("cannot store the checkpoint")(error)),
+        }
     }
 }
 
@@ -426,9 +474,10 @@ impl LaneSink for Table {
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
         let changes = self.shared.take_changes(checkpoint);
         self.check(&changes)?;
+        let marker = changes.first().map(|first| self.insert_marker(first)).transpose()?;
         let rejected = self.store()?;
-        if !changes.is_empty() {
-            self.store_checkpoint(&changes)?;
+        if let Some(marker) = marker {
+            self.store_checkpoint(&changes, &marker)?;
         }
         let bytes = (self.lines.len() + self.unlikely.iter().map(Vec::len).sum::<usize>()) as u64;
         self.unlikely.clear();
@@ -479,7 +528,7 @@ mod tests {
             }
             let Some((_, into)) = query.split_once("insert into ") else { return ("200 OK", "") };
             inserted.lock().push(into.split(' ').next().unwrap_or_default().to_owned());
-            if full.load(Ordering::Relaxed) {
+            if full.load(Ordering::Relaxed) && into.starts_with("events ") {
                 ("500 Internal Server Error", "Code: 243. DB::Exception: Cannot reserve 1.00 MiB")
             } else {
                 ("200 OK", "")
@@ -489,7 +538,9 @@ mod tests {
             url: ClickHouseAddress::of_server(format!("http://{address}")),
             ..ClickHouseSink::default()
         };
-        for (is_stored, expected) in [(false, &["events"][..]), (true, &["events", "events_streams"][..])] {
+        // The marker, the events and the checkpoint.
+        let tables = ["events_streams", "events", "events_streams"];
+        for (is_stored, expected) in [(false, &tables[..2]), (true, &tables[..])] {
             is_full.store(!is_stored, Ordering::Relaxed);
             let opened = open(&config, "tidegate-cloud", "lane", &Clock::set_to(0).0).unwrap();
             let OpenOutcome::Owned(mut table, mut account) = opened else { panic!("nobody can lock a lane there") };
