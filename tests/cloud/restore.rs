@@ -256,18 +256,23 @@ async fn clickhouse_restored_during_a_commit_loses_no_event() {
     let mut stored_lane = StoredLane::start(&broker, "clickhouse-commit", &database.sink());
     stored_lane.send(1..=10).await;
     stored_lane.wait_stored("clickhouse", 10).await;
-    let mut restore = String::new();
-    for table in ["events", "events_streams"] {
-        database.sql(&format!("create table old_{table} engine = Log as select * from {table} final"));
-        restore += &format!("truncate table {table}; insert into {table} select * from old_{table}; ");
+    for copy in [20, 30] {
+        for table in ["events", "events_streams"] {
+            database.sql(&format!("create table {table}_{copy} as {table}"));
+            database.sql(&format!("insert into {table}_{copy} select * from {table} final"));
+        }
     }
     // The first restore leaves the checkpoint that the commit began from. The second brings back an older one.
     for last in [20, 30] {
         let checkpoint_insert = "insert_deduplication_token = 'tidegate-cloud-clickhouse telemetry ";
-        database.sql_before(checkpoint_insert, &format!("{restore} create view restored_{last} as select 1"));
+        let restore = format!(
+            "exchange tables events and events_{last}; exchange tables events_streams and events_streams_{last}; \
+             drop table events_{last}"
+        );
+        database.sql_before(checkpoint_insert, &restore);
         stored_lane.send(last - 9..=last).await;
         stored_lane.wait_stored("clickhouse", last).await;
-        assert_eq!(database.sql(&format!("exists restored_{last}")), "1");
+        assert_eq!(database.sql(&format!("exists events_{last}")), "0", "the restore has not run");
         let count = || database.sql("select count(), uniqExact(data) from events final");
         let expected = format!("{last}\t{last}");
         eventually("the table to have all events", WITHIN, count, |rows| *rows == expected).await;
