@@ -27,7 +27,7 @@ check_dependencies() {
 
 # The tests have all features. This compiles the code with those of the server's program and of the gateway's.
 check_documentation_and_features() {
-  cargo doc --quiet --locked --no-deps --document-private-items
+  RUSTDOC=$PWD/scripts/lib/rustdoc.sh cargo doc --quiet --locked --no-deps --document-private-items
   cargo check --quiet --locked --bin tidegate --no-default-features --features edge
 }
 
