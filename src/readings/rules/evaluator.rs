@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::episode::{Episode, TimeCorrection};
 use super::lapse::active_ms_between;
-use super::lateness::Timing;
+use super::lateness::{Timing, newer_time_ms};
 use super::life::is_sign_of_life;
 use super::limits::{DEVICES_MAX, Limit, NAME_BYTES_MAX, SERIES, UNWATCHED_SERIES};
 use super::rule_set::RuleSet;
@@ -117,6 +117,7 @@ impl Evaluator {
         // All names share one buffer, because an allocation for each would cost more than the rules do.
         let mut names = String::new();
         let mut samples = Vec::new();
+        let mut nulls = Vec::new();
         for_each_reading(event, &mut |reading| {
             let index = u16::try_from(samples.len()).unwrap_or(u16::MAX);
             let at = Moment::of_reading(&reading, index, event, arrival);
@@ -124,6 +125,9 @@ impl Evaluator {
             names.push_str(reading.series);
             // A model raises its alarm now, whatever the time of its input is.
             let timing = if event.is_alarm() { Timing::Arrival } else { Timing::of(&reading, &at, arrival) };
+            if reading.is_live_null() {
+                nulls.push((name.clone(), at));
+            }
             samples.push((name, Sample::new(&reading, at), timing));
         });
         // Some devices send their stored readings newest first.
@@ -152,6 +156,9 @@ impl Evaluator {
             } else {
                 self.record(event.device, name, sample, timing);
             }
+        }
+        for (name, null) in nulls {
+            self.end_fields(event.device, &names[name], &null, arrival);
         }
     }
 
@@ -240,6 +247,29 @@ impl Evaluator {
         for (name, series) in device.series.iter().filter(|(name, _)| *name != WHOLE_DEVICE && death.ends(name)) {
             if let Some(last) = series.last.as_ref().filter(|last| last.number.is_some() || last.is_state) {
                 ended.push((name.clone(), last.ended_by(death, arrival)));
+            }
+        }
+        for (name, sample) in ended {
+            self.record_if_known(device_name, &name, sample, Timing::Arrival);
+        }
+    }
+
+    /// Gives "no value" to the older fields of `object`, which was set to null. Their episodes go on.
+    fn end_fields(&mut self, device_name: &str, object: &str, null: &Moment, arrival: Arrival) {
+        let Some(device) = self.devices.get(device_name) else { return };
+        let death = Death::of_object(object, null.stated_ms);
+        let mut ended = Vec::new();
+        for (name, series) in device.series.range(death.prefix.clone()..).take_while(|(name, _)| death.ends(name)) {
+            let Some(last) = series.last.as_ref().filter(|last| last.number.is_some() || last.is_state) else {
+                continue;
+            };
+            if last.at.event == null.event && last.at.stated_ms == null.stated_ms {
+                // The object still exists, as in {"value": null, "quality": "bad"}.
+                return;
+            }
+            let is_late = null.shows_own_time() && newer_time_ms(&last.at, null, arrival.unix_ms).is_some();
+            if !is_late {
+                ended.push((name.clone(), last.ended_by(&death, arrival)));
             }
         }
         for (name, sample) in ended {

@@ -304,6 +304,21 @@ fn death_pauses_a_pending_condition_and_ends_no_episode() {
 }
 
 #[test]
+fn null_object_ends_only_its_older_fields() {
+    for (own_minute, data, has_value) in [
+        (14, json!({"probe": null}), false),
+        (5, json!({"probe": null}), true),
+        (14, json!({"prob": null}), true),
+        (14, json!({"probe": null, "probe.t": 5}), true),
+    ] {
+        let mut gateway = Gateway::with(&warm(&json!({"series": "probe.t", "for_ms": 10 * MINUTE_MS})));
+        gateway.post_as(10, "freezer", "/", Some(10), &json!({"probe": {"t": 5}}));
+        gateway.post_as(14, "freezer", "/", Some(own_minute), &data);
+        assert_eq!(gateway.at(30).len(), usize::from(has_value), "{data} at minute {own_minute}");
+    }
+}
+
+#[test]
 fn notice_of_a_death_is_no_sign_of_life() {
     let notices = [
         ("/gateways/store-7/modbus/meter", json!({})),

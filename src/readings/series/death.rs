@@ -22,7 +22,7 @@ const NOTICE_BYTES_MAX: usize = 48;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Death {
     pub at_ms: i64,
-    /// The start of the names of the series that end. It is empty unless one device of a Sparkplug node has died.
+    /// The start of the names of the series that end. It is empty if the whole device has died.
     pub prefix: String,
     /// The series that has announced the death, if any. Its value holds.
     pub notice: Option<String>,
@@ -43,6 +43,11 @@ impl Death {
             _ => return None,
         };
         event.is_about_device().then(|| Self { at_ms: event.placed_time().unix_ms(), prefix, notice })
+    }
+
+    /// Returns the end of the fields of `object`, which was set to null. The device itself stays alive.
+    pub fn of_object(object: &str, at_ms: i64) -> Self {
+        Self { at_ms, prefix: format!("{object}."), notice: None }
     }
 
     /// Returns whether the death ends the value of `series`.

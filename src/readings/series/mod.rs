@@ -180,6 +180,11 @@ impl Reading<'_> {
     pub fn is_boolean(&self) -> bool {
         matches!(self.text, "true" | "false")
     }
+
+    /// Returns whether this is a present null. It may stand where an object was.
+    pub(crate) fn is_live_null(&self) -> bool {
+        self.text == "null" && !self.is_historical
+    }
 }
 
 impl Value {

@@ -93,12 +93,16 @@ impl Inputs {
         let original_time = Timestamp::parse(series::text(&event.extensions.tgoriginaltime)).ok();
         let as_sent =
             EventView { time: original_time.unwrap_or(event.time), extensions: &as_sent(event.extensions), ..*event };
+        let mut deaths = Vec::from_iter(Death::of(&as_sent));
         series::for_each_reading(&as_sent, &mut |reading| {
+            if reading.is_live_null() {
+                deaths.push(Death::of_object(reading.series, reading.time.unix_ms()));
+            }
             if let Some(&series) = self.series.get(reading.series) {
                 samples.push(InputSample { series, at_ms: reading.time.unix_ms(), number: reading.value.number() });
             }
         });
-        if let Some(death) = Death::of(&as_sent) {
+        for death in deaths {
             let ended = self.series.iter().filter(|(name, _)| death.ends(name));
             samples.extend(ended.map(|(_, &series)| InputSample { series, at_ms: DEATH_MS, number: None }));
         }

@@ -54,6 +54,13 @@ fn death_ends_the_last_values_and_has_no_row() {
 }
 
 #[test]
+fn null_object_ends_the_last_values_of_its_fields() {
+    let mut device = Device::new(&["v", "motor.w"]);
+    assert_eq!(device.send(0, r#"{"v":1,"motor":{"w":2}}"#), row(&[1.0, 2.0]));
+    assert_eq!(device.send(1, r#"{"v":3,"motor":null}"#), Some(Ok(vec![Some(3.0), None])));
+}
+
+#[test]
 fn invalid_input_is_rejected_with_its_reason() {
     for (text, series) in [("Flow (l/min)", "Flow (l/min)"), ("last(max(a))", "max(a)"), ("std(a,b, 2..9)", "a,b")] {
         assert_eq!(text.parse::<Input>().unwrap().series, series);

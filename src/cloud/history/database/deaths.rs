@@ -1,4 +1,6 @@
 //! Reads and writes the table `deaths`, which says when each device was declared dead or removed.
+//!
+//! A row whose prefix ends with a period stands for an object that was set to null.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -27,6 +29,18 @@ const REMOVAL_DELAY_MS: i64 = 60_000;
 const ENDS_SERIES: &str = "prefix = substr(?2, 1, length(prefix)) and notice is not ?2";
 /// When the last event of the device `?1` was stored. A later death has its time from a wrong clock.
 const SEEN_MS: &str = "(select seen_ms from devices where id = ?1)";
+
+/// The series of the device `?1` that were last null at `?2` or later, and have had fields since their previous end.
+///
+/// A field with the null's own time shows that the object still exists. In ASCII, `/` follows the period.
+const NULL_OBJECTS: &str = "
+    select object.name, object.at_ms from series object
+    cross join series field on field.device = ?1 and field.name > object.name || '.' and field.name < object.name || '/'
+    where object.device = ?1 and object.text = 'null' and object.at_ms >= ?2
+    group by object.name
+    having min(field.first_ms) < object.at_ms and sum(field.at_ms = object.at_ms) = 0 and max(field.at_ms) > coalesce(
+        (select max(at_ms) from deaths where device = ?1 and at_ms <= object.at_ms and prefix = object.name || '.'),
+        0)";
 
 /// The deaths of one device.
 pub struct DeviceDeaths<'d> {
@@ -60,7 +74,7 @@ impl DeviceDeaths<'_> {
     pub fn is_dead(&self) -> Result<bool> {
         let recent = format!(
             "select at_ms, prefix, notice from deaths where device = ?1 and at_ms <= {SEEN_MS} + {SKEW_MS_MAX}
-             order by at_ms desc limit {RECENT_MAX}"
+             and prefix not like '%.' order by at_ms desc limit {RECENT_MAX}"
         );
         let revival =
             "select 1 from series where device = ?1 and name between ?2 and ?2 || char(0x10ffff) and at_ms > ?3";
@@ -101,6 +115,16 @@ impl DeviceDeaths<'_> {
     /// Like [`Self::add`], for a removal.
     pub(super) fn add_removal(&self, at_ms: i64) -> Result<i64> {
         self.add(&Death { at_ms, prefix: String::new(), notice: Some(REMOVAL.to_owned()) })
+    }
+
+    /// Like [`Self::add`], for the objects that were set to null at `from_ms` or later.
+    ///
+    /// An event cannot tell whether its null replaces an object. The stored series can, in any order of events.
+    pub(super) fn add_null_objects(&self, from_ms: i64) -> Result<i64> {
+        let values = params![self.device_id, from_ms];
+        let objects: Vec<(String, i64)> =
+            select_all(self.sql, NULL_OBJECTS, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
+        objects.iter().map(|(name, at_ms)| self.add(&Death::of_object(name, *at_ms))).sum()
     }
 
     /// Deletes the deaths in `range_ms`. Returns the bytes that this has freed.

@@ -140,6 +140,9 @@ impl Database {
         for (series_name, series) in device.series.iter() {
             self.add_series(&mut gateway.share, device_id, series_name, series, now)?;
         }
+        if device.series.iter().any(|(name, series)| series.last.text == "null" || name.contains('.')) {
+            gateway.share.count(Level::HOURS, self.deaths(device_id).add_null_objects(kept_from_ms)?);
+        }
         Ok(())
     }
 

@@ -69,6 +69,26 @@ fn ddeath_ends_one_device_and_ndeath_ends_all() {
 }
 
 #[test]
+fn null_object_ends_its_fields_in_any_order() {
+    for order in [[0, 1], [1, 0]] {
+        let rig = Rig::new(Settings::default());
+        let twin = |minutes_ago, data: Value| message(&rig, minutes_ago, "azure.twin.reported", data);
+        let events = [twin(180, json!({ "oven": { "t": 200 }, "ovens": 1 })), twin(170, json!({ "oven": null }))];
+        for index in order {
+            rig.store([events[index].clone()]);
+        }
+        rig.store([twin(1, json!({ "door": 0 }))]);
+        assert_eq!(means(&rig, "oven.t"), [200.0]);
+        assert_eq!(hours(&rig, "oven.t")["has_value"], false);
+        assert_eq!(hours(&rig, "ovens")["has_value"], true);
+        assert_eq!(state(&rig), "ok");
+
+        rig.store([twin(1, json!({ "oven": { "t": 20 } }))]);
+        assert_eq!(hours(&rig, "oven.t")["has_value"], true);
+    }
+}
+
+#[test]
 fn death_in_the_future_ends_no_present_value() {
     let rig = Rig::new(Settings::default());
     rig.store([message(&rig, -6000, "sparkplug.NDEATH", json!({})), message(&rig, 1, "reading", json!({ "t": 5 }))]);
