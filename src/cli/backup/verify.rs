@@ -128,7 +128,8 @@ impl VerifyArgs {
         let config = loaded?;
         if config.backup.place().is_none() {
             return Err(CliError::usage(
-                "this server makes no backup; set dir or bucket in [backup] of its cloud.toml",
+                "no backup is configured here; name its place, pass the server's cloud.toml as --config, or set dir or \
+                 bucket in its [backup]",
             ));
         }
         let writer = Writer::of(&config);

@@ -65,7 +65,7 @@ fn check_with<'u>(
     }
     let mut findings = vec![match measure() {
         Some((url, skew)) => skew_finding(skew, url),
-        None => Finding::ok(NAME, format!("{}; no server was reachable for comparison", text(now))),
+        None => Finding::ok(NAME, format!("{}; not compared with another clock", text(now))),
     }];
     if !clock.is_synchronized() && !machine::is_container() {
         let why = "the clock drifts by seconds per day, and starts in 1970 on a board without a battery-backed clock";

@@ -124,7 +124,9 @@ async fn uplink_stays_within_daily_data_limit_when_events_stop_compressing() {
     let before = delivery.connection.queued;
     assert!((1..1000).contains(&before), "{before} bytes for 3000");
 
-    let (left, noise) = (1000, 500);
+    // The first event is not confirmed, so it still holds 3000 of the bytes that are left.
+    let left = 5000;
+    let noise = 500;
     config.uplink.max_per_day = Some(before + left);
     uplink.schedule.configure(&config);
     let picture = |seq: Seq| {
