@@ -198,11 +198,11 @@ class Deployment:
     def abort_rollouts(self):
         """Aborts the unfinished rollouts of this run or a killed one, and returns their IDs."""
         unfinished = {gateway["rollout"] for gateway in self.read_gateways() if gateway["rollout"]}
-        own = [it for it in unfinished if it.rsplit("-", 2)[0] + "-" == self.rollout_prefix]
-        for rollout_id in own:
+        started_here = [it for it in unfinished if it.rsplit("-", 2)[0] + "-" == self.rollout_prefix]
+        for rollout_id in started_here:
             print(f"Aborting the unfinished rollout {rollout_id}")
             tidegate("rollout", "abort", rollout_id, "--reason", "loop.py stopped waiting", "--yes", check=False)
-        return own
+        return started_here
 
     def clean_up(self):
         """Removes the shadow, and each table that this run has added in vain."""
