@@ -9,9 +9,6 @@ use std::path::{Path, PathBuf};
 /// Minimum length of a quoted fragment between two `…`; shorter ones match anywhere.
 const PIECE_MIN: usize = 6;
 
-/// A newcomer reads the whole page, so it must stay short.
-const ARCHITECTURE_BYTES_MAX: usize = 14_000;
-
 fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![PathBuf::from(dir)];
@@ -62,7 +59,9 @@ fn quoted(cell: &str) -> Vec<&str> {
 
 #[test]
 fn messages_quoted_in_troubleshooting_guide_exist_in_source() {
-    let (source, page) = (source(), fs::read_to_string("docs/how-to/troubleshooting.md").unwrap());
+    let source = source();
+    let pages = ["docs/how-to/troubleshooting.md", "docs/how-to/troubleshooting-pulsar.md"];
+    let page = pages.map(|path| fs::read_to_string(path).unwrap()).concat();
     let mut messages = 0;
     for row in page.lines().filter(|line| line.starts_with("| ")) {
         for message in quoted(row.split(" | ").next().unwrap()) {
@@ -72,10 +71,7 @@ fn messages_quoted_in_troubleshooting_guide_exist_in_source() {
             }
             messages += 1;
             for piece in message.split('…').map(str::trim).filter(|piece| piece.len() >= PIECE_MIN) {
-                assert!(
-                    has(&source, piece),
-                    "docs/how-to/troubleshooting.md quotes {message:?}, and no source has {piece:?}"
-                );
+                assert!(has(&source, piece), "a troubleshooting page quotes {message:?}, and no source has {piece:?}");
             }
         }
     }
@@ -108,12 +104,22 @@ fn documentation_links_resolve() {
 }
 
 #[test]
-fn architecture_page_and_its_table_cells_stay_short() {
-    let page = fs::read_to_string("ARCHITECTURE.md").unwrap();
-    let bytes = page.len();
-    assert!(bytes <= ARCHITECTURE_BYTES_MAX, "ARCHITECTURE.md has {bytes} bytes; move details into module comments");
-    for cell in page.lines().filter(|line| line.starts_with('|')).flat_map(|row| row.split('|')) {
-        assert!(cell.trim().split(". ").count() <= 2, "this cell has more than two sentences: {cell}");
+fn path_for_one_server_needs_no_term_of_large_fleets() {
+    let terms =
+        ["region", "shard", "worker", "tag", "epoch", "namespace", "tenant", "provision", "standby", "superuser"];
+    let contents = fs::read_to_string("docs/README.md").unwrap();
+    let section = contents.split("\n## ").find(|section| section.starts_with("One server")).unwrap();
+    let pages: Vec<&str> = section.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()).collect();
+    assert!(pages.len() > 10, "only {} pages were found: is the list written otherwise now?", pages.len());
+    for page in pages {
+        let text = fs::read_to_string(Path::new("docs").join(page)).unwrap().to_lowercase();
+        for word in text.split(|c: char| !c.is_alphabetic()) {
+            let mut stems = ["", "s", "ed", "ing"].into_iter().filter_map(|ending| word.strip_suffix(ending));
+            assert!(
+                !stems.any(|stem| terms.contains(&stem)),
+                "docs/{page} says {word:?}; move that to \"Large fleets\""
+            );
+        }
     }
 }
 

@@ -249,6 +249,37 @@ async fn clickhouse_restored_while_in_use_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs ClickHouse"]
+async fn clickhouse_restored_during_a_commit_loses_no_event() {
+    let broker = Broker::shared();
+    let database = ClickHouse::start();
+    let mut stored_lane = StoredLane::start(&broker, "clickhouse-commit", &database.sink());
+    stored_lane.send(1..=10).await;
+    stored_lane.wait_stored("clickhouse", 10).await;
+    for copy in [20, 30] {
+        for table in ["events", "events_streams"] {
+            database.sql(&format!("create table {table}_{copy} as {table}"));
+            database.sql(&format!("insert into {table}_{copy} select * from {table} final"));
+        }
+    }
+    // The first restore leaves the checkpoint that the commit began from. The second brings back an older one.
+    for last in [20, 30] {
+        let checkpoint_insert = "insert_deduplication_token = 'tidegate-cloud-clickhouse telemetry ";
+        let restore = format!(
+            "exchange tables events and events_{last}; exchange tables events_streams and events_streams_{last}; \
+             drop table events_{last}"
+        );
+        database.sql_before(checkpoint_insert, &restore);
+        stored_lane.send(last - 9..=last).await;
+        stored_lane.wait_stored("clickhouse", last).await;
+        assert_eq!(database.sql(&format!("exists events_{last}")), "0", "the restore has not run");
+        let count = || database.sql("select count(), uniqExact(data) from events final");
+        let expected = format!("{last}\t{last}");
+        eventually("the table to have all events", WITHIN, count, |rows| *rows == expected).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL"]
 async fn table_partitioned_by_time_stores_redelivered_events_once() {
     let (broker, database) = (Broker::shared(), Postgres::start());

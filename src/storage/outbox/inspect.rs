@@ -16,6 +16,7 @@ use super::segment::SPARE;
 use super::usage::{LaneUsage, SegmentUsage};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
 use tidegate_common::sys::files::{DirLock, LockHolder};
+use tidegate_common::sys::quarantine;
 use tidegate_config::RAW_LANE;
 
 #[derive(Clone, Debug)]
@@ -114,6 +115,7 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
     let waiting = found.segments.iter().filter_map(|s| s.summary.as_ref().map(|summary| (s.first, summary)));
     let waiting: Vec<_> = waiting.filter(|(_, summary)| summary.last > cursor.confirmed()).collect();
     let absent: u64 = waiting.iter().map(|(first, summary)| summary.absent_after(*first, cursor.confirmed())).sum();
+    let disk_bytes = found.segments.iter().map(|s| s.disk).sum();
     let mut status = LaneStatus {
         lane: name.to_owned(),
         run: None,
@@ -124,9 +126,9 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
         oldest_ms: waiting
             .first()
             .map(|(_, summary)| found.backlog_start.map_or(summary.oldest_ms, |start| start.accepted_ms)),
-        disk_bytes: found.segments.iter().map(|s| s.disk).sum(),
+        disk_bytes,
         dead_letters: 0,
-        largest_devices: lane_usage.top_devices(TOP_DEVICES),
+        largest_devices: lane_usage.top_devices(TOP_DEVICES, disk_bytes),
         refusing: None,
         lost: loss_log.totals(),
     };
@@ -226,7 +228,7 @@ pub fn lane_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let dirs = entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir()));
     let mut names: Vec<_> = dirs.map(|e| e.file_name().to_string_lossy().into_owned()).collect();
-    names.retain(|name| dir.join(name).join("mark").exists());
+    names.retain(|name| !quarantine::is_quarantined(Path::new(name)) && dir.join(name).join("mark").exists());
     names.sort();
     names
 }
