@@ -22,7 +22,7 @@ const NOTICE_BYTES_MAX: usize = 48;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Death {
     pub at_ms: i64,
-    /// The start of the names of the series that end. It is empty if the whole device has died.
+    /// The name prefix of the series that lose their values. It is empty if the whole device has died.
     pub prefix: String,
     /// The series that has announced the death, if any. Its value holds.
     pub notice: Option<String>,

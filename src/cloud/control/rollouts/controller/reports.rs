@@ -283,7 +283,7 @@ impl ResendState {
     }
 }
 
-/// Returns whether the gateway is trying to run documents again whose change is decided, as after disk damage.
+/// Returns whether the gateway is retrying the documents of a finished change, for example after disk damage.
 ///
 /// That is no verdict on them. A failure in the log would give the next assignment their predecessors.
 fn is_recovering(state: &ControlState, gateway: &GatewayName, reported: &ReportedState) -> bool {
