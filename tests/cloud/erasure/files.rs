@@ -59,7 +59,7 @@ fn erasure_removes_a_range_from_files_history_exports_and_replays() {
     site.wait_history(Readings::EVENTS);
     let (code, plan) = readings.erase_middle(&site, &[]);
     assert!(code == 64 && plan.contains("nothing was erased"), "{plan}");
-    for part in [&format!("press-7/{METER}"), "sink files, history", "the broker", "backups"] {
+    for part in [&format!("press-7/{METER}"), "sink files, history", "the broker", "backups", "*.damaged"] {
         assert!(plan.contains(part), "{plan}");
     }
     assert_eq!(site.get(0, "/v1/erasures")["items"], json!([]));

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use serde_json::json;
 
 use super::{Lines, Store, counts, export, noon_ms, wait_history};
@@ -38,7 +39,8 @@ fn flipped_bit_costs_export_and_history_one_row_group() {
     cloud.stop();
     let file = store.converted_files().unwrap().remove(0);
     let mut bytes = fs::read(&file).unwrap();
-    bytes[100] ^= 1;
+    let reader = SerializedFileReader::new(fs::File::open(&file).unwrap()).unwrap();
+    bytes[reader.metadata().row_group(0).column(0).data_page_offset() as usize] ^= 1;
     fs::write(&file, bytes).unwrap();
     restart_without_history(&store, &mut cloud, lines.seq);
 

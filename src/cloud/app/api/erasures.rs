@@ -84,10 +84,13 @@ fn out_of_reach(config: &CloudConfig) -> Vec<String> {
     for sink in &config.sinks {
         let name = sink.name();
         match sink {
-            Sink::Files(files) if files.bucket.is_some() => {
-                copies.push(format!("the bucket of sink {name}; rewrite or delete its objects yourself"));
+            Sink::Files(files) => {
+                // They can have the only copy of other events, so only the operator may delete them.
+                copies.push(format!("any files LANE/*.damaged in the directory of sink {name}; delete them yourself"));
+                if files.bucket.is_some() {
+                    copies.push(format!("the bucket of sink {name}; rewrite or delete its objects yourself"));
+                }
             }
-            Sink::Files(_) => {}
             Sink::Postgres(_) => {
                 copies.push(format!("the write-ahead log and the free space of sink {name}, until they are reused"));
             }

@@ -11,6 +11,7 @@ use super::staging::{Output, Replacement, StagedFile};
 use crate::stored::day::{Day, EventTimes};
 use crate::stored::log::{LogPosition, LogReader};
 use crate::stored::loss::{Loss, Losses};
+use crate::stored::parquet_writer::ContentSize;
 use crate::stored::row::{self, Column, Line, Rows};
 use crate::stored::{FrameId, StoredEvent, StoredFile};
 use tidegate_readings::steps::TimeSpan;
@@ -109,7 +110,11 @@ impl Conversion {
             if stopping.is_cancelled() {
                 return Err(CompactionError::Interrupted);
             }
-            let mut output = Output::create(dir, LEVEL)?;
+            let mut size = ContentSize::default();
+            for (_, index) in of_one_day {
+                size.include(ContentSize::of(&rows.row(*index)));
+            }
+            let mut output = Output::create(dir, LEVEL, size)?;
             let mut first_log = u64::MAX;
             let mut last_log = 0;
             for (_, index) in of_one_day {

@@ -7,6 +7,7 @@ use super::staging::{Output, Replacement};
 use crate::stored::loss::Losses;
 use crate::stored::merge::MergedRows;
 use crate::stored::parquet_reader::ParquetFile;
+use crate::stored::parquet_writer::ContentSize;
 use crate::stored::row::Row;
 use crate::stored::scan::Selection;
 use crate::stored::{FileKind, StoredFile};
@@ -27,6 +28,7 @@ pub fn merge(
     };
     let mut cursors = Vec::new();
     let mut memory_bytes = 0;
+    let mut size = ContentSize::default();
     let mut count = inputs.len();
     let losses = Losses::default();
     for (index, input) in inputs.iter().enumerate() {
@@ -36,11 +38,12 @@ pub fn merge(
             count = index;
             break;
         }
+        size.include(file.content_size());
         cursors.push(file.select(Selection::default(), &losses));
     }
     let inputs = &inputs[..count];
     let mut rows = MergedRows::new(cursors);
-    let mut output = Output::create(dir, LEVEL)?;
+    let mut output = Output::create(dir, LEVEL, size)?;
     while let Some(row) = rows.next()? {
         if stopping.is_cancelled() {
             return Err(CompactionError::Interrupted);

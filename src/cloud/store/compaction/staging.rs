@@ -14,7 +14,7 @@ use crate::stored::day::Day;
 use crate::stored::listing::{self, READY};
 use crate::stored::loss::Loss;
 use crate::stored::manifest::{self, Entry, ManifestGuard};
-use crate::stored::parquet_writer::ParquetWriter;
+use crate::stored::parquet_writer::{ContentSize, ParquetWriter};
 use crate::stored::row::Row;
 use crate::stored::{FileError, FileKind, StoredFile, inventory};
 use tidegate_common::sys::{files, random};
@@ -54,9 +54,9 @@ pub struct TemporaryGuard {
 
 impl Output {
     /// `dir` is the lane's directory, and `level` that of zstd.
-    pub fn create(dir: &Path, level: i32) -> Result<Self, FileError> {
+    pub fn create(dir: &Path, level: i32, size_max: ContentSize) -> Result<Self, FileError> {
         let (temporary, file) = TemporaryGuard::create(dir)?;
-        let writer = ParquetWriter::new(file, level).map_err(FileError::at(&temporary.path))?;
+        let writer = ParquetWriter::new(file, level, size_max).map_err(FileError::at(&temporary.path))?;
         Ok(Self { writer, temporary, rows: 0 })
     }
 

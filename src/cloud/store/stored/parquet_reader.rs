@@ -20,7 +20,8 @@ use parquet::file::statistics::Statistics;
 
 use super::loss::{Loss, Losses};
 use super::parquet_writer::{
-    CHECKSUMS_KEY, FILLER_PAGE, GroupChecksum, SEAL_BYTES, SEAL_MARK, VERSION, VERSION_KEY, read_range, to_io,
+    CHECKSUMS_KEY, ContentSize, GroupChecksum, SEAL_BYTES, SEAL_MARK, SPARE_START, TAIL_BYTES, VERSION, VERSION_KEY,
+    read_range, seal_of, to_io,
 };
 use super::row::{Cell, Column, OwnedCell, Row};
 use super::row_range::{RowKey, RowRange};
@@ -30,12 +31,8 @@ use tidegate_readings::steps::TimeSpan;
 
 /// Number of rows that are decoded at once.
 const BATCH_ROWS: usize = 1024;
-/// A file ends with the length of its footer, and `PAR1`.
-const TAIL_BYTES: usize = 8;
 /// A damaged length must not exhaust the memory. A footer takes about 3 KB per row group.
 const FOOTER_BYTES_MAX: u64 = 256 << 20;
-/// The filler is looked for in this many pages at a file's end, which hold the footer of 5,000 row groups.
-const SEARCHED_PAGES_MAX: usize = 4096;
 /// The version in the footer of a file from before the seal, as Thrift encodes it.
 const UNSEALED_VERSION: &[u8] = b"tidegate.version\x18\x011";
 
@@ -102,8 +99,7 @@ impl ParquetFile {
 
     /// Reads the footer of `file`, which has the content of `stored`.
     pub fn new(file: File, stored: &StoredFile) -> io::Result<Self> {
-        let bytes =
-            read_footer(&file, file.metadata()?.len()).or_else(|error| read_spare_footer(&file).ok_or(error))?;
+        let bytes = read_footer(&file).or_else(|error| read_spare_footer(&file).ok_or(error))?;
         let footer = ParquetMetaDataReader::decode_metadata(&bytes).map_err(to_io)?;
         match footer_value(&footer, VERSION_KEY) {
             Some(VERSION) => {}
@@ -116,7 +112,7 @@ impl ParquetFile {
     /// Reads the whole file, and fails at the first wrong checksum.
     pub fn verify(&self) -> io::Result<()> {
         // Other programs know only the last footer.
-        read_footer(&self.file, self.file.metadata()?.len())?;
+        read_footer(&self.file)?;
         for group in 0..self.checksums.len() {
             self.read_group(group)?;
             self.read_filters(group)?;
@@ -133,6 +129,11 @@ impl ParquetFile {
 
     pub fn rows(&self) -> u64 {
         self.footer.file_metadata().num_rows().cast_unsigned()
+    }
+
+    pub fn content_size(&self) -> ContentSize {
+        let text_bytes = self.checksums.iter().map(|group| group.text_bytes).sum();
+        ContentSize { rows: self.rows() as usize, text_bytes }
     }
 
     /// Returns about the most memory that a cursor takes.
@@ -179,7 +180,8 @@ impl ParquetFile {
     }
 
     fn offsets_of(&self, group: usize) -> Range<u64> {
-        group.checked_sub(1).map_or(0, |previous| self.checksums[previous].end)..self.checksums[group].filters
+        let previous_end = group.checked_sub(1).map_or(0, |previous| self.checksums[previous].end);
+        previous_end + self.checksums[group].gap..self.checksums[group].filters
     }
 
     fn read_group(&self, group: usize) -> io::Result<GroupBytes> {
@@ -403,25 +405,31 @@ impl ChunkReader for GroupBytes {
     }
 }
 
-/// Returns the encoded footer before the filler, if the file has one and it is intact.
+/// Returns the encoded footer at the file's start, if the file has one and it is intact.
 fn read_spare_footer(file: &File) -> Option<Vec<u8>> {
-    let page_bytes = FILLER_PAGE.len() as u64;
-    let read_page = |page: u64| read_range(file, page * page_bytes..(page + 1) * page_bytes).ok();
-    let mut pages = (1..file.metadata().ok()?.len() / page_bytes).rev().take(SEARCHED_PAGES_MAX);
-    let last_page = pages.find(|page| read_page(*page).is_some_and(|bytes| bytes == FILLER_PAGE))? - 1;
-    let last_byte = read_page(last_page)?.iter().rposition(|byte| *byte != FILLER_PAGE[0])?;
-    read_footer(file, last_page * page_bytes + last_byte as u64 + 1).ok()
+    let start = SPARE_START + (SEAL_BYTES + size_of::<u32>()) as u64;
+    let head = read_range(file, SPARE_START..start).ok()?;
+    let length = u64::from(u32::from_le_bytes(*head.last_chunk()?));
+    if !head.starts_with(SEAL_MARK) || length > FOOTER_BYTES_MAX {
+        return None;
+    }
+    let compressed = read_range(file, start..start + length).ok()?;
+    if !head.starts_with(&seal_of(&compressed)) {
+        return None;
+    }
+    zstd::decode_all(compressed.as_slice()).ok()
 }
 
-/// Returns the encoded footer that ends at the offset `end`, if its seal is right.
-fn read_footer(file: &File, end: u64) -> io::Result<Vec<u8>> {
+/// Returns the encoded footer at the file's end, if its seal is right.
+fn read_footer(file: &File) -> io::Result<Vec<u8>> {
+    let end = file.metadata()?.len();
     let damaged = || io::Error::other("the footer is damaged or cut off");
     let tail = read_range(file, end.saturating_sub(TAIL_BYTES as u64)..end)?;
     let length = u64::from(u32::from_le_bytes(*tail.first_chunk().ok_or_else(damaged)?));
     let start = end.checked_sub(length + (SEAL_BYTES + TAIL_BYTES) as u64).filter(|_| length <= FOOTER_BYTES_MAX);
     let bytes = read_range(file, start.ok_or_else(damaged)?..end)?;
     let (seal, sealed) = bytes.split_at(SEAL_BYTES);
-    if seal == [*SEAL_MARK, crc32fast::hash(sealed).to_le_bytes()].concat() {
+    if seal == seal_of(sealed) {
         return Ok(sealed[..length as usize].to_vec());
     }
     let is_old = !seal.starts_with(SEAL_MARK) && memchr::memmem::find(sealed, UNSEALED_VERSION).is_some();

@@ -4,10 +4,10 @@
 //! checksums, so the footer gets those of each row group. Its own lies in a *seal* just before it, where other readers
 //! do not look.
 //!
-//! A file of several row groups has its footer twice, so that one fault cannot hide them all:
+//! A file of several row groups has a spare footer at its start, so that a damaged or lost end cannot hide them all:
 //!
 //! ```text
-//! row groups | seal, footer | filler up to a page's end, and one whole page of it | seal, footer
+//! PAR1 | seal, length, compressed footer, unused room | row groups | seal, footer
 //! ```
 
 use std::fs::File;
@@ -35,12 +35,17 @@ use super::row::{Cell, Column, Row, SCHEMA};
 pub const VERSION_KEY: &str = "tidegate.version";
 pub const VERSION: &str = "2";
 
-/// The seal is this mark, and the CRC-32 of the rest of the file in little-endian order.
+/// The seal is this mark, and the CRC-32 of what it seals in little-endian order.
 pub const SEAL_MARK: &[u8; 4] = b"TGCK";
 pub const SEAL_BYTES: usize = 8;
+/// A file ends with the length of its footer, and `PAR1`.
+pub const TAIL_BYTES: usize = 8;
 
-/// The page between the two footers. No device can put it into a file: it is not UTF-8, and would be compressed.
-pub const FILLER_PAGE: [u8; 4096] = [0xff; 4096];
+/// The offset of the spare footer's seal, which follows `PAR1`.
+pub const SPARE_START: u64 = 4;
+/// The room for the spare footer: this much for each row group, and once more for the schema. A row group takes about
+/// half of it, because its statistics have at most 64 bytes of each name.
+const SPARE_BYTES_PER_GROUP: usize = 1536;
 
 /// The key in the footer whose value is a JSON array with a [`GroupChecksum`] for each row group.
 pub const CHECKSUMS_KEY: &str = "tidegate.checksums";
@@ -53,15 +58,27 @@ const PAGE_BYTES: usize = 512 << 10;
 /// The share of the row groups that a query for one device reads in vain.
 const BLOOM_FALSE_POSITIVES: f64 = 0.0001;
 
-/// The checksums of one row group. It starts at the end of the previous one, or at the start of the file.
+/// The checksums of one row group. It starts `gap` bytes after the previous one, or after the start of the file.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct GroupChecksum {
+    #[serde(default)]
+    pub gap: u64,
     /// The CRC-32 of its columns, which end at the offset `filters`.
     pub crc: u32,
     pub filters: u64,
     /// The CRC-32 of its Bloom filters, which end at the offset `end`.
     pub filters_crc: u32,
     pub end: u64,
+    /// Gives a merge the [`ContentSize`] of its output.
+    #[serde(default)]
+    pub text_bytes: usize,
+}
+
+/// The size of rows before they are encoded, which limits the number of their row groups.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ContentSize {
+    pub rows: usize,
+    pub text_bytes: usize,
 }
 
 pub struct ParquetWriter {
@@ -71,6 +88,8 @@ pub struct ParquetWriter {
     rows: usize,
     text_bytes: usize,
     checksums: Vec<GroupChecksum>,
+    /// The room for the spare footer.
+    spare_bytes: usize,
 }
 
 #[derive(Default)]
@@ -83,10 +102,31 @@ struct ColumnBuffer {
     ends: Vec<usize>,
 }
 
+impl ContentSize {
+    pub fn of(row: &Row<'_>) -> Self {
+        Self { rows: 1, text_bytes: row.0.into_iter().filter_map(Cell::text).map(str::len).sum() }
+    }
+
+    pub fn include(&mut self, other: Self) {
+        self.rows += other.rows;
+        self.text_bytes += other.text_bytes;
+    }
+
+    /// Each row group but the last has reached one of the two limits.
+    fn groups_max(self) -> usize {
+        self.rows / GROUP_ROWS_MAX + self.text_bytes / GROUP_TEXT_BYTES_MAX + 1
+    }
+}
+
 impl ParquetWriter {
-    /// `file` must be open for reading too. `level` is that of zstd.
-    pub fn new(file: File, level: i32) -> io::Result<Self> {
-        Self::with_schema(file, level, SCHEMA)
+    /// `file` must be open for reading too. `level` is that of zstd. `size_max` sets the room for the spare footer.
+    pub fn new(file: File, level: i32, size_max: ContentSize) -> io::Result<Self> {
+        let mut new = Self::with_schema(file, level, SCHEMA)?;
+        if let groups @ 2.. = size_max.groups_max() {
+            new.spare_bytes = (groups + 1) * SPARE_BYTES_PER_GROUP;
+            new.writer.write_all(&vec![0; new.spare_bytes])?;
+        }
+        Ok(new)
     }
 
     fn with_schema(file: File, level: i32, schema: &str) -> io::Result<Self> {
@@ -94,7 +134,7 @@ impl ParquetWriter {
         let columns = schema.get_fields().iter().map(|_| ColumnBuffer::default()).collect();
         let properties = properties(&schema, ZstdLevel::try_new(level).map_err(to_io)?);
         let writer = SerializedFileWriter::new(file, Arc::new(schema), Arc::new(properties)).map_err(to_io)?;
-        Ok(Self { writer, columns, rows: 0, text_bytes: 0, checksums: Vec::new() })
+        Ok(Self { writer, columns, rows: 0, text_bytes: 0, checksums: Vec::new(), spare_bytes: 0 })
     }
 
     /// Rows must come in the order of [`super::row::compare`].
@@ -131,12 +171,25 @@ impl ParquetWriter {
         // Unlike `into_inner`, this keeps the error of the operating system.
         self.writer.finish().map_err(to_io)?;
         let file = self.writer.inner();
-        let crc = crc_of(file, seal_start + SEAL_BYTES as u64..file.metadata()?.len())?;
-        file.write_all_at(&[*SEAL_MARK, crc.to_le_bytes()].concat(), seal_start)?;
-        if self.checksums.len() > 1 {
-            repeat_footer(file, seal_start)?;
+        let sealed = read_range(file, seal_start + SEAL_BYTES as u64..file.metadata()?.len())?;
+        file.write_all_at(&seal_of(&sealed), seal_start)?;
+        if self.spare_bytes > 0 {
+            self.write_spare_footer(&sealed[..sealed.len() - TAIL_BYTES])?;
         }
         file.try_clone()
+    }
+
+    fn write_spare_footer(&self, footer: &[u8]) -> io::Result<()> {
+        let compressed = zstd::bulk::compress(footer, zstd::DEFAULT_COMPRESSION_LEVEL)?;
+        let mut spare = seal_of(&compressed);
+        spare.extend_from_slice(&(compressed.len() as u32).to_le_bytes());
+        spare.extend_from_slice(&compressed);
+        // An error would stop compaction for good.
+        if spare.len() > self.spare_bytes {
+            tracing::warn!(bytes = spare.len(), "the spare footer does not fit; the Parquet file has only one footer");
+            return Ok(());
+        }
+        self.writer.inner().write_all_at(&spare, SPARE_START)
     }
 
     fn write_group(&mut self) -> Result<(), ParquetError> {
@@ -148,13 +201,15 @@ impl ParquetWriter {
         }
         group.close()?;
         self.writer.flush()?;
-        let start = self.checksums.last().map_or(0, |previous| previous.end);
+        let follows_spare = self.checksums.is_empty() && self.spare_bytes > 0;
+        let gap = if follows_spare { SPARE_START + self.spare_bytes as u64 } else { 0 };
+        let start = self.checksums.last().map_or(0, |previous| previous.end) + gap;
         let end = self.writer.bytes_written() as u64;
         let columns = self.writer.flushed_row_groups().last().into_iter().flat_map(|group| group.columns());
         let filters = columns.filter_map(|column| column.bloom_filter_offset()).min().map_or(end, i64::cast_unsigned);
         let crc = crc_of(self.writer.inner(), start..filters)?;
         let filters_crc = crc_of(self.writer.inner(), filters..end)?;
-        self.checksums.push(GroupChecksum { crc, filters, filters_crc, end });
+        self.checksums.push(GroupChecksum { gap, crc, filters, filters_crc, end, text_bytes: self.text_bytes });
         self.rows = 0;
         self.text_bytes = 0;
         Ok(())
@@ -191,12 +246,8 @@ pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> 
     Ok(bytes)
 }
 
-/// Appends the filler, and a copy of the file's end from `seal_start` on.
-fn repeat_footer(file: &File, seal_start: u64) -> io::Result<()> {
-    let end = file.metadata()?.len();
-    let rest_of_page = (end.next_multiple_of(FILLER_PAGE.len() as u64) - end) as usize;
-    let footer = read_range(file, seal_start..end)?;
-    file.write_all_at(&[&FILLER_PAGE[..rest_of_page], &FILLER_PAGE[..], &footer[..]].concat(), end)
+pub(super) fn seal_of(sealed: &[u8]) -> Vec<u8> {
+    [*SEAL_MARK, crc32fast::hash(sealed).to_le_bytes()].concat()
 }
 
 fn crc_of(file: &File, range: Range<u64>) -> io::Result<u32> {

@@ -2,6 +2,8 @@
 
 use std::io::Write as _;
 
+use parquet::file::reader::{FileReader as _, SerializedFileReader};
+
 use super::*;
 use crate::stored::inventory::{ExpectedFile, PutBack, Verdict};
 use tidegate_common::testing::seed;
@@ -13,6 +15,12 @@ fn flip(path: &Path, offset: usize) -> Vec<u8> {
     bytes[offset] ^= 1 << (offset % 8);
     fs::write(path, bytes).unwrap();
     intact
+}
+
+/// Returns the offset of a row group, as another tool finds it.
+fn group_start(path: &Path, group: usize) -> usize {
+    let reader = SerializedFileReader::new(fs::File::open(path).unwrap()).unwrap();
+    reader.metadata().row_group(group).column(0).data_page_offset() as usize
 }
 
 fn put_back(file: &ExpectedFile, bytes: &[u8]) -> PutBack {
@@ -80,7 +88,7 @@ fn no_flipped_bit_changes_an_answer_in_silence() {
 fn damaged_row_group_is_skipped_and_read_once_healed() {
     let mut lane = converted_lane(13_000);
     let file = lane.largest_file();
-    let intact = flip(&file.file.path(), 100);
+    let intact = flip(&file.file.path(), group_start(&file.file.path(), 0));
     let (lines, losses) = lane.scan_with_losses(Selection::default());
     assert!(file.events > Some(4096));
     assert_eq!((lines.len(), losses.len(), losses[0].events), (13_000 - 4096, 1, Some(4096)));
@@ -209,6 +217,39 @@ fn damaged_footer_hides_no_row_group() {
     fs::write(file.file.path(), &intact[..intact.len() - 100]).unwrap();
     inventory::accept_loss(&file).unwrap();
     lane.assert_whole(&mut Reader::default());
+}
+
+#[test]
+fn cut_file_keeps_the_row_groups_before_the_cut() {
+    for is_merged in [false, true] {
+        let mut lane = converted_lane(13_000);
+        if is_merged {
+            lane.commit(60, true);
+            lane.compact(usize::MAX);
+        }
+        let file = lane.largest_file();
+        let path = file.file.path();
+        let intact = fs::read(&path).unwrap();
+        fs::write(&path, &intact[..group_start(&path, 1)]).unwrap();
+        let lost = file.events.unwrap() - 4096;
+        let (lines, losses) = lane.scan_with_losses(Selection::default());
+        assert_eq!((lines.len(), losses.len(), losses[0].events), (lane.lines.len() - lost as usize, 1, Some(lost)));
+        let mut reader = Reader::default();
+        reader.follow(&lane, usize::MAX);
+        assert!(sorted(reader.lines.clone()) == lines);
+
+        assert_eq!(put_back(&file, &intact), PutBack::Done);
+        lane.assert_whole(&mut reader);
+    }
+}
+
+#[test]
+fn damaged_spare_footer_costs_nothing_and_is_found() {
+    let lane = converted_lane(13_000);
+    let file = lane.largest_file();
+    flip(&file.file.path(), 100);
+    assert!(lane.scan(Selection::default()).unwrap() == sorted(lane.lines.clone()));
+    assert_ne!(inventory::verify(&file, &mut |_| Ok(())).unwrap(), Verdict::Intact);
 }
 
 #[test]
