@@ -10,7 +10,7 @@ use crate::shared::table::table;
 use crate::shared::terminal::print;
 use crate::shared::text::{json_line, pluralize};
 use tidegate_api::audit::{
-    ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, RunSummary, StreamView, UnheardGateway,
+    ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, RunSummary, StreamView, Totals, UnheardGateway,
 };
 use tidegate_api::damage::REPAIR;
 
@@ -35,8 +35,8 @@ Every start of a gateway begins a run. After a crash, or the restore of a copy o
 before is unknown: it may have had more events. --json lists those runs. The audit cannot know of events whose every
 copy and report was overwritten. After a restore of the server, it fails until each gateway has reported or is accepted.
 
-Exit codes: 0 complete; 1 events are missing, damaged, unknown or not checked; 2 events still wait on gateways; 64
-unknown gateway, lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
+Exit codes: 0 complete; 1 events are missing, damaged, unknown or not checked; 2 events still wait on gateways, or
+none is known yet; 64 unknown gateway, lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
 
 const EXIT_WAITING: u8 = 2;
 
@@ -119,7 +119,8 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     {
         return Err(CliError::usage(format!("the audit knows no events of {gateway}")));
     }
-    verdict(&audit.totals.counters)
+    verdict(&audit.totals.counters)?;
+    require_events(&audit.totals)
 }
 
 /// Returns the audit once it is current, or else as it is after [`RECONNECT_WAIT`].
@@ -186,6 +187,15 @@ fn verdict(totals: &Counters) -> Result<(), CliError> {
         return Err(CliError { code: EXIT_WAITING, message });
     }
     Ok(())
+}
+
+/// Fails for an empty audit, which proves nothing: a gateway may hold events that it has not reported yet.
+fn require_events(totals: &Totals) -> Result<(), CliError> {
+    if totals.counters.acknowledged > 0 || totals.closed_streams > 0 || totals.without_stream.unwrap_or(0) > 0 {
+        return Ok(());
+    }
+    let message = "the audit knows no events yet, but some may wait on gateways; try again in a minute".to_owned();
+    Err(CliError { code: EXIT_WAITING, message })
 }
 
 fn render(audit: &AuditResponse) -> String {

@@ -37,6 +37,8 @@ fn metered_profile_sends_events_together() {
     plant.gateway.wait_joined();
     plant.post_numbers(0..3);
     plant.gateway.wait_status("to hold the events", |status| status["lanes"][0]["link"]["lingering"] == 3);
+    let (code, said) = plant.run("audit");
+    assert_eq!(code, 2, "{said}");
     // A stop ends the minute of waiting.
     plant.gateway.stop();
     plant.assert_stored(0..3);
