@@ -54,7 +54,9 @@ fn push_says_which_tables_it_replaces_and_removes() {
     plant.ok(&format!("config set document.remove=['alert.bell','alert.lamp'] {TO_GATEWAY} --yes"));
     let shown = plant.wait_output("config show --gateway press-7", "alert horn.name gateway layer, version 4");
     assert!(shown.contains("alert siren") && !shown.contains("bell") && !shown.contains("lamp"), "{shown}");
-    plant.fails("config set log.level=warn --group plnat-7", "there is no group plnat-7; did you mean plant-7?");
+    let said =
+        plant.fails("config set log.level=warn --group plnat-7", "there is no group plnat-7; did you mean plant-7?");
+    assert!(!said.contains("stored as version"), "{said}");
 }
 
 #[test]

@@ -20,6 +20,7 @@ use tidegate_api::gateways::GatewayView;
 use tidegate_api::members::Standing;
 use tidegate_config::layers::{Layer, LayerDocument};
 use tidegate_config::overlay::{Header, VERSION_MAX};
+use tidegate_config::syntax::suggest::closest;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey, Sha256Digest};
 use tidegate_fleet::plan::RolloutPlan;
 
@@ -221,13 +222,26 @@ pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<StoredDo
 fn targets(cloud: &CloudClient, to: &TargetArgs) -> Result<Vec<GatewayView>, CliError> {
     let mut gateways = if to.all { cloud.all_gateways()? } else { Vec::new() };
     for group in &to.group {
-        gateways.extend(cloud.gateways_in_group(group)?);
+        let members = cloud.gateways_in_group(group)?;
+        // The cloud refuses such a rollout too, but only after it has stored the document.
+        if members.is_empty() {
+            return Err(unknown_group(group, &cloud.all_gateways()?));
+        }
+        gateways.extend(members);
     }
     gateways.retain(|gateway| gateway.standing != Standing::Revoked);
     for name in &to.gateway {
         gateways.push(cloud.gateway(name)?);
     }
     Ok(gateways)
+}
+
+fn unknown_group(group: &str, fleet: &[GatewayView]) -> CliError {
+    let known = fleet.iter().flat_map(|gateway| &gateway.groups).map(String::as_str);
+    CliError::usage(match closest(group, known) {
+        Some(near) => format!("there is no group {group}; did you mean {near}?"),
+        None => format!("there is no group {group}; `tidegate gateways list` shows the groups"),
+    })
 }
 
 /// Returns the layers of `gateway` on which a document in the layer `pushed` may rely.
