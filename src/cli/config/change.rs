@@ -76,6 +76,7 @@ pub(super) fn unset(args: &UnsetArgs) -> Result<String, CliError> {
     for key in &args.keys {
         change.text.unset(key).map_err(CliError::usage)?;
     }
+    change.push.unset = &args.keys;
     change.push()
 }
 

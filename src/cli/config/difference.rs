@@ -13,8 +13,8 @@ use tidegate_config::layers::SettingValue;
 pub(super) struct Difference {
     /// Human-readable lines. Empty if nothing changes.
     pub text: String,
-    /// Whether a key, a table or an item of a list goes away.
-    pub has_removals: bool,
+    /// The keys and tables that go away, and the lists that lose an item.
+    pub removals: Vec<String>,
     /// An item of `document.remove` that is known to match no table.
     pub useless_removal: Option<String>,
 }
@@ -33,7 +33,9 @@ impl Difference {
                     Some(next) if value.has_items_missing_in(next) => "  (items removed)",
                     Some(_) => "",
                 };
-                difference.has_removals |= !note.is_empty();
+                if !note.is_empty() {
+                    difference.removals.push(key.clone());
+                }
                 difference.text += &format!("  - {key} = {value}{note}\n");
             }
             if let Some(value) = new.get(key) {
@@ -45,7 +47,12 @@ impl Difference {
 
     pub fn append(&mut self, other: &Self) {
         self.text += &other.text;
-        self.has_removals |= other.has_removals;
+        self.removals.extend_from_slice(&other.removals);
+    }
+
+    /// Returns whether each removal is one of the keys in `named`, or lies in one of its tables or sections.
+    pub fn removes_only(&self, named: &[String]) -> bool {
+        self.removals.iter().all(|key| named.iter().any(|name| key == name || key.starts_with(&format!("{name}."))))
     }
 }
 
@@ -93,7 +100,7 @@ mod tests {
 
     fn compare(old: &str, new: &str) -> (String, bool) {
         let difference = Difference::between(&old.parse().unwrap(), &new.parse().unwrap());
-        (difference.text, difference.has_removals)
+        (difference.text, !difference.removals.is_empty())
     }
 
     #[test]
@@ -102,6 +109,14 @@ mod tests {
         assert_eq!(text, "  + log.level = \"warn\"\n  - uplink.token = (hidden)\n  + uplink.token = (hidden)\n");
         assert!(!has_removals);
         assert!(!compare("lane = [{ name = 'a', types = ['x'] }]", "lane = [{ name = 'a', types = ['y', 'x'] }]").1);
+    }
+
+    #[test]
+    fn named_key_or_table_covers_only_its_own_removal() {
+        let old: Table = "log.level = 'warn'\nmodbus = [{ name = 'ab' }]".parse().unwrap();
+        let difference = Difference::between(&old, &Table::new());
+        assert!(difference.removes_only(&["log.level".into(), "modbus.ab".into()]));
+        assert!(!difference.removes_only(&["log.level".into(), "modbus.a".into()]));
     }
 
     #[test]

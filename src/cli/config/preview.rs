@@ -154,7 +154,7 @@ impl<'c> Documents<'c> {
         notes: &mut Notes<'g>,
     ) {
         let mut unmatched: Vec<&String> = new.header.remove.iter().filter(|item| claims.contains(*item)).collect();
-        all.has_removals |= !unmatched.is_empty();
+        all.removals.extend(unmatched.iter().copied().cloned());
         for (&gateway, tables) in gateways.iter().zip(ask(self.cloud, gateways)) {
             let mut note = |text: String| {
                 notes.entry(text).or_default().insert(gateway.name.as_str());
@@ -190,7 +190,7 @@ fn verb(new: &LayerDocument, path: &str) -> &'static str {
 
 /// Fails if `difference` removes something, unless the operator agrees.
 pub(super) fn confirm_removals(difference: &Difference) -> Result<(), CliError> {
-    if !difference.has_removals || confirm("Remove the settings that are marked as removed?")? {
+    if difference.removals.is_empty() || confirm("Remove the settings that are marked as removed?")? {
         return Ok(());
     }
     Err(CliError::usage(

@@ -131,6 +131,8 @@ pub(super) struct Push<'o> {
     pub cloud: CloudClient,
     /// The targets, with the layers that they have now.
     pub gateways: Vec<GatewayView>,
+    /// The keys, tables and sections that the operator has asked to remove, so that they need no confirmation.
+    pub unset: &'o [String],
 }
 
 impl<'o> Push<'o> {
@@ -139,7 +141,7 @@ impl<'o> Push<'o> {
         let plan = options.how.plan(options.to.is_many())?;
         let cloud = options.at.client()?;
         let gateways = targets(&cloud, &options.to)?;
-        Ok(Self { options, plan, cloud, gateways })
+        Ok(Self { options, plan, cloud, gateways, unset: &[] })
     }
 
     /// Completes and signs the document `text`, and pushes it. `name` stands for it in errors.
@@ -192,7 +194,10 @@ impl<'o> Push<'o> {
                 "document.remove: these gateways have no table {item}; `tidegate config show` lists their tables"
             )));
         }
-        if self.options.yes || self.options.dry_run { Ok(()) } else { confirm_removals(&difference) }
+        if self.options.yes || self.options.dry_run || difference.removes_only(self.unset) {
+            return Ok(());
+        }
+        confirm_removals(&difference)
     }
 
     /// Returns the target of the document. It needs the layers below it that all of its gateways have now.

@@ -30,8 +30,7 @@ fn change_of_one_key_keeps_the_others_and_no_push_removes_unasked() {
     let (code, out, err) = run_with_env(binary(), &editor, &edit);
     assert!(code == 0 && err.contains("  - http.max_batch = 5\n  + http.max_batch = 6\n"), "{out}{err}");
 
-    site.fails("config unset log.level --gateway gw-0", 64, "--yes");
-    site.ok("config unset log.level --gateway gw-0 --yes --wait");
+    site.ok("config unset log.level --gateway gw-0 --wait");
     assert!(site.setting("gw-0", "log.level").ends_with("from default"));
     assert_eq!(site.setting("gw-0", "http.max_batch"), "6 from gateway layer, version 4");
 
