@@ -27,7 +27,7 @@ fn missing_file_comes_back_from_the_backup_and_somebody_is_told() {
     wait(|| file.exists(), |exists| *exists);
     plant.assert_stored(0..5);
     let message = receiver.wait_line(&format!("healed damage in {}", file.display()));
-    assert!(!message.contains("not-storing"), "{message}");
+    assert!(message.contains("server-disk") && !message.contains("not-storing"), "{message}");
 
     // No reader meets this bit, so it takes the command.
     flip_bit(&file);

@@ -27,7 +27,7 @@ const DEFAULT_RULES: [(&str, When, Severity); 6] = [
     ("gateway-offline", When::Offline, Severity::Critical),
     ("gateway-unhealthy", When::Unhealthy, Severity::Warning),
     ("audit-gap", When::Gap, Severity::Critical),
-    ("disk-full", When::DiskFull, Severity::Warning),
+    ("server-disk", When::DiskFull, Severity::Warning),
     ("not-storing", When::NotStoring, Severity::Critical),
     (NOT_NOTIFYING_RULE, When::NotNotifying, Severity::Critical),
 ];

@@ -316,7 +316,7 @@ impl Rule {
             (When::Offline, _) => "a gateway is offline".to_owned(),
             (When::Unhealthy, _) => "a gateway reports a problem".to_owned(),
             (When::Gap, _) => "events are missing".to_owned(),
-            (When::DiskFull, _) => "the disk will be full within two weeks, or old events cannot be deleted".to_owned(),
+            (When::DiskFull, _) => "the disk will soon be full, had damage, or old events cannot be deleted".to_owned(),
             (When::NotStoring, _) => "events are not being stored".to_owned(),
             (When::NotNotifying, _) => "a receiver fails".to_owned(),
         }
