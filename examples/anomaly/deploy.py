@@ -187,10 +187,9 @@ class Deployment:
         if not rule or not rule["rule"]["enabled"]:
             print(f"warning: the rule {self.name} is missing or off; see `tidegate alerts rules`", file=sys.stderr)
         elif rule["receivers"]:
-            print(f"Alerts go to {', '.join(rule['receivers'])}")
-        # The cloud lists a rule's receivers only after the model's first alarm.
-        elif not (rule.get("watched") or {}).get("count") and (receivers := ask("alerts")[0]["receivers"]):
-            print(f"Alerts go to {', '.join(it['name'] for it in receivers)}, unless a receiver's filter excludes them")
+            has_alarmed = (rule.get("watched") or {}).get("count")
+            caveat = "" if has_alarmed else ", unless a receiver's filter excludes them"
+            print(f"Alerts go to {', '.join(rule['receivers'])}{caveat}")
         else:
             remedy = "add one with `tidegate alerts receivers set`"
             print(f"warning: the rule {self.name} has no receiver, so nobody is notified; {remedy}", file=sys.stderr)

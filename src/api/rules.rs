@@ -37,7 +37,7 @@ pub struct RuleStatus {
     pub lacking: GatewayNames,
     /// The gateways whose local rule this is. A rule of the fleet has none.
     pub local_on: GatewayNames,
-    /// The receivers that would be told about something that it watches.
+    /// The receivers that would be told about something that it watches, or that may be told of a model's first alarm.
     pub receivers: Vec<String>,
 }
 

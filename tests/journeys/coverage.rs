@@ -53,6 +53,15 @@ fn each_slip_in_a_rule_receiver_or_silence_is_named() {
 }
 
 #[test]
+fn alarm_rule_lists_its_receivers_before_the_first_alarm() {
+    let plant = cold_store("");
+    let _phone = plant.receiver("phone", "text");
+    let _office = plant.receiver("office", "text --label alertname=gateway-offline");
+    plant.ok("alerts set odd --when alarm");
+    plant.wait_output("alerts rules", "at most phone 0 series");
+}
+
+#[test]
 fn pushed_local_rule_is_covered_also_after_the_server_restarts() {
     let mut plant = cold_store("");
     let _phone = plant.receiver("phone", "text");

@@ -215,7 +215,7 @@ fn row(status: &RuleStatus) -> Vec<String> {
     let RuleStatus { rule, condition, lacking, local_on, receivers, watched, .. } = status;
     let condition = if local_on.count == 0 { condition.clone() } else { format!("{condition}, local on {local_on}") };
     let notifies = if watched.is_none_or(|watched| watched.count == 0) {
-        "-".to_owned()
+        if receivers.is_empty() { "-".to_owned() } else { format!("at most {}", receivers.join(", ")) }
     } else if receivers.is_empty() {
         "nobody".to_owned()
     } else {

@@ -8,7 +8,7 @@ use crate::state::descriptions::Descriptions;
 use tidegate_api::alerts::Silence;
 use tidegate_api::rules::{CoverageView, DeviceWatch, DeviceWatches, FleetRules, GatewayNames, RuleStatus, WatchView};
 use tidegate_config::fleet_rules::default_rules;
-use tidegate_readings::rules::{Labels, Rule};
+use tidegate_readings::rules::{Labels, Rule, When};
 
 const LOCAL_RULES_MAX: usize = 1000;
 
@@ -120,6 +120,13 @@ fn describe_without_selection(rule: &Rule) -> String {
 }
 
 fn add_coverage(status: &mut RuleStatus, covered: &RuleCoverage, coverage: &Coverage) {
+    // A model has no series of alarms until its first one.
+    let is_fleet_alarm = covered.rule.when == When::Alarm && covered.local_to.is_none();
+    if is_fleet_alarm || !covered.watches.is_empty() {
+        status.receivers.extend(covered.receivers.iter().cloned());
+        status.receivers.sort_unstable();
+        status.receivers.dedup();
+    }
     let is_partial = coverage.unknown.is_some() && covered.rule.when.is_about_readings();
     if !covered.rule.enabled || (is_partial && covered.watches.is_empty()) {
         return;
@@ -128,11 +135,6 @@ fn add_coverage(status: &mut RuleStatus, covered: &RuleCoverage, coverage: &Cove
     watched.count += covered.watches.len() as u64;
     watched.unreachable += covered.unreachable;
     watched.is_partial = is_partial;
-    if !covered.watches.is_empty() {
-        status.receivers.extend(covered.receivers.iter().cloned());
-        status.receivers.sort_unstable();
-        status.receivers.dedup();
-    }
 }
 
 /// Returns the list without the series that the rules watch. It takes a pass over all rules for each gateway.
