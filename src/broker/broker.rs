@@ -3,6 +3,7 @@
 //! Locks are taken in this order: the list of topics, a topic, the catalog, a connection's output.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -28,6 +29,7 @@ use tidegate_common::sys::{files, random};
 use tidegate_provision::desired::Retention;
 use tidegate_provision::observe::{Policies as NamespacePolicies, Tenant};
 use tidegate_pulsar::names;
+use tidegate_storage::bad_sectors;
 
 const WRITER_THREADS: usize = 8;
 const READER_THREADS: usize = 2;
@@ -42,6 +44,9 @@ pub const PADDING_BYTES: usize = 10 << 10;
 const PUBLISH_BYTES: usize = 16 << 20;
 
 const PARTITIONS_MAX: u32 = 1024;
+
+/// More ledgers than the broker can create before the catalog has saved the next ID.
+const UNSAVED_LEDGERS_MAX: u64 = 100_000;
 
 type Topics = BTreeMap<String, Arc<Topic>>;
 
@@ -64,14 +69,11 @@ impl Broker {
     /// Reads the catalog and lists the segment files. Blocks.
     pub fn open(settings: tidegate_cloud_config::Broker, cluster: String, clock: Clock) -> Result<Self, AppError> {
         let authenticator = Authenticator::new(&settings, &clock).map_err(setup)?;
-        let failed = |e: std::io::Error| {
-            unavailable(format!("cannot use broker.dir {}: {e}; check that it is writable", settings.dir.display()))
-        };
-        let dir: Arc<Path> = settings.dir.join("segments").into();
-        files::create_data_dir(&settings.dir).and_then(|()| files::create_dir_durable(&dir)).map_err(failed)?;
-        let copy_dir: Arc<Path> = settings.dir.join("segments-copy").into();
-        files::create_dir_durable(&copy_dir).map_err(failed)?;
+        let failed = |error: io::Error| dir_error(&settings.dir, &error);
+        prepare_dir(&settings.dir).map_err(failed)?;
+        // The catalog's lock also covers the segments.
         let catalog = Catalog::open(&settings.dir).map_err(unavailable)?;
+        let SegmentDirs { dir, copy_dir, skipped_ledgers } = SegmentDirs::open(&settings.dir).map_err(failed)?;
         let segments = Segment::list_with_copies(&dir, &copy_dir).map_err(failed)?;
         if !segments.is_empty() {
             // A killed process may have created a file without syncing its name.
@@ -87,7 +89,7 @@ impl Broker {
         }
         let saved_ledger = catalog.get::<u64>(&Kind::NextLedger.of(""));
         let after_segments = segments.values().flatten().map(|segment| segment.ledger + 1).max();
-        let next_ledger = saved_ledger.unwrap_or(1).max(after_segments.unwrap_or(0));
+        let next_ledger = saved_ledger.unwrap_or(1).max(after_segments.unwrap_or(0)) + skipped_ledgers;
         let used = segments.values().flatten().map(Segment::disk_bytes).sum();
         let store = Store {
             catalog,
@@ -415,4 +417,51 @@ impl Broker {
 /// Returns a retention policy with the same value for time and size: 0 keeps nothing, and -1 everything.
 fn limits(value: i64) -> Retention {
     Retention { minutes: value, megabytes: value }
+}
+
+struct SegmentDirs {
+    dir: Arc<Path>,
+    copy_dir: Arc<Path>,
+    /// Number of ledger IDs that lost files may have used, beyond those that the catalog knows.
+    skipped_ledgers: u64,
+}
+
+impl SegmentDirs {
+    /// Creates both directories. One that the disk cannot list is quarantined and reported first.
+    fn open(broker_dir: &Path) -> io::Result<Self> {
+        let dir = broker_dir.join("segments");
+        let copy_dir = broker_dir.join("segments-copy");
+        let is_lost = bad_sectors::quarantine_unreadable_dir(&dir)?;
+        let is_copy_lost = bad_sectors::quarantine_unreadable_dir(&copy_dir)?;
+        files::create_dir_durable(&dir)?;
+        files::create_dir_durable(&copy_dir)?;
+        if is_lost {
+            let text = "the disk could not list this directory, so the broker has lost the messages that it keeps \
+                        once; gateways send again what \"tidegate audit\" counts as missing";
+            damage::report(&dir, text, crate::ACCEPT_LOSS);
+        }
+        if is_copy_lost && is_lost {
+            let text = "the disk could not list either directory of segments, so the fleet's state is lost";
+            damage::report(&copy_dir, text, crate::ACCEPT_LOSS);
+        } else if is_copy_lost {
+            damage::healed(&copy_dir, "the disk could not list this directory; its copies are written again");
+        }
+        let skipped_ledgers = if is_lost { UNSAVED_LEDGERS_MAX } else { 0 };
+        Ok(Self { dir: dir.into(), copy_dir: copy_dir.into(), skipped_ledgers })
+    }
+}
+
+/// Creates `broker_dir`, and fails if the file system cannot look up names in it.
+fn prepare_dir(broker_dir: &Path) -> io::Result<()> {
+    files::create_data_dir(broker_dir)?;
+    broker_dir.join(crate::MIGRATED_FILE).try_exists().map(drop)
+}
+
+fn dir_error(broker_dir: &Path, error: &io::Error) -> AppError {
+    let remedy = if bad_sectors::is_unreadable(error) || bad_sectors::is_disk_down(error) {
+        "the disk is damaged, so run fsck on it, or restore the server from its backup"
+    } else {
+        "check that it is writable"
+    };
+    unavailable(format!("cannot use broker.dir {}: {error}; {remedy}", broker_dir.display()))
 }

@@ -129,7 +129,11 @@ pub fn quarantine_unreadable_dir(dir: &Path) -> io::Result<bool> {
 
 /// Calls [`quarantine_unreadable_dir`] for each directory in `parent`.
 pub fn quarantine_unreadable_dirs_in(parent: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(parent).into_iter().flatten().map_while(Result::ok) {
+    for entry in fs::read_dir(parent).into_iter().flatten() {
+        let Ok(entry) = entry else {
+            tracing::error!(dir = %parent.display(), "the disk cannot list a directory; opening its files by name");
+            break;
+        };
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !quarantine::is_quarantined(&entry.path()) {
             quarantine_unreadable_dir(&entry.path())?;
         }

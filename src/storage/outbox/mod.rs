@@ -119,6 +119,7 @@ use raw::RawRoute;
 use recovery::RecoveredLane;
 use wear::WearTracker;
 
+use crate::bad_sectors;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
@@ -644,7 +645,11 @@ fn thread_error(error: &std::io::Error) -> OpenError {
 }
 
 fn dir_error(what: &str, dir: &Path, error: &std::io::Error) -> OpenError {
-    let remedy = "set gateway.data_dir to a directory on a writable disk that this user can write to";
+    let remedy = if bad_sectors::is_unreadable(error) || bad_sectors::is_disk_down(error) {
+        "the disk is damaged, so run fsck on it, or use a new disk and \"tidegate gateways replace\""
+    } else {
+        "set gateway.data_dir to a directory on a writable disk that this user can write to"
+    };
     OpenError(format!("cannot {what} {}: {error}; {remedy}", dir.display()))
 }
 
@@ -657,7 +662,7 @@ fn prepare_dirs(data: &Path, dir: &Path) -> Result<DirLock, OpenError> {
     create()?;
     let lock = lock(data)?;
     for parent in [data, dir] {
-        crate::bad_sectors::quarantine_unreadable_dirs_in(parent).map_err(|e| dir_error("read", parent, &e))?;
+        bad_sectors::quarantine_unreadable_dirs_in(parent).map_err(|e| dir_error("read", parent, &e))?;
     }
     create()?;
     Ok(lock)

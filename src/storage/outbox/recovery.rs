@@ -202,8 +202,12 @@ fn quarantine_destroyed(dir: &Path, found: &LaneScan) -> io::Result<u64> {
         let name = segment::dir_name(segment.first);
         if segment.first == newest.first {
             let aside = dir.join(format!("{DAMAGED}{name}"));
-            fs::rename(dir.join(&name), &aside)?;
-            kept += segment::disk_bytes(&aside);
+            if let Err(error) = fs::rename(dir.join(&name), &aside) {
+                tracing::warn!(dir = %dir.join(&name).display(), %error, "cannot rename a damaged segment; it stays");
+                kept += segment.disk;
+            } else {
+                kept += segment::disk_bytes(&aside);
+            }
         } else {
             segment::remove(&dir.join(name));
         }

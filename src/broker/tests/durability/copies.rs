@@ -200,3 +200,36 @@ fn bad_sector_in_a_fleet_topic_costs_nothing() {
     assert_whole(&dir, MESSAGES);
     assert!(fs::read(segment).unwrap() == fs::read(first_file(&dir, "segments-copy")).unwrap());
 }
+
+#[test]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
+fn unlistable_directory_of_segments_costs_a_fleet_topic_nothing() {
+    for folder in ["broker/segments", "broker/segments-copy"] {
+        let mut disk = FaultyDisk::new();
+        let dir = disk.root();
+        start_filled(&dir, FLEET_TOPIC).stop();
+        disk.spoil(&dir.join(folder), 0);
+        disk.remount();
+        assert_whole(&dir, MESSAGES);
+        assert_eq!(damage_in(&dir).iter().all(|damage| damage.is_healed), folder.ends_with("copy"));
+    }
+}
+
+#[test]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
+fn unlistable_segments_are_reported_and_later_messages_arrive() {
+    let mut disk = FaultyDisk::new();
+    let dir = disk.root();
+    start_filled(&dir, "t").stop();
+    disk.spoil(&dir.join("broker/segments"), 0);
+    disk.remount();
+    let server = Server::start(&dir, MIB);
+    assert!(damage_in(&dir).iter().any(|damage| !damage.is_healed && damage.text.contains("could not list")));
+    let mut client = server.connect("t");
+    let producer = client.open_producer("p").unwrap().0;
+    let id = client.publish(producer, 0..1)[0];
+    assert!(id.0 > MESSAGES, "a lost message may have had the ID {id:?}");
+    let consumer = client.subscribe("main");
+    assert_eq!(client.consume(consumer), [(0, id)]);
+    server.stop();
+}

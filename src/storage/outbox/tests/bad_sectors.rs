@@ -187,3 +187,51 @@ async fn unreadable_directory_is_quarantined_and_prevents_no_start() {
         assert!(config.gateway.data_dir.join(format!("{name}.quarantined-1")).is_dir());
     }
 }
+
+/// Starts the outbox, appends an event, stops it, and returns the event's sequence number.
+async fn append_in_new_run(config: &EdgeConfig) -> Seq {
+    let outbox = open(config);
+    let receipt = outbox.writer("a").unwrap().append(vec![ours("next")]).await.unwrap();
+    outbox.close().await;
+    receipt.first
+}
+
+#[tokio::test]
+async fn destroyed_segment_that_cannot_be_renamed_prevents_no_start() {
+    let (_dir, config) = config(&["a"]);
+    append_in_new_run(&config).await;
+    let segment = stores(&config, "a").remove(0);
+    fs::remove_dir_all(&segment).unwrap();
+    fs::create_dir(&segment).unwrap();
+    // No directory can take the name of a file.
+    fs::write(lane_dir(&config).join("damaged-00000000000000000001"), "").unwrap();
+    assert_eq!(append_in_new_run(&config).await, 2);
+    assert_eq!(append_in_new_run(&config).await, 3);
+}
+
+#[tokio::test]
+#[ignore = "needs root, mounts, FUSE and QEMU"]
+async fn unlistable_data_directory_works_while_its_names_resolve() {
+    let mut disk = FaultyDisk::new();
+    let config = on(&disk);
+    let data_dir = &config.gateway.data_dir;
+    append_in_new_run(&config).await;
+    for number in 0..100 {
+        fs::write(data_dir.join(format!("{number:0200}")), "").unwrap();
+    }
+    // The first page is now an index, and a random hash spreads the names over the others.
+    for page in 1..=3 {
+        disk.spoil(data_dir, page * crate::preallocation::PAGE_BYTES);
+        disk.remount();
+        if data_dir.join("lock").exists() && data_dir.join("outbox").exists() {
+            break;
+        }
+    }
+    assert!(fs::read_dir(data_dir).unwrap().any(|entry| entry.is_err()));
+    assert_eq!(append_in_new_run(&config).await, 2);
+
+    disk.spoil(data_dir, 0);
+    disk.remount();
+    let Err(error) = Outbox::open(&config, &Clock::system(), &Metrics::default()) else { panic!("it has opened") };
+    assert!(error.to_string().contains("run fsck"), "{error}");
+}
