@@ -1,7 +1,10 @@
 //! A dead device and a broken sensor have no values, and resolve no alert.
 
+use std::time::Duration;
+
 use serde_json::json;
 use tidegate_support::mqtt::Options;
+use tidegate_support::running_time::RunningTime;
 
 use crate::plant::Plant;
 
@@ -70,4 +73,41 @@ async fn rule_reports_that_zigbee2mqtt_has_stopped() {
         hub.publish_and_wait("zigbee2mqtt/bridge/state", json!({ "state": state }).to_string()).await;
         phone.wait_line(heading);
     }
+}
+
+#[tokio::test]
+async fn devices_die_with_their_hub_across_restarts_of_the_gateway() {
+    let mut time = RunningTime::build();
+    let mut plant = Plant::with("[[mapping]]\npreset = 'zigbee2mqtt'\n[[mapping]]\npreset = 'home-assistant'\n");
+    let phone = plant.receiver("phone", "text");
+    plant.ok("alerts set gateway-unhealthy --for 1s");
+    let mut hub = plant.gateway.client(Options::v311("first")).await;
+    hub.publish_and_wait("zigbee2mqtt/freezer", r#"{"temperature":-20}"#).await;
+    hub.publish_and_wait("homeassistant/sensor/hall/state", "21").await;
+    drop(hub);
+    plant.gateway.stop();
+    plant.gateway.env.extend(time.env());
+    plant.gateway.start_again();
+
+    let will = Options::v311("second").will("zigbee2mqtt/bridge/state", r#"{"state":"offline"}"#);
+    let mut hub = plant.gateway.client(will).await;
+    hub.publish_and_wait("homeassistant/status", "offline").await;
+    drop(hub);
+    plant.wait_chart("zigbee2mqtt/bridge", "state", "offline");
+    // The wall clock must end up at the server's time.
+    time.set_clock(time.true_ms() - 120_000);
+    time.skip(Duration::from_secs(120));
+    plant.gateway.wait_status("to miss the hubs", |status| status.to_string().contains("hub-down"));
+    wait_dead(&mut plant, "freezer", "temperature");
+    wait_dead(&mut plant, "sensor.hall", "state");
+
+    // A start sends a report at once.
+    plant.gateway.stop();
+    plant.gateway.start_again();
+    phone.wait_line("hub on zigbee2mqtt/bridge/state has stopped");
+
+    let mut hub = plant.gateway.client(Options::v311("third")).await;
+    hub.publish_and_wait("zigbee2mqtt/freezer", r#"{"temperature":-19}"#).await;
+    let path = "/v1/series?device=freezer&name=temperature";
+    plant.server.wait_until(path, |chart| chart["series"][0]["has_value"] == true && chart["state"] == "ok");
 }

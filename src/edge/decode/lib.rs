@@ -9,7 +9,7 @@
 //! Architecture invariant: this crate opens no socket, authenticates nobody and appends nothing to the outbox. Its only
 //! files are the saved Sparkplug births. Callers run costly input through [`permits`].
 
-mod attributes;
+pub mod attributes;
 pub mod dapr;
 mod json_parts;
 pub mod mapping;

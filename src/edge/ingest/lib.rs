@@ -12,6 +12,7 @@ pub mod device_activity;
 mod gauge_guard;
 pub mod http;
 pub mod http_settings;
+pub mod hubs;
 pub mod listeners;
 pub mod losses;
 mod memory_budget;

@@ -8,6 +8,8 @@ use super::{EventView, SCORE_PREFIX, SHADOW_SCORE_PREFIX, for_each_reading, pref
 
 /// The states that declare a death. `disconnected` is not among them, because a charger says that about its cable.
 const DEAD_STATES: [&str; 4] = ["offline", "unavailable", "lost", "dead"];
+/// The types of the events that only say that their device is gone. A gateway writes the second when a hub has stopped.
+const DISCONNECT_TYPES: [&str; 2] = ["thingsboard.disconnect", "hub.disconnect"];
 /// The series that describe the whole device. `printer.status` describes only a part of it.
 const PRESENCE_SERIES: [&str; 8] =
     ["lwt", "will", "state", "$state", "status", "availability", "availability.state", "connection"];
@@ -38,7 +40,7 @@ impl Death {
             Some("NDEATH") if is_outdated(data) => return None,
             Some("NDEATH") => (String::new(), None),
             Some("DDEATH") => (sparkplug_device_prefix(event)?, None),
-            _ if event.ty == "thingsboard.disconnect" => (String::new(), None),
+            _ if DISCONNECT_TYPES.contains(&event.ty) => (String::new(), None),
             _ if may_be_notice(event, data) => (String::new(), Some(notice_series(event)?)),
             _ => return None,
         };

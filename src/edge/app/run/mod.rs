@@ -176,6 +176,7 @@ impl Gateway {
         let has_uplink_stopped = self.uplink.stop(STOP_UPLINK_MAX).await;
         self.forwarder.last_values().save().await;
         self.forwarder.sparkplug().save().await;
+        self.forwarder.hubs().save().await;
         self.losses.close().await;
         self.commands.close().await;
         self.state_store.close().await;
@@ -439,6 +440,7 @@ impl Components {
         let request_rebirth = move |message| rebirths.publish_nowait(Source::Gateway, message);
         forwarder.sparkplug().start(tasks, &config.gateway.data_dir, request_rebirth);
         forwarder.sparkplug().register(metrics);
+        forwarder.hubs().start(tasks);
         authenticator.withdraw_commands(tasks, &commands);
         commands.start(tasks);
         commands.publish_to(tasks, Arc::new(broker.clone()));

@@ -421,6 +421,7 @@ fn device_problems(gateway: &HttpContext) -> Vec<Problem> {
         let warning = |why| Problem::warning("bridge-warning", format!("Bridge {name} needs attention"), why);
         found.extend(bridge.waiting.or(bridge.warning).map(warning));
     }
+    found.extend(gateway.upstream.hub_problems());
     let modbus = gateway.modbus.as_ref().map(ModbusDevices::statuses).unwrap_or_default();
     let mut failing = modbus.iter().filter_map(|(name, status)| Some(format!("{name}: {}", status.problem.as_ref()?)));
     if let Some(first) = failing.next() {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::device_activity::DeviceActivity;
+use crate::hubs::{HubMessage, HubTopics, Hubs};
 use crate::retained::{self, Age, Arrival, LastValues};
 use crate::router::{Router, Table};
 use crate::trace;
@@ -22,6 +23,7 @@ use tidegate_decode::mapping::{self, FallbackId, Mapper, MappingError, MessageVi
 use tidegate_decode::payload::sparkplug::Sparkplug;
 use tidegate_decode::payload::{self, Decoders, MessageContext};
 use tidegate_decode::permits::{DecodePermits, off_runtime};
+use tidegate_fleet::health::Problem;
 use tidegate_identity::{AcceptedAction, Authenticator, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{Authority as _, EventId, StoreFailure};
@@ -46,6 +48,8 @@ pub struct ForwardingRules {
     device_activity: DeviceActivity,
     last_values: LastValues,
     decoders: Arc<Decoders>,
+    hubs: Arc<Hubs>,
+    hub_topics: HubTopics,
 }
 
 pub struct MessageEvents<'r> {
@@ -361,14 +365,17 @@ impl MessageOrigin {
 impl EventForwarder {
     pub fn new(config: &EdgeConfig, router: &Router, clock: Clock) -> Self {
         let last_values = LastValues::open(&config.gateway.data_dir);
-        Self(Arc::new(RwLock::new(Arc::new(ForwardingRules::new(config, router, clock, last_values, Arc::default())))))
+        let hubs = Arc::new(Hubs::open(config, router.clone(), clock.clone()));
+        let rules = ForwardingRules::new(config, router, clock, last_values, Arc::default(), hubs);
+        Self(Arc::new(RwLock::new(Arc::new(rules))))
     }
 
     /// Switches to the mappings of `config` and the current lanes of `router`.
     pub fn set(&self, config: &EdgeConfig, router: &Router) {
         let before = self.rules();
+        let decoders = before.decoders.clone();
         let rules =
-            ForwardingRules::new(config, router, before.clock.clone(), self.last_values(), before.decoders.clone());
+            ForwardingRules::new(config, router, before.clock.clone(), self.last_values(), decoders, self.hubs());
         *self.0.write() = Arc::new(rules);
     }
 
@@ -379,6 +386,15 @@ impl EventForwarder {
 
     pub fn sparkplug(&self) -> Arc<Sparkplug> {
         self.rules().decoders.sparkplug.clone()
+    }
+
+    pub fn hubs(&self) -> Arc<Hubs> {
+        self.rules().hubs.clone()
+    }
+
+    pub(crate) fn hub_problems(&self) -> Vec<Problem> {
+        let rules = self.rules();
+        rules.hubs.problems(&rules.hub_topics)
     }
 
     pub fn last_values(&self) -> LastValues {
@@ -433,11 +449,14 @@ impl ForwardingRules {
         clock: Clock,
         last_values: LastValues,
         decoders: Arc<Decoders>,
+        hubs: Arc<Hubs>,
     ) -> Self {
         let mapper = Mapper::new(&config.mappings, &config.lanes, config.mqtt.unmapped);
         let lanes = router.table();
         let device_activity = router.device_activity().clone();
-        Self { mapper, lanes, gateway: config.gateway.id.clone(), clock, device_activity, last_values, decoders }
+        let gateway = config.gateway.id.clone();
+        let hub_topics = HubTopics::new(&config.mappings);
+        Self { mapper, lanes, gateway, clock, device_activity, last_values, decoders, hubs, hub_topics }
     }
 
     pub fn mapper(&self) -> &Mapper {
@@ -481,14 +500,25 @@ impl ForwardingRules {
         }
         // A sender that gets no answer cannot correct invalid properties, so its payload is stored as plain data.
         let is_answered = matches!(origin.subject_rule, SubjectRule::Authorize(..)) && message.qos != QoS::AtMostOnce;
-        match self.build_events(origin, message, name, message.properties.as_deref()) {
+        let built = match self.build_events(origin, message, name, message.properties.as_deref()) {
             Err(refused)
                 if refused.kind == ForwardErrorKind::Invalid && message.properties.is_some() && !is_answered =>
             {
                 self.build_events(origin, message, name, None).map_err(|_| refused)
             }
             built => built,
+        }?;
+        if let Some(topic) = self.hub_topics.find(&message.topic) {
+            self.hubs.observe(HubMessage {
+                sender: origin.sender(),
+                topic,
+                payload: &message.payload,
+                age: origin.age,
+                events: built.as_ref().map(|built| built.events.as_slice()).unwrap_or_default(),
+                lane: built.as_ref().map_or("", |built| built.writer.lane()),
+            });
         }
+        Ok(built)
     }
 
     /// Converts an MQTT message into CloudEvents.

@@ -33,6 +33,7 @@ fn death_ends_the_series_of_its_own_device() {
         assert_eq!(ended(ty, "", Some(data)), expected, "{ty} {data}");
     }
     assert_eq!(ended("sparkplug.DDEATH", "spBv1.0/g/DDEATH/n/oven", None), "oven/t");
+    assert_eq!(ended("hub.disconnect", "zigbee2mqtt/bridge/state", None), all);
     assert_eq!(ended("mqtt.message", "devices/d/status", Some(r#""offline""#)), all);
 }
 

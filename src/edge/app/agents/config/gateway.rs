@@ -143,6 +143,9 @@ pub trait Reconfigurable: Send + Sync + 'static {
         None
     }
 
+    /// Forgets that a removed device is behind a hub.
+    fn forget_hub_device(&self, _device: &str) {}
+
     /// Returns `None` if this gateway applies no alert rules.
     fn alerts(&self) -> Option<&Alerts> {
         None

@@ -175,6 +175,7 @@ impl Requests {
                 self.spawn(permit, finish(answer, content.ok_or(RequestError::NoPart(part))));
             }
             Action::ForgetDevice { device } => {
+                edge.forget_hub_device(&device);
                 let is_queued = edge.alerts().is_none_or(|alerts| alerts.forget_device(device));
                 let reply = if is_queued { Ok(Vec::new()) } else { Err(RequestError::Busy) };
                 self.spawn(permit, finish(answer, reply));

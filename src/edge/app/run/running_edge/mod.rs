@@ -410,6 +410,10 @@ impl Reconfigurable for RunningEdge {
         Some(self.authenticator.clone())
     }
 
+    fn forget_hub_device(&self, device: &str) {
+        self.forwarder.hubs().forget_device(device);
+    }
+
     fn alerts(&self) -> Option<&Alerts> {
         Some(&self.alerts)
     }
