@@ -23,6 +23,7 @@ readonly TEST_PARTS=(
   'restores 3 test(/::(backups|disasters)::/)'
   'histories 3 test(/::(random_histories|trust_model)::/)'
   'workers 1 test(/^cloud::workers::/)'
+  'single-faults 1 test(/^cloud::single_faults::/)'
   'sinks 3 test(/^cloud::(files|failover|bucket|clickhouse|mqtt_sink)::/)'
   'cloud 4 test(/^cloud::/)'
   'inputs 4 test(/^(ingest|mqtt)::/)'
@@ -76,7 +77,7 @@ run_part() {
       cargo test --locked
       ;;
     systemd) scripts/checks/systemd.sh "${CARGO_TARGET_DIR:-target}/debug/tidegate" ;;
-    libreoffice) tests/clients/libreoffice.sh ;;
+    libreoffice) TIDEGATE_BIN=${CARGO_TARGET_DIR:-target}/debug/tidegate tests/clients/libreoffice.sh ;;
     upgrade) scripts/checks/upgrade.sh ;;
     anomaly) examples/anomaly/run.sh --quick ;;
     advisories) need_cargo_deny && cargo deny --locked check advisories ;;
