@@ -174,12 +174,7 @@ impl Requests {
                 let content = parts::content_of(&part, edge, &self.commands.fleet_configs());
                 self.spawn(permit, finish(answer, content.ok_or(RequestError::NoPart(part))));
             }
-            Action::ForgetDevice { device } => {
-                edge.forget_hub_device(&device);
-                let is_queued = edge.alerts().is_none_or(|alerts| alerts.forget_device(device));
-                let reply = if is_queued { Ok(Vec::new()) } else { Err(RequestError::Busy) };
-                self.spawn(permit, finish(answer, reply));
-            }
+            Action::ForgetDevice { device } => self.spawn(permit, finish(answer, forget_device(edge, device))),
             Action::ModbusRead { device, unit, span } => {
                 let read = edge.read_modbus(&device, unit, span);
                 self.spawn(permit, async move { finish(answer, registers(read).await).await });
@@ -350,6 +345,12 @@ async fn request_raw(summaries: Option<&Summaries>, range_ms: Range<i64>, action
 async fn registers(read: Option<ModbusRead>) -> Reply {
     let registers = read.ok_or(RequestError::NoModbus)?.await.map_err(RequestError::Modbus)?;
     Ok(serde_json::to_vec(&registers)?)
+}
+
+fn forget_device(edge: &impl Reconfigurable, device: String) -> Result<Vec<u8>, RequestError> {
+    edge.forget_hub_device(&device);
+    let is_queued = edge.alerts().is_none_or(|alerts| alerts.forget_device(device));
+    if is_queued { Ok(Vec::new()) } else { Err(RequestError::Busy) }
 }
 
 /// Returns whether to restart for the request `id`. A request that has already caused a restart causes no other.
