@@ -3,22 +3,22 @@
 #
 # usage: scripts/checks/upgrade.sh [COMMIT]
 #
-# The default is the last release before this commit. Until there is one, it is the last commit that changed a
-# sample of a format, because nothing reads the files of the builds before it.
+# The default is the last release before this commit. Until there is one, it is FORMATS_FROZEN_AT.
 # With TIDEGATE_TEST_EARLIER_BINARY, that program is used instead of a build.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
 
+# Later builds must work with the files and messages of this commit. See docs/reference/formats.md.
+readonly FORMATS_FROZEN_AT=84cbcf93378e5e8fa1ef5d21f9e65d7123a29dfc
+
 default_commit() {
-  git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null ||
-    git log -1 --first-parent --format=%H -- tests/data/formats
+  git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null || echo "$FORMATS_FROZEN_AT"
 }
 
 if [ -z "${TIDEGATE_TEST_EARLIER_BINARY:-}" ]; then
   need git=git protoc=protobuf-compiler cc=build-essential
   need_rust
-  # In a shallow clone, the oldest commit seems to add every file.
   if [ $# = 0 ] && [ "$(git rev-parse --is-shallow-repository)" = true ]; then
     echo 'upgrade.sh: this clone has no history; run git fetch --unshallow --tags' >&2
     exit 64
