@@ -82,5 +82,5 @@ async fn full_table_is_reported_and_readings_cause_no_write() {
 
 #[test]
 fn hubs_file_keeps_its_format() {
-    Sample::named("hubs.json").check_state_file::<Table>(FORMAT, Unknown::Ignored);
+    Sample::named("hubs.json").check_state_file::<Table>(FORMAT, Unknown::FieldsIgnored);
 }
