@@ -117,7 +117,8 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         && audit.totals.streams == 0
         && audit.totals.closed_streams == 0
     {
-        return Err(CliError::usage(format!("the audit knows no events of {gateway}")));
+        let message = format!("the audit knows no events of {gateway}; check its name with `tidegate gateways list`");
+        return Err(CliError::usage(message));
     }
     verdict(&audit.totals.counters)?;
     require_events(&audit.totals)
@@ -201,8 +202,7 @@ fn require_events(totals: &Totals) -> Result<(), CliError> {
 fn render(audit: &AuditResponse) -> String {
     let closed = audit.totals.closed_streams;
     if audit.streams.is_empty() && closed == 0 {
-        return "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways list`\n"
-            .to_owned();
+        return "no matching events have arrived\n".to_owned();
     }
     let mut out = String::new();
     if !audit.streams.is_empty() {
@@ -296,10 +296,7 @@ mod tests {
         let notes = "missing 1,3-4,6,8,… of run 00ff; 9 unchecked; end of 1 earlier run(s) unknown";
         assert_eq!(row.join(" "), format!("press-7 telemetry 100 80 5 full, 2 thinned 4 3 6 {notes}"));
         assert!(text.contains("3 more streams"), "{text}");
-        assert_eq!(
-            render(&AuditResponse::default()),
-            "no matching events have arrived; if you named a gateway, check its name with `tidegate gateways list`\n"
-        );
+        assert_eq!(render(&AuditResponse::default()), "no matching events have arrived\n");
     }
 
     #[test]

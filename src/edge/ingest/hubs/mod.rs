@@ -130,11 +130,11 @@ impl Hubs {
         let mut problems = Vec::new();
         for Hub { will_topic, sender, state, .. } in &table.hubs {
             if *state == HubState::Down && topics.find(will_topic).is_some() {
-                let detail = format!(
-                    "its devices have no values (sender: {sender}); start the hub, or publish an empty retained \
-                     message on that topic if it is gone for good"
-                );
-                problems.push(Problem::warning("hub-down", format!("The hub on {will_topic} has stopped"), detail));
+                // The summary identifies the alert, and two senders can use one topic.
+                let summary = format!("The hub on {will_topic} has stopped ({sender})");
+                let detail = "its devices have no values; start the hub, or publish an empty retained message on that \
+                              topic if it is gone for good";
+                problems.push(Problem::warning("hub-down", summary, detail));
             }
         }
         if table.is_incomplete {

@@ -56,6 +56,18 @@ async fn will_ends_only_its_own_devices_and_only_once() {
 }
 
 #[tokio::test]
+async fn hubs_on_one_topic_have_different_problems() {
+    let rig = Rig::new();
+    for bridge in ["a", "b"] {
+        rig.receive(bridge, "north/door", "1");
+        rig.receive(bridge, "north/bridge/state", "offline");
+        rig.deaths_after(GRACE_MS).await;
+    }
+    let problems = rig.forwarder.hub_problems();
+    assert_ne!(problems[0].summary, problems[1].summary);
+}
+
+#[tokio::test]
 async fn short_restart_of_a_hub_ends_nothing() {
     let rig = Rig::new();
     rig.receive("a", "north/door", "1");

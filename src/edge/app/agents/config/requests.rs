@@ -347,7 +347,7 @@ async fn registers(read: Option<ModbusRead>) -> Reply {
     Ok(serde_json::to_vec(&registers)?)
 }
 
-fn forget_device(edge: &impl Reconfigurable, device: String) -> Result<Vec<u8>, RequestError> {
+fn forget_device(edge: &impl Reconfigurable, device: String) -> Reply {
     edge.forget_hub_device(&device);
     let is_queued = edge.alerts().is_none_or(|alerts| alerts.forget_device(device));
     if is_queued { Ok(Vec::new()) } else { Err(RequestError::Busy) }
