@@ -82,7 +82,7 @@ fn expired_events_are_neither_missing_nor_fetched() {
     let _plain = center.add_gateway("plain", "", "");
     let start_ms = past_hour_ms();
     assert!(center.run(&fetch_line("plain", start_ms, 0..60), 1).contains("never had a [[summary]] table"));
-    assert!(!center.run("audit", 0).contains("KEPT"));
+    assert!(!center.run("audit", 2).contains("KEPT"));
 
     let mut gateway = center.add_gateway("site", "", &format!("[outbox]\nmax_bytes = \"16MiB\"\n{}", table("1h")));
     send(&gateway, &readings(start_ms, 0..60));
