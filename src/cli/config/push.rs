@@ -20,6 +20,7 @@ use tidegate_api::gateways::GatewayView;
 use tidegate_api::members::Standing;
 use tidegate_config::layers::{Layer, LayerDocument};
 use tidegate_config::overlay::{Header, VERSION_MAX};
+use tidegate_config::syntax::suggest::closest;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey, Sha256Digest};
 use tidegate_fleet::plan::RolloutPlan;
 
@@ -130,6 +131,8 @@ pub(super) struct Push<'o> {
     pub cloud: CloudClient,
     /// The targets, with the layers that they have now.
     pub gateways: Vec<GatewayView>,
+    /// The keys, tables and sections that the operator has asked to remove, so that they need no confirmation.
+    pub unset: &'o [String],
 }
 
 impl<'o> Push<'o> {
@@ -138,7 +141,7 @@ impl<'o> Push<'o> {
         let plan = options.how.plan(options.to.is_many())?;
         let cloud = options.at.client()?;
         let gateways = targets(&cloud, &options.to)?;
-        Ok(Self { options, plan, cloud, gateways })
+        Ok(Self { options, plan, cloud, gateways, unset: &[] })
     }
 
     /// Completes and signs the document `text`, and pushes it. `name` stands for it in errors.
@@ -191,7 +194,10 @@ impl<'o> Push<'o> {
                 "document.remove: these gateways have no table {item}; `tidegate config show` lists their tables"
             )));
         }
-        if self.options.yes || self.options.dry_run { Ok(()) } else { confirm_removals(&difference) }
+        if self.options.yes || self.options.dry_run || difference.removes_only(self.unset) {
+            return Ok(());
+        }
+        confirm_removals(&difference)
     }
 
     /// Returns the target of the document. It needs the layers below it that all of its gateways have now.
@@ -221,13 +227,26 @@ pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<StoredDo
 fn targets(cloud: &CloudClient, to: &TargetArgs) -> Result<Vec<GatewayView>, CliError> {
     let mut gateways = if to.all { cloud.all_gateways()? } else { Vec::new() };
     for group in &to.group {
-        gateways.extend(cloud.gateways_in_group(group)?);
+        let members = cloud.gateways_in_group(group)?;
+        // The cloud refuses such a rollout too, but only after it has stored the document.
+        if members.is_empty() {
+            return Err(unknown_group(group, &cloud.all_gateways()?));
+        }
+        gateways.extend(members);
     }
     gateways.retain(|gateway| gateway.standing != Standing::Revoked);
     for name in &to.gateway {
         gateways.push(cloud.gateway(name)?);
     }
     Ok(gateways)
+}
+
+fn unknown_group(group: &str, fleet: &[GatewayView]) -> CliError {
+    let known = fleet.iter().flat_map(|gateway| &gateway.groups).map(String::as_str);
+    CliError::usage(match closest(group, known) {
+        Some(near) => format!("there is no group {group}; did you mean {near}?"),
+        None => format!("there is no group {group}; `tidegate gateways list` shows the groups"),
+    })
 }
 
 /// Returns the layers of `gateway` on which a document in the layer `pushed` may rely.
