@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
-use crate::support::fake_cloud::{FakeCloud, PATIENCE};
+use crate::support::fake_cloud::FakeCloud;
 use crate::support::gateway::Gateway;
 use crate::support::models::{Version, messages_out, noise};
 use crate::support::pulsar_client::client;
@@ -16,7 +16,6 @@ use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 
 const TENANT: &str = "models-fleet";
-const MODEL_FILE: &str = "anomaly/current/model";
 const MODEL_BYTES: usize = 20 << 20;
 
 /// Maximum memory above the idle level while a gateway fetches, verifies and activates a model.
@@ -24,9 +23,6 @@ const OVER_IDLE_MAX_KIB: u64 = 16 << 10;
 
 /// Maximum number of gateways that start concurrently.
 const STARTING_MAX: usize = 4;
-
-/// All gateways fetch at once on the same processors, so even the first one takes longer in a larger fleet.
-const PATIENCE_PER_GATEWAY: Duration = Duration::from_secs(10);
 
 /// A line of /proc/PID/status in KiB.
 fn memory_kib(gateway: &Gateway, line: &str) -> u64 {
@@ -50,12 +46,6 @@ fn start(names: &[String], rest: &str) -> Vec<Gateway> {
         let threads: Vec<_> = names.chunks(per_thread).map(|names| scope.spawn(move || start(names))).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     })
-}
-
-async fn wait_for_model_file(gateway: &Gateway, fleet_size: usize) {
-    let file = gateway.models_dir().join(MODEL_FILE);
-    let within = PATIENCE + PATIENCE_PER_GATEWAY * u32::try_from(fleet_size).unwrap();
-    crate::support::eventually("the model's file", within, || file.exists(), |exists| *exists).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,7 +79,6 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     let mut first = None;
     let fake_cloud = Arc::new(fake_cloud);
     for (gateway, number) in gateways.iter_mut().zip(numbers) {
-        wait_for_model_file(gateway, count).await;
         let name = gateway.name.clone();
         let (outcome, reason) = fake_cloud.wait_model(&name, (number, 1), || gateway.process.log_tail()).await;
         assert_eq!((outcome, reason.as_str()), (ModelOutcome::Active, ""), "{name}");
@@ -97,7 +86,11 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     }
     let took = begun.elapsed().as_secs_f64();
     for gateway in &gateways {
-        assert!(fs::read(gateway.models_dir().join(MODEL_FILE)).unwrap() == model.file, "{}", gateway.name);
+        assert!(
+            fs::read(gateway.models_dir().join("anomaly/current/model")).unwrap() == model.file,
+            "{}",
+            gateway.name
+        );
     }
 
     let bytes = model.messages.iter().map(Vec::len).sum::<usize>() as u64;
