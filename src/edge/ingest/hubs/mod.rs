@@ -47,7 +47,7 @@ const RETRY_MS: i64 = 60_000;
 const SAVE_DELAY: Duration = Duration::from_secs(1);
 /// The average rate to which pauses limit the saves.
 const SAVE_BYTES_PER_S: u64 = 1024;
-/// Longer payloads say more than `offline`.
+/// A longer payload does not count as a will, even if it contains the word `offline`.
 const WILL_BYTES_MAX: usize = 48;
 
 pub struct Hubs {

@@ -26,7 +26,7 @@ impl Rig {
         Self { forwarder: EventForwarder::new(&config, &router, clock.clone()), outbox, clock, _dir: dir }
     }
 
-    /// Does not store the message, so the outbox has only deaths.
+    /// Passes a message to the forwarder without storing its events, so that the outbox holds only deaths.
     fn receive(&self, bridge: &str, topic: &str, payload: &'static str) {
         let message = AppMessage::new(topic.into(), QoS::AtMostOnce, false, Bytes::from(payload));
         self.forwarder.rules().events(&self.forwarder.origin("", bridge).trusted(), &message, None).unwrap();
