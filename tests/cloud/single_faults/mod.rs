@@ -14,6 +14,8 @@ use self::trial::Outcome;
 use crate::support::{seeds, size};
 
 const LONG_FAULTS: usize = 1000;
+/// `.config/nextest.toml` reserves as many.
+const THREADS: usize = 4;
 
 struct Finished {
     kind: String,
@@ -23,10 +25,8 @@ struct Finished {
 #[test]
 fn single_fault_costs_nothing_or_is_named() {
     let seed = seeds(1).start;
-    // A server's ports are part of its files, so each thread needs an original of its own.
-    let threads = size(2, 4);
     let finished: Vec<Finished> = std::thread::scope(|scope| {
-        let shares: Vec<_> = (0..threads).map(|first| scope.spawn(move || run_share(seed, first, threads))).collect();
+        let shares: Vec<_> = (0..THREADS).map(|first| scope.spawn(move || run_share(seed, first))).collect();
         shares.into_iter().flat_map(|share| share.join().unwrap()).collect()
     });
     print_table(&finished);
@@ -34,11 +34,12 @@ fn single_fault_costs_nothing_or_is_named() {
     assert_eq!(failed, 0, "of {} faults", finished.len());
 }
 
-fn run_share(seed: u64, first: usize, step: usize) -> Vec<Finished> {
+fn run_share(seed: u64, first: usize) -> Vec<Finished> {
+    // A server's ports are part of its files, so each thread needs an original of its own.
     let mut original = Original::build();
     let kinds = faults::files_by_kind(&original);
     let mut finished = Vec::new();
-    for number in (first..size(kinds.len(), LONG_FAULTS)).step_by(step) {
+    for number in (first..size(kinds.len(), LONG_FAULTS)).step_by(THREADS) {
         original.reset();
         let fault = Fault::choose(&kinds, seed, number);
         let outcome = trial::run(&mut original, &fault);
