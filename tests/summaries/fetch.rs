@@ -77,12 +77,21 @@ fn overlapping_and_offline_fetches_store_each_event_once() {
 }
 
 #[test]
+fn audit_of_a_fleet_without_summaries_has_no_column_for_raw_events() {
+    let mut center = Center::start();
+    let mut gateway = center.add_gateway("plain", "", "");
+    send(&gateway, &readings(past_hour_ms(), 0..1));
+    wait_audit(&mut center, &mut gateway, |totals| totals["delivered"] == 1);
+    let audit = center.run("audit", 0);
+    assert!(audit.contains("DELIVERED") && !audit.contains("KEPT"), "{audit}");
+}
+
+#[test]
 fn expired_events_are_neither_missing_nor_fetched() {
     let mut center = Center::start();
     let _plain = center.add_gateway("plain", "", "");
     let start_ms = past_hour_ms();
     assert!(center.run(&fetch_line("plain", start_ms, 0..60), 1).contains("never had a [[summary]] table"));
-    assert!(!center.run("audit", 2).contains("KEPT"));
 
     let mut gateway = center.add_gateway("site", "", &format!("[outbox]\nmax_bytes = \"16MiB\"\n{}", table("1h")));
     send(&gateway, &readings(start_ms, 0..60));
