@@ -56,16 +56,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let settings = config.clone();
     let file = target.file.clone();
     checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
-    let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
-    let settings = config.pulsar.clone();
-    let here = clock.clone();
-    checks.push(Check::blocking("clock", move || {
-        match settings.admin_client() {
-            Ok(admin) => clock::check_with_pulsar(&here, &written, &admin),
-            // The other checks report the reason.
-            Err(_) => clock::check(&here, &written, &[settings.admin]),
-        }
-    }));
+    checks.push(clock_check(&config, target, clock.clone()));
     checks.extend(config.sinks.iter().map(|sink| match sink {
         Sink::Files(files) => {
             let store = DiskTarget { dir: files.dir.clone(), key: "sink.dir", budget: None };
@@ -101,6 +92,22 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let name = target.name();
     checks.push(Check::blocking("provisioned", move || provisioned(&config, &name)));
     checks
+}
+
+fn clock_check(config: &CloudConfig, target: &Target, clock: Clock) -> Check {
+    let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
+    // The embedded broker reads the same clock, so it would always agree.
+    if config.is_embedded {
+        return Check::blocking("clock", move || clock::check(&clock, &written, &[]));
+    }
+    let settings = config.pulsar.clone();
+    Check::blocking("clock", move || {
+        match settings.admin_client() {
+            Ok(admin) => clock::check_with_pulsar(&clock, &written, &admin),
+            // The other checks report the reason.
+            Err(_) => clock::check(&clock, &written, &[settings.admin]),
+        }
+    })
 }
 
 /// Asks the running process about itself. `dir` has its copy of the refusals.

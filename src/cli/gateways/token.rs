@@ -123,6 +123,7 @@ fn create(args: &CreateArgs) -> Result<String, CliError> {
     };
     eprintln!("created join token {id} for {gateways}, valid until {}", expires_at.unwrap_or_default());
     eprintln!("keep it secret, and run this on each gateway: sudo tidegate join TOKEN");
+    eprintln!("where Tidegate is not installed yet: sudo sh install.sh --release ARCHIVE --join TOKEN");
     Ok(token.unwrap_or_default() + "\n")
 }
 

@@ -152,6 +152,7 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
 
     // Other findings depend on the machine.
     let (_, doctor, _) = server.cli(&["doctor"]);
+    assert!(doctor.contains("not compared with another clock"), "{doctor}");
     for finding in ["{\"status\":\"ready\"}", "the trust bundle matches", "still has artifact.key"] {
         assert!(doctor.contains(finding), "{doctor}");
     }
