@@ -196,12 +196,7 @@ fn working_receiver_is_told_of_those_that_keep_failing() {
             && items.contains("the receiver webhook fails")
     });
     time.skip(Duration::from_secs(300));
-    // The jump times out a request that is under way, and the notification has the latest reason.
-    eventually("the notification about the chat", || {
-        ["it answered with HTTP 503", "cannot reach it: timeout"].iter().any(|reason| {
-            !phone.lines(&format!("CRITICAL not-notifying: the receiver chat fails: {reason}")).is_empty()
-        })
-    });
+    phone.wait_line("CRITICAL not-notifying: the receiver chat fails: it answered with HTTP 503");
     phone.wait_line("CRITICAL not-notifying: the receiver webhook fails");
 
     is_up.store(true, Ordering::Relaxed);
