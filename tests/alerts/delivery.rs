@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::notified::{WARM, impatient, post_temp, start_site};
@@ -176,9 +177,10 @@ fn alert_that_is_refused_with_status_200_is_sent_again() {
 
 #[test]
 fn working_receiver_is_told_of_those_that_keep_failing() {
-    let is_up = Arc::new(AtomicBool::new(false));
-    let answers = is_up.clone();
-    let chat = Receiver::answering(move |_| if answers.load(Ordering::Relaxed) { "200 OK" } else { "503 Down" });
+    // The pause ensures that no request is under way when the clock jumps, which would time it out.
+    let chat_answer = Arc::new(Mutex::new("503 Down\r\nretry-after: 200"));
+    let answer = chat_answer.clone();
+    let chat = Receiver::answering(move |_| *answer.lock());
     let hook = Receiver::answering(|_| "404 Not Found");
     let phone = Receiver::answering(|_| "200 OK");
     let receivers = [chat.entry("chat"), hook.entry("webhook"), phone.entry("text")]
@@ -195,11 +197,12 @@ fn working_receiver_is_told_of_those_that_keep_failing() {
         items.contains("the receiver chat fails: it answered with HTTP 503")
             && items.contains("the receiver webhook fails")
     });
+    *chat_answer.lock() = "503 Down";
     time.skip(Duration::from_secs(300));
     phone.wait_line("CRITICAL not-notifying: the receiver chat fails: it answered with HTTP 503");
     phone.wait_line("CRITICAL not-notifying: the receiver webhook fails");
 
-    is_up.store(true, Ordering::Relaxed);
+    *chat_answer.lock() = "200 OK";
     phone.wait_line("RESOLVED not-notifying: the receiver chat");
     // The jump may have ended the cloud's connections, so a removal can fail, or succeed unseen.
     eventually("the removal", || {

@@ -61,6 +61,22 @@ const FIND_DIALOGS: &str = "
         .filter((button) => button.checkVisibility() && button.textContent.endsWith('…'));
     return [...new Set(buttons.map((button) => button.dataset.act))];";
 
+/// Lets the next click through only if it reaches the given element, and sets `isClickDue` until then.
+///
+/// WebDriver first measures where an element is, and then clicks there. It reports success even if a refresh has moved
+/// the element in between. Only an option is chosen without the mouse.
+const GUARD_CLICK: &str = "
+    const [element] = arguments;
+    removeEventListener('click', window.clickGuard, { capture: true });
+    window.isClickDue = element.tagName !== 'OPTION';
+    window.clickGuard = (event) => {
+        if (element.contains(event.target)) isClickDue = false;
+        if (!isClickDue) return;
+        event.preventDefault();
+        event.stopPropagation();
+    };
+    addEventListener('click', clickGuard, { capture: true });";
+
 /// A browser with an empty profile, closed when dropped.
 pub struct Browser {
     driver: Child,
@@ -172,29 +188,38 @@ impl Browser {
         }
     }
 
-    /// Sends a command to an element, as soon as the element can take it.
+    /// Calls `action` with WebDriver's reference to an element, until the element can take it.
     /// A selector that starts with a slash is an `XPath`.
-    fn act(&self, selector: &str, command: &str, body: &Value) {
+    fn act(&self, selector: &str, action: impl Fn(&Value) -> Result<(), Value>) {
         let using = if selector.starts_with('/') { "xpath" } else { "css selector" };
-        let send = || {
-            let found = self.try_call("POST", "/element", &json!({ "using": using, "value": selector }))?;
-            let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
-            self.try_call("POST", &format!("/element/{id}/{command}"), body)
-        };
+        let attempt = || action(&self.try_call("POST", "/element", &json!({ "using": using, "value": selector }))?);
         let assert_not_ready = |error: &Value| {
-            assert!(NOT_READY.iter().any(|name| error["error"] == *name), "{command} {selector}: {error:#}");
+            assert!(NOT_READY.iter().any(|name| error["error"] == *name), "{selector}: {error:#}");
         };
-        self.repeat(selector, || send().inspect_err(assert_not_ready));
+        self.repeat(selector, || attempt().inspect_err(assert_not_ready));
     }
 
-    /// Clicks an element, once it is visible and not covered.
+    fn send(&self, element: &Value, command: &str, body: &Value) -> Result<(), Value> {
+        let id = element.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+        self.try_call("POST", &format!("/element/{id}/{command}"), body).map(drop)
+    }
+
+    /// Clicks an element exactly once, when it is visible, enabled and not covered.
     pub fn click(&self, selector: &str) {
-        self.act(selector, "click", &json!({}));
+        self.act(selector, |element| {
+            self.try_call("POST", "/execute/sync", &json!({ "script": GUARD_CLICK, "args": [element] }))?;
+            self.send(element, "click", &json!({}))?;
+            if self.run("return window.isClickDue") == true {
+                println!("a click has missed {selector}");
+                return Err(json!({ "error": "element click intercepted" }));
+            }
+            Ok(())
+        });
     }
 
     /// Gives an element the focus, and presses keys.
     pub fn type_in(&self, selector: &str, keys: &str) {
-        self.act(selector, "value", &json!({ "text": keys }));
+        self.act(selector, |element| self.send(element, "value", &json!({ "text": keys })));
     }
 
     /// Clicks the first button or link whose text starts with `text`.
@@ -205,7 +230,7 @@ impl Browser {
     /// Replaces the text of the first field whose label starts with `label`.
     pub fn fill(&self, label: &str, text: &str) {
         let field = format!("{}//input", labeled(label));
-        self.act(&field, "clear", &json!({}));
+        self.act(&field, |element| self.send(element, "clear", &json!({})));
         self.type_in(&field, text);
     }
 
@@ -319,4 +344,19 @@ impl Drop for Browser {
         let _ = self.driver.kill();
         let _ = self.driver.wait();
     }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn click_reaches_only_its_button_when_the_page_shifts() {
+    let browser = Browser::start(super::REBOUND);
+    browser.open("about:blank");
+    browser.run(
+        "document.body.innerHTML = '<button id=late hidden>Button</button><button id=wanted>Button</button>';
+        window.clicked = [];
+        addEventListener('click', (event) => clicked.push(event.target.id));
+        addEventListener('mousemove', () => (late.hidden = false));",
+    );
+    browser.click("#wanted");
+    assert_eq!(browser.run("return clicked"), json!(["wanted"]));
 }
