@@ -5,8 +5,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::support::broker::Broker;
+use crate::support::pulsar_client::{client, send};
 use crate::support::running_time::RunningTime;
 use crate::support::site::{CloudOptions, Site};
+use tidegate_pulsar::names;
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -26,12 +28,22 @@ fn start_ahead(tenant: &str) -> (Site, RunningTime) {
     (site, time)
 }
 
-#[test]
-fn gateway_that_was_last_heard_in_the_future_goes_offline_and_its_silence_ends() {
+/// Waits until the cloud has read the reports that the broker has. An unreadable report marks their end.
+async fn wait_reports_read(site: &Site) {
+    let pulsar = client(&site.broker.service_url()).await;
+    let topic = names::Shard::FIRST.reports_topic(&site.tenant);
+    send(&pulsar, &topic, "marker", &[("marker".to_owned(), "end".to_owned())]).await;
+    site.clouds[0].wait_metric("tidegate_cloud_reports_dropped_total{reason=\"unreadable\"}", 1.0);
+}
+
+#[tokio::test]
+async fn gateway_that_was_last_heard_in_the_future_goes_offline_and_its_silence_ends() {
     let (mut site, mut time) = start_ahead("heard-ahead");
     site.add_gateway("press-7", "20s", "");
     site.wait(0, "/v1/gateways/press-7", |gateway| gateway["present"] == true);
     site.gateways[0].kill9();
+    // A heartbeat that arrives after the jump would make the gateway present again.
+    wait_reports_read(&site).await;
     site.wait(0, "/v1/alerts", |alerts| alerts["silences"].is_array());
     let silence = json!({ "rule": "*", "for": "1h", "reason": "repair" });
     let (status, answer) = site.request(0, "POST", "/v1/alerts/silences", &silence.to_string());
