@@ -51,6 +51,14 @@ fn stays_text(browser: &Browser) {
     assert!(!browser.run("return document.title").as_str().unwrap().contains("pwned"));
 }
 
+/// Signs out, and waits for the form that stays.
+///
+/// A refresh can learn first that the session has ended. The response then hides that form, and typed keys are lost.
+fn sign_out(browser: &Browser) {
+    browser.click("#token");
+    browser.wait("body", |text| text.contains("tidegate operators link") && !text.contains("Your session has ended"));
+}
+
 fn check_gateway_page(site: &Site, browser: &Browser) {
     site.post_events("press-1", 3);
     site.post_events(EVIL, 1);

@@ -119,6 +119,8 @@ impl Visit {
         browser.click("#request-send");
         let download = || fs::read_dir(browser.downloads()).ok()?.flatten().map(|file| file.path()).next();
         eventually("the download", || download().is_some_and(|file| file.extension().is_some_and(|end| end == "csv")));
+        // Chromium creates an empty file, and then moves the download over it.
+        eventually("its rows", || download().is_some_and(|file| fs::metadata(file).is_ok_and(|file| file.len() > 0)));
         let rows = fs::read_to_string(download().unwrap()).unwrap().matches(",press-7,pump,pressure,").count() as i64;
         assert!((rows - span_ms() / (5 * MINUTE_MS)).abs() <= 1, "{rows} rows for {} ms", span_ms());
 

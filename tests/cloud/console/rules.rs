@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::REBOUND;
 use super::browser::{Browser, ENTER};
+use super::{REBOUND, sign_out};
 use crate::cloud::history::now_ms;
 use crate::support::gateway::Gateway;
 use crate::support::receiver::Receiver;
@@ -199,7 +199,7 @@ impl Desk {
             ("operator", json!(["change-rule", "remove-rule", "rule", "test-receiver", "try-rule"])),
         ] {
             let token = self.command(&format!("operators add a-{role} --role {role}"));
-            self.browser.click("#token");
+            sign_out(&self.browser);
             self.sign_in(&token, role);
             let receivers = self.open("rules", "#receivers", "phone");
             assert!(!receivers.contains("127.0.0.1"), "{receivers}");
@@ -210,7 +210,7 @@ impl Desk {
             );
             assert_eq!(actions, expected, "{role}");
         }
-        self.browser.click("#token");
+        sign_out(&self.browser);
         self.sign_in(&self.server.token(), "admin");
     }
 

@@ -8,8 +8,8 @@ use flate2::Compression;
 use flate2::write::ZlibEncoder;
 use serde_json::json;
 
-use super::REBOUND;
 use super::browser::{Browser, ENTER};
+use super::{REBOUND, sign_out};
 use crate::cloud::history::now_ms;
 use crate::support::gateway::Gateway;
 use crate::support::server::Server;
@@ -192,7 +192,7 @@ impl Day {
 
     fn look_as_a_viewer(&self) {
         let token = self.server.succeed(&["operators", "add", "wall", "--role", "viewer"]);
-        self.browser.click("#token");
+        sign_out(&self.browser);
         self.sign_in(token.trim());
         for (page, text) in [
             ("fleet", "store-12"),
