@@ -1,6 +1,6 @@
 // Raw events, which a gateway keeps behind its summaries: how far back they reach, and the dialog that fetches them.
 
-import { $, ask, bytes, count, localTimes, moment, serverNow } from "./common.js";
+import { ask, bytes, count, localTimes, moment, serverNow } from "./common.js";
 import { answerOf, askGateway, confirm } from "./actions.js";
 
 /** @param {number | null} since */
@@ -49,7 +49,6 @@ export function fetchRaw({ gateway: name, from_ms, to_ms }) {
     preview: { label: "Show the size", run: measure },
     send,
   });
-  $("request-form").querySelector("form").requestSubmit();
 }
 
 /** @param {RawRange} range */

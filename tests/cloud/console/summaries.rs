@@ -44,8 +44,11 @@ fn chart_marks_summaries_and_fetches_their_raw_events() {
     assert_eq!(browser.run("return document.querySelector('.chart .summarized').getBBox().width > 500"), true);
     browser.click("#token");
     browser.type_in("#token-text", &format!("{}{ENTER}", site.clouds[0].token()));
+    browser.run("performance.clearResourceTimings()");
     browser.click("[data-act=fetch]");
     browser.wait("#request-answer", |text| text.contains("About 60 events"));
+    let requests = "return performance.getEntriesByType('resource').filter(({ name }) => name.endsWith('/requests'))";
+    assert_eq!(browser.run(&format!("{requests}.length")), 1, "the gateway is asked for the size once");
     browser.assert_usable("console-summaries-size");
     browser.click("#request-send");
     browser.wait("#request-answer", |text| text.contains("is sending"));
