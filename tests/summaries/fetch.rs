@@ -108,7 +108,12 @@ fn expired_events_are_neither_missing_nor_fetched() {
         send(&gateway, &(0..500).map(padded).collect::<Vec<_>>());
         sent += 500;
     }
-    let is_settled = |totals: &Value| totals["expired"] != 0 && totals["waiting"] == 0 && totals["missing"] == 0;
+    // The audit may still have a report from before the last batch.
+    let raw_events = |counts: &Value| counts["kept"].as_u64().unwrap() + counts["expired"].as_u64().unwrap();
+    let all_raw = raw_events(&gateway.status()["summaries"]["raw"]);
+    let is_settled = |totals: &Value| {
+        raw_events(totals) == all_raw && totals["expired"] != 0 && totals["waiting"] == 0 && totals["missing"] == 0
+    };
     let [acknowledged, delivered, kept, expired, _] = counts(&wait_audit(&mut center, &mut gateway, is_settled));
     assert_eq!(acknowledged, delivered + kept + expired);
     // While the outbox is crowded, some events are delivered as they are.
