@@ -1,6 +1,6 @@
 //! Tests summaries in exports and erasures, and the estimate of what a table saves.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{event, is_summary, send, table, wait_stored};
 use crate::alerts::center::Center;
@@ -9,6 +9,12 @@ use tidegate_common::sys::clock::Clock;
 
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
+
+/// Like [`wait_stored`], but also waits for the commit, before which the files have events that an export lacks.
+fn wait_committed(center: &mut Center, wanted: impl Fn(&[Value]) -> bool) {
+    let stored = wait_stored(center, wanted).len() as u64;
+    center.server.wait_until("/v1/audit", |audit| audit["totals"]["delivered"].as_u64() >= Some(stored));
+}
 
 #[test]
 fn export_has_summaries_or_fetched_readings_and_erasure_covers_both() {
@@ -21,7 +27,7 @@ fn export_has_summaries_or_fetched_readings_and_erasure_covers_both() {
     send(&gateway, &[(0, 10), (15, 2), (20, 8)].map(reading));
     wait_stored(&mut center, |events| events.iter().filter(|event| is_summary(event)).count() == 2);
     send(&gateway, &[reading((5, 40))]);
-    wait_stored(&mut center, |events| events.iter().any(|event| event["data"]["corrects"].is_string()));
+    wait_committed(&mut center, |events| events.iter().any(|event| event["data"]["corrects"].is_string()));
 
     // Returns the minute, the value and `summary_s` of each row, and whether the command has named the summaries.
     let export = |center: &Center, options: &str| {
@@ -36,7 +42,7 @@ fn export_has_summaries_or_fetched_readings_and_erasure_covers_both() {
     assert_eq!(export(&center, "--where $.t>5"), (String::new(), true));
 
     center.run(&format!("gateways fetch site --from {} --to {} --yes", time(15), time(30)), 0);
-    wait_stored(&mut center, |events| events.iter().filter(|event| event["type"] == "reading").count() == 2);
+    wait_committed(&mut center, |events| events.iter().filter(|event| event["type"] == "reading").count() == 2);
     assert_eq!(export(&center, ""), ("00 15.0 900|15 1.0 |20 4.0 ".to_owned(), true));
     assert_eq!(export(&center, &format!("--from {}", time(18))), ("20 4.0 ".to_owned(), false));
 
@@ -53,7 +59,7 @@ fn dry_run_estimates_a_month_from_stored_events_and_pushes_nothing() {
     let now_ms = Clock::system().unix_ms();
     let reading = |n: i64| event(["pump-1", "pump-2", "door"][n as usize % 3], now_ms - n * 10_000, &json!({ "t": n }));
     send(&gateway, &(0..360).map(reading).collect::<Vec<_>>());
-    wait_stored(&mut center, |events| events.iter().filter(|event| event["type"] == "reading").count() == 360);
+    wait_committed(&mut center, |events| events.iter().filter(|event| event["type"] == "reading").count() == 360);
 
     let document = center.file("summary.toml", &(table("15min") + "[[summary]]\ndevice = \"fan-*\"\n"));
     let out = center.run(&format!("config push {document} --gateway site --dry-run"), 0);

@@ -37,8 +37,13 @@ fn wait_readings(center: &mut Center, count: usize) -> Vec<i64> {
 
 /// Restarts the gateway, because its next heartbeat would take a minute. Returns the totals once they are `wanted`.
 fn wait_audit(center: &mut Center, gateway: &mut Gateway, wanted: impl Fn(&Value) -> bool) -> Value {
+    let path = format!("/v1/gateways/{}", gateway.name);
+    let restarts = |view: &Value| view["health"]["restarts"].as_u64();
+    let before = restarts(&center.server.wait_until(&path, |view| restarts(view).is_some()));
     gateway.stop();
     gateway.start_again();
+    // The stopped process may have reported the same totals, and a fetch would then find the gateway offline.
+    center.server.wait_until(&path, |view| restarts(view) > before && view["present"] == true);
     center.server.wait_until("/v1/audit", |audit| wanted(&audit["totals"]))["totals"].take()
 }
 

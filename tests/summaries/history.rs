@@ -55,6 +55,8 @@ fn steps_from_summaries_equal_those_of_a_gateway_that_delivers_raw() {
     let mut center = Center::start();
     center.run("devices series set kwh --counter", 0);
     let gateways = [center.add_gateway("summed", "", &table("15min")), center.add_gateway("direct", "", "")];
+    // A summary has an increase only if its gateway knows the counter.
+    center.server.wait_until("/v1/gateways/summed", |view| view["parts"]["rules"] == "current");
     let start_ms = (Clock::system().unix_ms() / HOUR_MS - 4) * HOUR_MS;
     let [from, middle, to] = [0, 1, 2].map(|hours| Timestamp::from_unix_ms(start_ms + hours * HOUR_MS));
     let send_to_both = |seconds: &[i64]| {
