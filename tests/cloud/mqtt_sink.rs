@@ -144,6 +144,7 @@ fn mqtt_sink_waits_for_permission_escapes_names_and_skips_oversized_events() {
     let topics: Vec<&str> = messages.iter().map(|(topic, _)| topic.as_str()).collect();
     let devices = ["Kühlraum 1", "%24SYS%2F%2B%2F%23%2F%7Btype%7D%25", "%2D", "last"];
     assert_eq!(topics, devices.map(|device| format!("plant/press-7/{device}/reading")));
+    site.wait(0, "/v1/audit?sink=files", |audit| audit["totals"]["delivered"] == 6);
     let (_, exported, _) = site.cli(0, &["export", "--device", "Kühlraum*", "--format", "ndjson"]);
     assert_eq!(messages[0].1, serde_json::from_str::<Value>(&exported).unwrap());
     site.clouds[0].wait_metric(r#"tidegate_cloud_refused_total{lane="telemetry",sink="mqtt"}"#, 2.0);
