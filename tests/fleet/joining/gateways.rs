@@ -190,8 +190,11 @@ fn revoked_gateway_stays_out_after_its_replacement_got_its_document() {
         server.cli(&["broker", "access", "grant", "press-7", "--role", &old_role]).0 == 0
     });
     broker.kill9();
+    // A check of all roles that ran during the revocation has logged the same line.
+    let withdrawals = |cloud: &Tidegate| cloud.log().matches("withdrew").count();
+    let before = withdrawals(&server.process);
     server.restart();
-    server.process.wait_for("to withdraw the role", PATIENCE, |cloud| cloud.log().contains("withdrew"));
+    server.process.wait_for("to withdraw the role", PATIENCE, |cloud| withdrawals(cloud) > before);
     assert!(!server.has_permissions("press-7", &old_role));
     stolen.start_again();
     server

@@ -34,6 +34,8 @@ fn restarted_gateway_sends_the_events_that_an_old_backup_lacks() {
         plant.wait_complete();
     });
     plant.wait_complete();
+    // The audit also needs a heartbeat, and the control link may reconnect later than the lane.
+    plant.site.wait_returned("gw-0");
     plant.site.ok("audit");
 
     // The restored server makes a backup of its own.
@@ -83,6 +85,7 @@ fn backup_that_is_three_days_old_loses_no_event() {
     });
     plant.wait_complete();
     assert_eq!(plant.acknowledged.len(), 130);
+    plant.site.wait_returned("gw-0");
     plant.site.ok("audit");
 }
 
