@@ -183,7 +183,7 @@ async fn influxdb_clients_can_probe_and_log_in_with_query_parameters() {
 async fn bridge_decodes_sparkplug_and_influx_and_keeps_aliases_across_kill() {
     let broker = Mosquitto::start();
     let mut gateway = start(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
-    gateway.wait_for_status("/bridges/site/connected", &json!(true));
+    gateway.wait_first_subscription("site");
     let mut node = Client::connect(SocketAddr::from(([127, 0, 0, 1], broker.port())), Options::v311("node")).await;
     // The other broker does not send QoS 0 again after the kill.
     node.publish("spBv1.0/g/NBIRTH/n", BIRTH, 0).await;
@@ -328,6 +328,7 @@ async fn bridged_compressed_sparkplug_flood_blocks_no_client() {
     let (broker, payload) = (Mosquitto::start(), many_fields());
     let mut gateway = with_one_thread(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
     gateway.wait_for_status("/bridges/site/connected", &json!(true));
+    gateway.wait_first_subscription("site");
     let other = Client::connect(gateway.mqtt, Options::v311("other")).await;
     let mut node = Client::connect(SocketAddr::from(([127, 0, 0, 1], broker.port())), Options::v311("node")).await;
     for _ in 0..FLOOD {

@@ -98,7 +98,7 @@ async fn bridged_messages_are_named_after_their_fields() {
     let broker = Mosquitto::start();
     let sections = format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url());
     let mut gateway = Gateway::builder().mqtt("").sections(&sections).start();
-    gateway.wait_status("the bridge", |status| status["bridges"]["site"]["connected"] == true);
+    gateway.wait_first_subscription("site");
     let mut client = Client::connect(SocketAddr::from(([127, 0, 0, 1], broker.port())), Options::v311("hub")).await;
     client.publish_and_wait("one", r#"{"id":"oven"}"#).await;
     client.publish_and_wait("list", r#"[{"id":7,"name":"t"},{"id":"oven","name":"p"}]"#).await;

@@ -1,7 +1,7 @@
 //! Runs the commands of the README and of docs/tutorials/get-started.md, and compares their output with what the pages
 //! show.
 //!
-//! The only changes are free ports, and the built program in place of the steps that install it.
+//! The only changes are free ports, one more wait, and the built program in place of the steps that install it.
 
 use std::fs;
 
@@ -70,5 +70,8 @@ fn get_started_guide_works_as_written() {
     );
     let script =
         blocks(&page, "sh", &workspace).join("\n").replace("mosquitto_pub ", &format!("mosquitto_pub -p {mqtt} "));
+    // An export can have an event a moment before the audit counts it. No reader types that fast.
+    let audit = r#"tidegate audit --config "$DIR/cloud.toml""#;
+    let script = script.replace(audit, &format!("wait_until '{audit} | grep -E \"telemetry +5 +5 \"'\n{audit}"));
     assert_shows(&run_script(workspace.dir.path(), &ports, &script).unwrap(), &blocks(&page, "text", &workspace));
 }

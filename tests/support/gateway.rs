@@ -134,6 +134,12 @@ impl Gateway {
         self.name = self.status()["gateway"].as_str().unwrap().to_owned();
     }
 
+    /// Waits until a broker has answered the first subscription of `bridge`. It counts as connected before that.
+    pub fn wait_first_subscription(&mut self, bridge: &str) {
+        let record = self.data_dir().join("bridges").join(bridge);
+        self.wait_for("to subscribe", PATIENCE, |_| record.exists());
+    }
+
     /// Connects an MQTT client over TCP and expects success.
     pub async fn client(&self, options: Options) -> Client {
         Client::connect(self.mqtt, options).await

@@ -35,6 +35,7 @@ impl Gateway {
     }
 
     pub fn wait_connected(&mut self) {
+        self.wait_first_subscription("old");
         self.wait_bridge("to be connected", |bridge| bridge["connected"] == true);
     }
 

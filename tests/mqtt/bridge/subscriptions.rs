@@ -11,11 +11,6 @@ fn wait_sent(gateway: &mut Gateway, broker: &Mosquitto, packet: &str, count: usi
     gateway.process.wait_for(&what, PATIENCE, |_| broker.log().matches(&line).count() >= count);
 }
 
-fn wait_first_subscription(gateway: &mut Gateway) {
-    let record = gateway.data_dir().join("bridges/old");
-    gateway.process.wait_for("to subscribe", PATIENCE, |_| record.exists());
-}
-
 /// Publishes the same value on each of `topics`, and asserts that exactly those of `expected` are stored.
 async fn assert_stored(gateway: &mut Gateway, broker: &Mosquitto, topics: &[&str], expected: &[&str]) {
     for topic in topics {
@@ -34,7 +29,7 @@ async fn changed_filters_hold_after_broker_is_killed_before_its_save() {
         let mut broker = Mosquitto::start();
         let keys = format!("version = \"{version}\"\ntopics = [\"kept\", \"removed\"]\nkeep_alive = \"1h\"");
         let mut gateway = start_bridge(&broker.url(), &keys, "");
-        wait_first_subscription(&mut gateway);
+        gateway.wait_first_subscription("old");
         gateway.stop();
         broker.stop();
         broker.restart();
@@ -54,7 +49,7 @@ async fn changed_filters_hold_after_broker_is_killed_before_its_save() {
 async fn bridge_subscribes_again_in_a_present_but_empty_session() {
     let broker = Mosquitto::start();
     let mut gateway = start_bridge(&broker.url(), "topics = [\"a\"]\nkeep_alive = \"5s\"", "");
-    wait_first_subscription(&mut gateway);
+    gateway.wait_first_subscription("old");
     gateway.stop();
     broker.publish(&["-i", "tidegate-edge-old", "-t", "nothing", "-n", "-q", "1"]);
     broker.publish(&["-i", "tidegate-edge-old", "-t", "nothing", "-n", "-q", "1", "--disable-clean-session"]);
@@ -71,7 +66,7 @@ async fn overlapping_filters_store_each_message_once() {
         let broker = Mosquitto::with(&format!("allow_anonymous true\nallow_duplicate_messages {sends_copies}\n"));
         let keys = format!("version = \"{version}\"\ntopics = [\"a/#\", \"a/1\", \"b/+/temp\", \"b/oven/+\"]");
         let mut gateway = start_bridge(&broker.url(), &keys, "");
-        wait_first_subscription(&mut gateway);
+        gateway.wait_first_subscription("old");
         let topics = ["b/pump/other", "a/1", "b/oven/temp", "b/oven/temp", "b/pump/temp", "b/oven/door"];
         assert_stored(&mut gateway, &broker, &topics, &topics[1..]).await;
     }
