@@ -327,7 +327,6 @@ async fn compressed_sparkplug_flood_blocks_no_other_client() {
 async fn bridged_compressed_sparkplug_flood_blocks_no_client() {
     let (broker, payload) = (Mosquitto::start(), many_fields());
     let mut gateway = with_one_thread(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
-    gateway.wait_for_status("/bridges/site/connected", &json!(true));
     gateway.wait_first_subscription("site");
     let other = Client::connect(gateway.mqtt, Options::v311("other")).await;
     let mut node = Client::connect(SocketAddr::from(([127, 0, 0, 1], broker.port())), Options::v311("node")).await;

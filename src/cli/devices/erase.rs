@@ -17,6 +17,7 @@ use tidegate_api::history::DevicePage;
 use tidegate_api::status::Status;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::duration::signed_millis;
 use tidegate_config::units::parse_duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -103,11 +104,21 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
         std::thread::sleep(lead);
         request = request_of(args, &names)?;
     }
-    let erasure: Erasure = cloud.post_once("/v1/erasures", &request)?;
+    let (erasure, stored_ms) = order(|| cloud.post_once("/v1/erasures", &request))?;
     print_error(&format!("ordered erasure {}; it goes on if you stop this command\n", erasure.id));
-    let progress = wait(&cloud, &erasure, args.timeout)?;
+    let progress = wait(&cloud, &erasure.id, stored_ms, args.timeout)?;
     print(&describe_result(&erasure.id, &progress, is_in_history));
     Ok(())
+}
+
+/// Returns the erasure that `post` orders, and a time of the cloud's clock by which the order was stored.
+///
+/// The cloud dates an order before it stores it, so a backup that starts in between lacks it.
+fn order(post: impl FnOnce() -> Result<Erasure, CliError>) -> Result<(Erasure, i64), CliError> {
+    let started = Instant::now();
+    let erasure = post()?;
+    let stored_ms = erasure.at_ms.saturating_add(signed_millis(started.elapsed()));
+    Ok((erasure, stored_ms))
 }
 
 fn request_of(args: &EraseArgs, names: &Names) -> Result<ErasureRequest, CliError> {
@@ -184,15 +195,14 @@ fn describe_devices(devices: &Result<DevicePage, CliError>) -> String {
 }
 
 /// Prints each change of the progress, until the erasure is done in every place.
-fn wait(cloud: &CloudClient, erasure: &Erasure, timeout: Duration) -> Result<Vec<ErasureProgress>, CliError> {
-    let id = &erasure.id;
+fn wait(cloud: &CloudClient, id: &str, stored_ms: i64, timeout: Duration) -> Result<Vec<ErasureProgress>, CliError> {
     let started = Instant::now();
     let mut shown = Vec::new();
     loop {
         // The cloud may be restarting.
         let list = cloud.get::<ErasureList>(&format!("/v1/erasures?id={id}"));
         if let Some(ErasureView { mut progress, .. }) = list.ok().and_then(|mut list| list.items.pop()) {
-            progress.extend(progress_of_backup(cloud, erasure));
+            progress.extend(progress_of_backup(cloud, stored_ms));
             for changed in progress.iter().filter(|place| !shown.contains(*place)) {
                 print_error(&format!("  {}\n", describe_progress(changed)));
             }
@@ -226,9 +236,9 @@ fn describe_result(id: &str, progress: &[ErasureProgress], is_in_history: bool) 
 }
 
 /// Returns whether the backup has the order, without which a restore brings the data back.
-fn progress_of_backup(cloud: &CloudClient, erasure: &Erasure) -> Option<ErasureProgress> {
+fn progress_of_backup(cloud: &CloudClient, stored_ms: i64) -> Option<ErasureProgress> {
     let (is_done, problem) = match cloud.get::<Status>("/v1/status") {
-        Ok(Status { backup, .. }) => backup.map(|backup| (backup.state_ms > Some(erasure.at_ms), backup.problem))?,
+        Ok(Status { backup, .. }) => backup.map(|backup| (backup.state_ms > Some(stored_ms), backup.problem))?,
         Err(error) => (false, Some(error.to_string())),
     };
     Some(ErasureProgress { place: "the order in the backup".to_owned(), is_done, events: 0, problem })
@@ -281,6 +291,16 @@ fn row(ErasureView { erasure, progress }: &ErasureView, names: &Names) -> Vec<St
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_order_counts_as_stored_only_from_its_response() {
+        let erasure = r#"{"id": "e", "to_ms": 1000, "reason": "", "by": "admin", "at_ms": 1000}"#;
+        let post = || {
+            std::thread::sleep(Duration::from_millis(20));
+            Ok(serde_json::from_str(erasure).unwrap())
+        };
+        assert!(order(post).is_ok_and(|(_, stored_ms)| stored_ms >= 1020));
+    }
 
     #[test]
     fn erasure_that_matches_nothing_says_what_to_check() {
