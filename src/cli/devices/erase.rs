@@ -111,9 +111,9 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the erasure that `post` orders, and a time of the cloud's clock by which the order was stored.
+/// Orders an erasure with `post`. Also returns the latest time at which the cloud can have stored it, on its own clock.
 ///
-/// The cloud dates an order before it stores it, so a backup that starts in between lacks it.
+/// The cloud sets `at_ms` before it stores the order, so a backup that starts just after `at_ms` may not contain it.
 fn order(post: impl FnOnce() -> Result<Erasure, CliError>) -> Result<(Erasure, i64), CliError> {
     let started = Instant::now();
     let erasure = post()?;
@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_order_counts_as_stored_only_from_its_response() {
+    fn erasure_counts_as_stored_only_once_the_cloud_has_responded() {
         let erasure = r#"{"id": "e", "to_ms": 1000, "reason": "", "by": "admin", "at_ms": 1000}"#;
         let post = || {
             std::thread::sleep(Duration::from_millis(20));
