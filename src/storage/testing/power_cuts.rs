@@ -43,8 +43,8 @@ impl Disk<'_> {
 /// A disk and the log of all writes to it.
 pub struct Recording {
     pub seed: u64,
+    log: WriteLog, // dropped first, because its open file keeps `dir` busy
     dir: Mount,
-    log: WriteLog,
 }
 
 /// The file system after a power failure. Drop it before taking the next one.
@@ -76,7 +76,7 @@ impl Recording {
         drop(daemon);
         let log = WriteLog::read(&path.join("log"));
         assert!(log.entries.iter().filter(|entry| entry.is_flush).count() > 100, "the disk was not asked to flush");
-        (Self { seed, dir, log }, result)
+        (Self { seed, log, dir }, result)
     }
 
     /// Simulates `cuts` power failures at different moments. Call it only once.
