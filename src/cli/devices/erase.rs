@@ -23,6 +23,8 @@ use tidegate_config::units::parse_duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A gateway does not note the arrival of an event whose time is at most this far ahead.
 const UNNOTED_LEAD_MS: i64 = 60_000;
+/// An order from further in the future has the time of a wrong clock, which cannot be compared with a backup's.
+const CLOCK_SKEW_MAX_MS: i64 = 3_600_000;
 const EXIT_PENDING: u8 = 2;
 
 pub const AFTER: &str = "\
@@ -70,7 +72,7 @@ pub struct EraseArgs {
     /// List the erasures: who has ordered them, when and why, and whether they are finished
     #[arg(long, conflicts_with_all = ["gateway", "from", "to", "reason", "yes"])]
     list: bool,
-    /// With --list: print the cloud's response as JSON
+    /// With --list: print JSON
     #[arg(long, conflicts_with_all = ["device", "all"])]
     json: bool,
     #[command(flatten)]
@@ -202,7 +204,7 @@ fn wait(cloud: &CloudClient, id: &str, stored_ms: i64, timeout: Duration) -> Res
         // The cloud may be restarting.
         let list = cloud.get::<ErasureList>(&format!("/v1/erasures?id={id}"));
         if let Some(ErasureView { mut progress, .. }) = list.ok().and_then(|mut list| list.items.pop()) {
-            progress.extend(progress_of_backup(cloud, stored_ms));
+            progress.extend(progress_of_backup(&cloud.get("/v1/status"), stored_ms));
             for changed in progress.iter().filter(|place| !shown.contains(*place)) {
                 print_error(&format!("  {}\n", describe_progress(changed)));
             }
@@ -236,9 +238,12 @@ fn describe_result(id: &str, progress: &[ErasureProgress], is_in_history: bool) 
 }
 
 /// Returns whether the backup has the order, without which a restore brings the data back.
-fn progress_of_backup(cloud: &CloudClient, stored_ms: i64) -> Option<ErasureProgress> {
-    let (is_done, problem) = match cloud.get::<Status>("/v1/status") {
-        Ok(Status { backup, .. }) => backup.map(|backup| (backup.state_ms > Some(stored_ms), backup.problem))?,
+fn progress_of_backup(status: &Result<Status, CliError>, stored_ms: i64) -> Option<ErasureProgress> {
+    let (is_done, problem) = match status {
+        Ok(status) => {
+            let backup = status.backup.as_ref()?;
+            (backup.state_ms > Some(stored_ms), backup.problem.clone())
+        }
         Err(error) => (false, Some(error.to_string())),
     };
     Some(ErasureProgress { place: "the order in the backup".to_owned(), is_done, events: 0, problem })
@@ -256,7 +261,12 @@ fn describe_progress(ErasureProgress { place, is_done, events, problem }: &Erasu
 }
 
 fn list(cloud: &CloudClient, is_json: bool) -> Result<(), CliError> {
-    let list: ErasureList = cloud.get("/v1/erasures")?;
+    let mut list: ErasureList = cloud.get("/v1/erasures")?;
+    let status = cloud.get("/v1/status");
+    let latest_ms = Clock::system().unix_ms() + CLOCK_SKEW_MAX_MS;
+    for view in list.items.iter_mut().filter(|view| view.erasure.at_ms <= latest_ms) {
+        view.progress.extend(progress_of_backup(&status, view.erasure.at_ms));
+    }
     if is_json {
         print(&json_line(&list));
     } else if list.items.is_empty() {

@@ -127,7 +127,7 @@ fn verify_fails_when_the_server_has_stopped_its_backup() {
 
 #[test]
 #[ignore = "needs mounts"]
-fn verify_fails_when_the_place_is_full() {
+fn verify_fails_and_erasures_wait_when_the_place_is_full() {
     let disk = Mount::tmpfs(4 << 20);
     let mut plant = BackedUpSite::start(0);
     let site = &mut plant.site;
@@ -141,6 +141,9 @@ fn verify_fails_when_the_place_is_full() {
     site.server.wait_until("/v1/status", |status| status["backup"]["problem"].is_string());
     let (code, said) = site.run("backup verify");
     assert!(code != 0 && said.contains("is full") && !said.contains("intact"), "{code} {said}");
+
+    site.fails("devices erase meter --reason moved --yes --timeout 1s", 2, "the order in the backup: pending");
+    site.fails("devices erase --list", 2, "the order in the backup: pending");
 }
 
 #[test]

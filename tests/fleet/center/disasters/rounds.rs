@@ -200,6 +200,7 @@ fn full_backup_is_an_alert_and_makes_room_by_itself() {
     plant.site.restart_with("backup.dir", &format!("{:?}", disk.path()));
     plant.site.wait_backup();
     plant.site.ok("devices erase noisy --gateway gw-0 --reason test --yes");
+    plant.site.ok("devices erase --list");
     plant.site.wait_backup();
     plant.site.server.stop();
     let filler = disk.path().join("filler");
