@@ -66,8 +66,9 @@ run_part() {
       on_shared_pulsar nextest other-pulsars 3 'all()'
       ;;
     all-on-pulsar-*)
-      export TIDEGATE_TEST_SIZE=full TIDEGATE_TEST_BROKER=pulsar
-      nextest long 3 'binary(end_to_end) - test(/^fleet::power_cuts::/)' --partition "hash:${1##*-}/$PULSAR_SHARES"
+      export TIDEGATE_TEST_SIZE=full
+      on_shared_pulsar nextest long 3 'binary(end_to_end) - test(/^fleet::power_cuts::/)' \
+        --partition "hash:${1##*-}/$PULSAR_SHARES"
       ;;
     readme)
       # Without inference, as a newcomer builds it. The other parts keep their program.
