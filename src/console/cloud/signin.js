@@ -111,7 +111,9 @@ async function signOut(openPage) {
     if (error.status !== 401) return confirm({ title: "Signing out has failed", text: error.message });
   }
   showOperator({});
-  openPage();
+  // A poll may have been refused meanwhile, and has then opened the form.
+  if (document.body.classList.contains("signed-out")) show($("token-error"), "");
+  else openPage();
 }
 
 function offerPhoneLink() {
