@@ -115,8 +115,14 @@ fn start_run(settings: &Settings, state: &mut LaneState) -> io::Result<Runs> {
         };
         segments.extend(head.map(|head| (segment.first, head.run)));
     }
-    let mut runs =
-        Runs::start(read_runs(&settings.dir), &segments, state.last, RunId(random::bits()), &settings.gateway);
+    let saved = read_runs(&settings.dir);
+    // A joined gateway can deliver only under the IDs whose tag secrets it has.
+    let known: Vec<String> = match &settings.tagged_names {
+        Some(names) => names.clone(),
+        None => saved.iter().map(|run| &run.gateway).chain([&settings.gateway]).cloned().collect(),
+    };
+    let id = RunId::new(random::bits(), &settings.gateway);
+    let mut runs = Runs::start(saved, &segments, state.last, id, &settings.gateway, &known);
     let confirmed = state.cursor.confirmed();
     if let Some(first) = runs.reclaim(&settings.forgotten_ids) {
         // The cloud asks for what it misses, but its request reaches only one of several clones.

@@ -17,9 +17,27 @@ const RECENT_MAX: usize = 32;
 /// Upper bound for the size of a saved run without its gateway's ID, in bytes.
 const SAVED_BYTES_MAX: usize = 120;
 
+/// Number of random bits in a run's ID. They are the low ones, which the uplink uses as a tag.
+const RANDOM_BITS: u32 = 48;
+
 /// The random ID of a run, written as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RunId(pub u64);
+
+impl RunId {
+    /// Returns an ID whose high bits are a checksum of `gateway`. A block thereby tells which gateway accepted its
+    /// events, even if the saved runs do not.
+    pub(super) fn new(random: u64, gateway: &str) -> Self {
+        let checksum = u64::from(crc32fast::hash(gateway.as_bytes()));
+        Self((checksum << RANDOM_BITS) | (random % (1 << RANDOM_BITS)))
+    }
+
+    /// Returns the gateway ID under which the run started, if that is in `known`, and otherwise `default`.
+    fn gateway<'a>(self, known: &'a [String], default: &'a str) -> &'a str {
+        let mut candidates = std::iter::once(default).chain(known.iter().map(String::as_str));
+        candidates.find(|gateway| Self::new(self.0, gateway) == self).unwrap_or(default)
+    }
+}
 
 impl fmt::Display for RunId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,15 +67,23 @@ impl Runs {
     /// Starts the run `id` of the gateway `gateway` after the event `last`.
     ///
     /// `segments` has the first sequence number and the run of each segment, oldest first. They overrule `saved`,
-    /// which is stale if a backup was laid over a newer directory.
-    pub fn start(saved: Vec<Run>, segments: &[(Seq, RunId)], last: Seq, id: RunId, gateway: &str) -> Self {
+    /// which is stale if a backup was laid over a newer directory. A run that `saved` lacks keeps its gateway ID if
+    /// that is in `known`. Under another ID, the sinks would store its events again.
+    pub fn start(
+        saved: Vec<Run>,
+        segments: &[(Seq, RunId)],
+        last: Seq,
+        id: RunId,
+        gateway: &str,
+        known: &[String],
+    ) -> Self {
         let saved_from = saved.first().map_or(Seq::MAX, |oldest| oldest.first);
         let (older, newer) = segments.split_at(segments.partition_point(|(first, _)| *first < saved_from));
         let mut runs = Self(Vec::new());
         let older_gateway = saved.first().map_or(gateway, |oldest| &oldest.gateway).to_owned();
-        older.iter().for_each(|&(first, id)| runs.insert(first, id, &older_gateway));
+        older.iter().for_each(|&(first, id)| runs.insert(first, id, id.gateway(known, &older_gateway)));
         runs.0.extend(saved);
-        newer.iter().for_each(|&(first, id)| runs.insert(first, id, gateway));
+        newer.iter().for_each(|&(first, id)| runs.insert(first, id, id.gateway(known, gateway)));
         runs.insert(last + 1, id, gateway);
         // An old run with a segment must still name its predecessor, or the audit would not expect the evicted events
         // before it.
@@ -175,8 +201,8 @@ mod tests {
 
     /// Returns runs 1 and 2, which start at events 1 and 51.
     fn two_runs() -> Runs {
-        let first = Runs::start(Vec::new(), &[], 0, RunId(1), "a");
-        Runs::start(first.to_save(true), &[(1, RunId(1))], 50, RunId(2), "a")
+        let first = Runs::start(Vec::new(), &[], 0, RunId(1), "a", &[]);
+        Runs::start(first.to_save(true), &[(1, RunId(1))], 50, RunId(2), "a", &[])
     }
 
     #[test]
@@ -190,43 +216,56 @@ mod tests {
 
     #[test]
     fn outbox_omits_runs_without_events_from_its_run_history() {
-        let runs = Runs::start(two_runs().to_save(true), &[], 50, RunId(3), "a");
+        let runs = Runs::start(two_runs().to_save(true), &[], 50, RunId(3), "a", &[]);
         assert_eq!(outline(&runs), [(1, 1, None), (3, 51, Some(1))]);
     }
 
     #[test]
     fn outbox_prefers_run_ids_in_segments_over_outdated_saved_run_history() {
         let segments = [(1, RunId(1)), (51, RunId(7)), (90, RunId(7)), (120, RunId(8))];
-        let runs = Runs::start(two_runs().to_save(false), &segments, 130, RunId(9), "a");
+        let runs = Runs::start(two_runs().to_save(false), &segments, 130, RunId(9), "a", &[]);
         assert_eq!(outline(&runs), [(1, 1, None), (7, 51, Some(1)), (8, 120, Some(7)), (9, 131, Some(8))]);
     }
 
     #[test]
     fn waiting_events_keep_their_gateway_id_after_a_move() {
-        let runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
+        let runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b", &[]);
         assert_eq!([60, 61].map(|seq| &*runs.at(seq).unwrap().gateway), ["a", "b"]);
         assert_eq!((runs.current().after, runs.recent(61).len()), (None, 1));
         assert_eq!([60, 61].map(|from| runs.has_name_from("a", from)), [true, false]);
     }
 
     #[test]
+    fn runs_keep_their_gateway_ids_when_saved_history_is_stale_or_lost() {
+        let accepted = [(1, "a"), (2, "a"), (3, "b"), (4, "c"), (5, "unknown")];
+        let segments = accepted.map(|(seq, gateway)| (seq, RunId::new(u64::MAX - seq, gateway)));
+        let stale = Runs::start(Vec::new(), &[], 0, segments[0].1, "a", &[]).to_save(false);
+        let known = ["a", "b"].map(str::to_owned);
+        for saved in [stale, Vec::new()] {
+            let runs = Runs::start(saved, &segments, 5, RunId::new(6, "c"), "c", &known);
+            assert_eq!([1, 2, 3, 4, 5].map(|seq| runs.at(seq).unwrap().gateway.as_str()), ["a", "a", "b", "c", "c"]);
+            assert_eq!([2, 3].map(|seq| runs.at(seq).unwrap().after), [Some(segments[0].1), None]);
+        }
+    }
+
+    #[test]
     fn partly_delivered_run_is_split_when_its_rest_is_adopted() {
         let segments = [(1, RunId(1)), (51, RunId(2))];
-        let mut runs = Runs::start(two_runs().to_save(false), &segments, 60, RunId(3), "b");
+        let mut runs = Runs::start(two_runs().to_save(false), &segments, 60, RunId(3), "b", &[]);
         let unchanged = runs.clone();
         runs.adopt(21, &["a".to_owned()]);
         assert_eq!(runs, unchanged);
         runs.adopt(21, &[]);
         assert_eq!(outline(&runs), [(1, 1, None), (1, 21, None), (2, 51, Some(1)), (3, 61, Some(2))]);
         assert_eq!([20, 21].map(|seq| runs.at(seq).unwrap().gateway.as_str()), ["a", "b"]);
-        let mut again = Runs::start(runs.to_save(false), &segments, 60, RunId(3), "b");
+        let mut again = Runs::start(runs.to_save(false), &segments, 60, RunId(3), "b", &[]);
         again.adopt(30, &[]);
         assert_eq!(again, runs);
     }
 
     #[test]
     fn adopted_runs_have_the_new_name_and_form_one_chain() {
-        let mut runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b");
+        let mut runs = Runs::start(two_runs().to_save(false), &[(51, RunId(2))], 60, RunId(3), "b", &[]);
         runs.adopt(1, &[]);
         assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1)), (3, 61, Some(2))]);
         assert!(!runs.has_name_from("a", 1));
@@ -234,9 +273,9 @@ mod tests {
 
     #[test]
     fn delivered_events_of_a_forgotten_id_join_the_current_chain() {
-        let mut moved = Runs::start(two_runs().to_save(true), &[], 60, RunId(3), "b");
+        let mut moved = Runs::start(two_runs().to_save(true), &[], 60, RunId(3), "b", &[]);
         moved.adopt(55, &[]);
-        let mut runs = Runs::start(moved.to_save(true), &[], 80, RunId(4), "a");
+        let mut runs = Runs::start(moved.to_save(true), &[], 80, RunId(4), "a", &[]);
         let forgotten = ["b".to_owned()];
         assert_eq!(runs.reclaim(&forgotten), Some(1));
         assert_eq!(outline(&runs), [(1, 1, None), (2, 51, Some(1)), (3, 61, Some(2)), (4, 81, Some(3))]);
@@ -248,7 +287,7 @@ mod tests {
     fn hundred_runs() -> (Vec<Run>, Vec<(Seq, RunId)>) {
         let (mut saved, mut segments) = (Vec::new(), Vec::new());
         for n in 1..=100 {
-            saved = Runs::start(saved, &segments, n - 1, RunId(n), "a").to_save(false);
+            saved = Runs::start(saved, &segments, n - 1, RunId(n), "a", &[]).to_save(false);
             segments.push((n, RunId(n)));
         }
         (saved, segments)
@@ -257,16 +296,16 @@ mod tests {
     #[test]
     fn outbox_recovers_run_ids_missing_from_saved_history_from_its_segments() {
         let (saved, segments) = hundred_runs();
-        let runs = Runs::start(saved[68..].to_vec(), &segments, 100, RunId(101), "a");
+        let runs = Runs::start(saved[68..].to_vec(), &segments, 100, RunId(101), "a", &[]);
         assert_eq!(outline(&runs), (1..=101).map(|n| (n, n, (n > 1).then(|| n - 1))).collect::<Vec<_>>());
     }
 
     #[test]
     fn old_run_names_its_evicted_predecessor_until_it_is_delivered() {
         let (saved, _) = hundred_runs();
-        let runs = Runs::start(saved, &[(10, RunId(10)), (20, RunId(20))], 100, RunId(101), "a");
+        let runs = Runs::start(saved, &[(10, RunId(10)), (20, RunId(20))], 100, RunId(101), "a", &[]);
         assert_eq!(outline(&runs)[..3], [(10, 10, Some(9)), (20, 20, Some(19)), (70, 70, Some(69))]);
-        let delivered = Runs::start(runs.to_save(false), &[], 100, RunId(102), "a");
+        let delivered = Runs::start(runs.to_save(false), &[], 100, RunId(102), "a", &[]);
         assert_eq!((delivered.0.len(), delivered.old_bytes()), (RECENT_MAX, 0));
     }
 

@@ -159,6 +159,20 @@ fn renamed_clone_delivers_waiting_events_under_original_name() {
     }
 }
 
+#[test]
+fn backup_restored_over_renamed_clone_stores_no_event_twice() {
+    let mut site = site_with_50_events();
+    let backup = copy_stopped_gateway(&mut site);
+    // The backup does not know the run of these events, but their segment outlasts the restore.
+    site.post(0, 20);
+    site.wait_complete();
+    let image = site.copy_gateway(0);
+    site.add_machine("lathe", Some(&image));
+    site.gateways[1].restore_over(&backup);
+    site.post(1, 10);
+    site.wait_complete();
+}
+
 /// Backs up the server at 50 events, and returns when 200 more are stored.
 fn server_backup_before_200_events() -> (AuditedSite, PathBuf, PathBuf) {
     let mut site = site_with_50_events();

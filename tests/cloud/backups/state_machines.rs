@@ -126,7 +126,7 @@ impl World {
 
     fn start(&mut self, mut disk: Disk) -> Gateway {
         let segments: Vec<_> = disk.events.iter().map(|(seq, (run, _))| (*seq, *run)).collect();
-        let runs = Runs::start(disk.runs, &segments, disk.last, self.run_id(), &disk.gateway);
+        let runs = Runs::start(disk.runs, &segments, disk.last, self.run_id(), &disk.gateway, &[]);
         disk.runs = runs.to_save(false);
         let (ids, core) = (SequenceIds::new(Arc::new(runs), disk.last), Resume::new(disk.confirmed, LIMITS));
         Gateway { disk, ids, core, session: None }

@@ -6,8 +6,8 @@ use tidegate_storage::outbox::{RoutesFile, RunId};
 
 /// Returns the IDs of a lane whose run 1 ended at event `last`, followed by the run `then`.
 fn ids(last: Seq, then: u64) -> SequenceIds {
-    let first = Runs::start(Vec::new(), &[], 0, RunId(1), "a");
-    SequenceIds::new(Arc::new(Runs::start(first.to_save(false), &[], last, RunId(then), "a")), last)
+    let first = Runs::start(Vec::new(), &[], 0, RunId(1), "a", &[]);
+    SequenceIds::new(Arc::new(Runs::start(first.to_save(false), &[], last, RunId(then), "a", &[])), last)
 }
 
 #[test]
