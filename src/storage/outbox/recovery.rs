@@ -62,6 +62,9 @@ pub fn open_lane(
     quarantine_unreadable_files(&dir);
     let mut found = scan_lane(&dir, settings.tag).map_err(|e| failed("read", e))?;
     remove_evicted(&dir, &mut found);
+    if settings.durable {
+        sync_unsealed(&dir, &found);
+    }
     let (checkpoint, _) = CheckpointFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;
     budget.add(quarantine_destroyed(&dir, &found).map_err(|e| failed("move a damaged segment aside in", e))?);
     // A lost checkpoint does not tell the durability mode, so the current setting counts too.
@@ -163,6 +166,20 @@ fn remove_evicted(dir: &Path, found: &mut LaneScan) {
         !segment.summary.as_ref().is_some_and(discarded)
             || !segment::remove(&dir.join(segment::dir_name(segment.first)))
     });
+}
+
+/// Syncs the segments that a killed process may have been writing.
+///
+/// Their last commit may be only in the page cache. From now on its events count as stored: they are delivered, and a
+/// sender that repeats them is acknowledged. No later commit syncs them, because each run starts a new segment.
+fn sync_unsealed(dir: &Path, found: &LaneScan) {
+    for unsealed in found.segments.iter().filter(|s| !s.sealed && s.summary.is_some()) {
+        let path = dir.join(segment::dir_name(unsealed.first)).join(block_index::FILE);
+        // A damaged segment must not prevent startup.
+        if let Err(error) = fs::File::open(&path).and_then(|file| file.sync_data()) {
+            tracing::warn!(file = %path.display(), %error, "cannot sync a segment; its last commit may get lost");
+        }
+    }
 }
 
 /// Adds the losses found by the scan to the loss log, and returns the number of lost events. Writes once, because there

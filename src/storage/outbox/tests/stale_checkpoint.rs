@@ -1,6 +1,9 @@
 //! Tests recovery from a power failure that leaves every acknowledged block but a stale checkpoint.
 
+use std::os::unix::fs::MetadataExt as _;
+
 use super::*;
+use crate::native::faults;
 
 /// Removes the unsynced state: segment summaries, and checkpoint updates after `last`.
 fn cut_power(config: &EdgeConfig, last: Seq, confirmed: Seq) {
@@ -98,4 +101,28 @@ async fn unsynced_events_count_as_possibly_lost_after_switch_to_durable_mode() {
     run_until_power_cut(&config, 1).await;
     config.outbox.durability = Durability::Disk;
     assert!(!open(&config).status().remove(0).lost.is_empty(), "their numbers would be used again");
+}
+
+#[tokio::test]
+async fn commit_of_a_killed_process_is_synced_before_it_counts() {
+    let (_dir, mut config) = config(&["a"]);
+    config.outbox.durability = Durability::Disk;
+    let mark = config.gateway.data_dir.join("outbox/a/mark");
+    let outbox = open(&config);
+    outbox.writer("a").unwrap().append(vec![sample("1")]).await.unwrap();
+    let before_commit = fs::read(&mark).unwrap();
+    outbox.writer("a").unwrap().append(vec![sample("2")]).await.unwrap();
+    outbox.close().await;
+    drop(outbox);
+    // A kill between the second commit's write and its sync leaves these files.
+    let store = stores(&config, "a").remove(0);
+    fs::write(&mark, before_commit).unwrap();
+    fs::remove_file(store.join("seal")).unwrap();
+    let inode = fs::metadata(store.join(block_index::FILE)).unwrap().ino();
+    faults::watch(inode);
+
+    let outbox = open(&config);
+    assert!(faults::syncs(inode) > 0, "a power cut would lose the event that is acknowledged next");
+    let receipt = outbox.writer("a").unwrap().append(vec![sample("2")]).await.unwrap();
+    assert_eq!((receipt.repeated, receipt.first), (1, 2));
 }
