@@ -84,6 +84,19 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// Syncs a file of an earlier process, and its directory, before the file counts as stored. That process may have been
+/// killed before its own sync. Does nothing if the file is missing.
+///
+/// A failure is only logged, because a damaged file must not prevent a start.
+pub fn sync_inherited(path: &Path) {
+    if !path.is_file() {
+        return;
+    }
+    if let Err(error) = File::open(path).and_then(|file| file.sync_data()).and_then(|()| sync_dir(&parent_of(path))) {
+        tracing::warn!(file = %path.display(), %error, "cannot sync a file; a power cut may undo its last change");
+    }
+}
+
 /// Creates `dir` and any missing parents, and syncs each new directory entry to disk.
 pub fn create_dir_durable(dir: &Path) -> io::Result<()> {
     create_with_mode(dir, 0o777)

@@ -39,6 +39,7 @@ impl SealedFile {
 
     /// Returns `None` if there is no file, or if it had to be quarantined.
     pub fn load<T: DeserializeOwned>(&self) -> Option<T> {
+        files::sync_inherited(&self.path);
         quarantine::load(&self.path, self.format.file_bytes_max(), |file| self.decode(file))
     }
 

@@ -176,6 +176,12 @@ impl Journal {
             quarantine::keep_if_inaccessible(&dir.join(segment::name(number)));
         }
         let restored = recovery::recover(dir, each)?;
+        if settings.durable
+            && let Some(last) = restored.sealed.last()
+        {
+            // The owner may acknowledge a repeated request without an append, and only an append writes `carry`.
+            files::sync_inherited(&dir.join(segment::name(last.number)));
+        }
         metrics.damaged.inc_by(restored.damaged);
         let shared = Arc::new(SharedJournal::new(settings.clone(), metrics.clone()));
         let mut log = Log {

@@ -301,7 +301,8 @@ impl DeadLetters {
         let _alone = self.writing.lock();
         let mut letters = self.letters.list()?;
         if letters.iter().any(|l| l.lane == lane && l.seq == stored.seq) {
-            return Ok(());
+            // A killed process may not have synced the letter's name, and the outbox is about to drop the event.
+            return files::sync_dir(self.letters.dir());
         }
         files::create_dir_durable(self.letters.dir())?;
         let reason = reason.chars().take(REASON_CHARS_MAX).collect();
@@ -349,9 +350,12 @@ impl DeadLetters {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
     use super::super::codec::tests::codec;
     use super::super::keys::add_key;
     use super::*;
+    use crate::native::faults;
     use tidegate_common::formats::{Sample, Unknown};
 
     fn stored(seq: Seq, bytes: usize) -> StoredEvent {
@@ -380,6 +384,17 @@ mod tests {
         let opened = dead.letters().open(letter).unwrap();
         assert_eq!((opened.info, opened.record.len()), (about.clone(), 5000));
         assert_eq!(dead.letters().info(letter).unwrap(), about);
+    }
+
+    #[test]
+    fn existing_dead_letter_is_synced_before_it_counts() {
+        let dir = tempfile::tempdir().unwrap();
+        let dead = dead_in(dir.path(), 1 << 20, Counter::default());
+        dead.put("a", &stored(1, 10), "r", 0).unwrap();
+        let inode = fs::metadata(dead.letters().dir()).unwrap().ino();
+        faults::watch(inode);
+        dead.put("a", &stored(1, 10), "r", 0).unwrap();
+        assert!(faults::syncs(inode) > 0);
     }
 
     #[test]

@@ -115,6 +115,7 @@ fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 fn open(path: &Path, known: &mut HashSet<EventHash>) -> io::Result<File> {
+    files::sync_inherited(path);
     let bytes = match read(path)? {
         Some(bytes) => bytes,
         None => {
@@ -153,6 +154,17 @@ mod tests {
             assert!(faults::syncs(inode) >= group, "group {group}");
         }
         import.close().await;
+    }
+
+    #[test]
+    fn hashes_of_a_killed_import_are_synced_before_they_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        fs::write(&path, [1_u8; HASH_BYTES]).unwrap();
+        let inode = fs::metadata(&path).unwrap().ino();
+        faults::watch(inode);
+        open(&path, &mut HashSet::new()).unwrap();
+        assert!(faults::syncs(inode) > 0);
     }
 
     /// The outbox acknowledged both events in each case: from two devices, and from one device that restarts its IDs at

@@ -61,6 +61,7 @@ impl PatchedFile {
             let (json, rest) = self.decode(file)?;
             Ok::<_, LoadError>((serde_json::from_slice::<T>(&json)?, json, rest.to_vec()))
         })?;
+        files::sync_inherited(&self.path);
         let is_patch_at = |at: usize| rest[at] == b'{' && self.format.decode_start(&rest[at..]).is_ok();
         if (0..rest.len()).any(is_patch_at) {
             quarantine::keep(&self.path, "a patch is damaged, so the state before it applies");

@@ -88,6 +88,7 @@ impl Programs {
     /// Deletes the programs that the state does not name, unless the state cannot be read.
     pub fn prune(&self) {
         let Ok(state) = self.read_state() else { return };
+        files::sync_inherited(&self.0.join(STATE));
         // A quarantined state may name any program. Only a newly committed release replaces them.
         if state.committed.is_none() && !quarantine::list(&self.0).is_empty() {
             return;

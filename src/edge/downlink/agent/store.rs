@@ -122,6 +122,7 @@ impl ConfigStore {
         let slots = Slots::open(&dir).map_err(failed)?;
         fs::set_permissions(&dir, Permissions::from_mode(DIR_MODE)).map_err(failed)?;
         let lock = DirLock::claim(&dir).map_err(failed)?.ok_or_else(|| StoreError::InUse(dir.clone()))?;
+        slots.sync_inherited();
         let store = Self { dir, slots, _lock: lock };
         store.reserve();
         Ok(store)

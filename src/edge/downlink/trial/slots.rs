@@ -52,6 +52,11 @@ impl Slots {
         Ok(Self { dir: dir.to_owned() })
     }
 
+    /// Syncs what a killed process has left in the directory.
+    pub fn sync_inherited(&self) {
+        files::sync_inherited(&self.record_path());
+    }
+
     /// Reads the state file and both stored configurations. Damaged files are reported in the result, so an error means
     /// that the disk is unreadable.
     ///

@@ -39,6 +39,23 @@ async fn journal_syncs_its_file_before_a_record_is_durable() {
 }
 
 #[tokio::test]
+async fn journal_syncs_recovered_records_without_an_append() {
+    let dir = tempfile::tempdir().unwrap();
+    let (journal, _) = open(dir.path(), Settings { durable: false, ..small() });
+    journal.written(journal.append(&[b"unsynced"]).unwrap()).await.unwrap();
+    journal.close().await;
+    let file_inode = std::fs::metadata(dir.path().join(segment::name(1))).unwrap().ino();
+    let dir_inode = std::fs::metadata(dir.path()).unwrap().ino();
+    native::faults::watch(file_inode);
+    native::faults::watch(dir_inode);
+
+    let (_journal, records) = open(dir.path(), Settings { durable: true, ..small() });
+    assert_eq!(records.len(), 1);
+    assert!(native::faults::syncs(file_inode) > 0);
+    assert!(native::faults::syncs(dir_inode) > 0);
+}
+
+#[tokio::test]
 async fn journal_compaction_keeps_live_and_concurrent_records() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());

@@ -76,6 +76,7 @@ pub fn open(
     let dir = config.dir.join(lane);
     lane_lock.acquire(&dir)?;
     let path = dir.join(state::FILE);
+    files::sync_inherited(&path);
     let checkpoint = match recovery::read_state(&path) {
         Ok(saved) => saved.unwrap_or_default().1,
         Err(FilesError::State { reason: StateError::Damaged, .. }) => {
