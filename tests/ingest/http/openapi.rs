@@ -1,6 +1,7 @@
 //! Checks the gateway's HTTP API against its OpenAPI description.
 
 use std::process::Command;
+use std::time::Duration;
 
 use super::harness::{HttpServer, PATIENCE};
 use crate::support::binary;
@@ -11,7 +12,8 @@ use crate::support::python::python;
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python"]
 async fn gateway_responses_conform_to_openapi_description() {
-    let server = HttpServer::start(|_| {});
+    // A valid long poll must end before schemathesis gives up, after 10 s.
+    let server = HttpServer::start(|config| config.commands.max_wait = Duration::from_secs(1));
     let command = r#"{"name":"reboot","id":"1"}"#;
     let sent = server.post("/v1/devices/press-7/commands", "content-type: application/json\r\n", command).await;
     assert_eq!(sent.status, 201);
