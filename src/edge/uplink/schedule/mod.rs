@@ -241,6 +241,8 @@ impl Schedule {
                 // high-latency links, where an overshoot shows one round trip later and causes a queue of that length.
                 self.window += match self.next_reduction {
                     Some(_) => bytes / 4,
+                    // On such a link, the last pong may be from before the queue.
+                    None if self.base_rtt > QUEUE_MAX && self.is_slow(took) => bytes / 4,
                     None if self.base_rtt > QUEUE_MAX => bytes - bytes / 4,
                     None => bytes,
                 };
@@ -255,7 +257,11 @@ impl Schedule {
             }
             self.next_reduction = Some(now + took);
         }
-        took - self.base_rtt.min(took) >= QUEUE_MAX / 2
+        self.is_slow(took)
+    }
+
+    fn is_slow(&self, round_trip: Duration) -> bool {
+        round_trip.saturating_sub(self.base_rtt) >= QUEUE_MAX / 2
     }
 }
 

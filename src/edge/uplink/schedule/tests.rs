@@ -227,6 +227,11 @@ fn live_events_overtake_backlog_on_high_latency_link() {
     }
 }
 
+#[test]
+fn old_pong_hides_no_queue_on_high_latency_link() {
+    live_events_pass(499_503, 679).unwrap();
+}
+
 proptest! {
     #![proptest_config(tidegate_common::cases!(12))]
 
