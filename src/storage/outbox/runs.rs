@@ -20,13 +20,13 @@ const SAVED_BYTES_MAX: usize = 120;
 /// Number of random bits in a run's ID. They are the low ones, which the uplink uses as a tag.
 const RANDOM_BITS: u32 = 48;
 
-/// The random ID of a run, written as 16 hexadecimal digits.
+/// The ID of a run, written as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RunId(pub u64);
 
 impl RunId {
-    /// Returns an ID whose high bits are a checksum of `gateway`. A block thereby tells which gateway accepted its
-    /// events, even if the saved runs do not.
+    /// Returns an ID whose high bits are a checksum of `gateway`. Recovery uses it to find the gateway of a run that
+    /// is missing from the saved runs.
     pub(super) fn new(random: u64, gateway: &str) -> Self {
         let checksum = u64::from(crc32fast::hash(gateway.as_bytes()));
         Self((checksum << RANDOM_BITS) | (random % (1 << RANDOM_BITS)))
