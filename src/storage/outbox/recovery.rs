@@ -174,11 +174,7 @@ fn remove_evicted(dir: &Path, found: &mut LaneScan) {
 /// sender that repeats them is acknowledged. No later commit syncs them, because each run starts a new segment.
 fn sync_unsealed(dir: &Path, found: &LaneScan) {
     for unsealed in found.segments.iter().filter(|s| !s.sealed && s.summary.is_some()) {
-        let path = dir.join(segment::dir_name(unsealed.first)).join(block_index::FILE);
-        // A damaged segment must not prevent startup.
-        if let Err(error) = fs::File::open(&path).and_then(|file| file.sync_data()) {
-            tracing::warn!(file = %path.display(), %error, "cannot sync a segment; its last commit may get lost");
-        }
+        files::sync_inherited(&dir.join(segment::dir_name(unsealed.first)).join(block_index::FILE));
     }
 }
 
