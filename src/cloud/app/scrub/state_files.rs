@@ -49,8 +49,12 @@ pub fn check_running(config: &CloudConfig) {
     }
 }
 
-/// Heals the files before their owners read them. `known_alerts` is where the state of the alerts was last seen.
+/// Syncs and heals the files before their owners read them. `known_alerts` is where the state of the alerts was last
+/// seen.
 pub fn check_stopped(config: &CloudConfig, known_alerts: Option<&Path>) {
+    for (path, _) in list(config) {
+        files::sync_inherited(&path);
+    }
     // The embedded broker has started before.
     let broker_clock = config.broker.dir.join(retention_clock::FILE);
     if just_quarantined(&broker_clock).is_some() {
@@ -86,19 +90,26 @@ fn just_quarantined(path: &Path) -> Option<PathBuf> {
     quarantine::recent(path.parent()?, Duration::MAX).into_iter().find(|kept| kept.with_extension("") == path)
 }
 
-/// Returns the path and the kind of each damaged file.
-fn quarantine_damaged(config: &CloudConfig) -> Vec<(PathBuf, &'static str)> {
+/// Returns the path and the kind of each state file.
+fn list(config: &CloudConfig) -> Vec<(PathBuf, &'static str)> {
     let broker_dir = config.is_embedded.then(|| config.broker.dir.clone());
     let mut found = Vec::new();
     for dir in [Some(config.cloud.data_dir.clone()), config.history_dir(), broker_dir].into_iter().flatten() {
         for name in listing::names(&dir).unwrap_or_default() {
-            let Some(kind) = kind_of(&name) else { continue };
-            let path = dir.join(name);
-            // The first read may have met a write in place.
-            if (0..2).all(|_| is_damaged(&path, kind)) {
-                quarantine::keep(&path, FormatError::Damaged);
-                found.push((path, kind));
-            }
+            found.extend(kind_of(&name).map(|kind| (dir.join(name), kind)));
+        }
+    }
+    found
+}
+
+/// Returns the path and the kind of each damaged file.
+fn quarantine_damaged(config: &CloudConfig) -> Vec<(PathBuf, &'static str)> {
+    let mut found = Vec::new();
+    for (path, kind) in list(config) {
+        // The first read may have met a write in place.
+        if (0..2).all(|_| is_damaged(&path, kind)) {
+            quarantine::keep(&path, FormatError::Damaged);
+            found.push((path, kind));
         }
     }
     found
