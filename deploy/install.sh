@@ -532,6 +532,10 @@ rollback() {
 }
 
 uninstall() {
+  # The package's service would keep running, even without its data.
+  if [ -e "$root/usr/lib/systemd/system/$name.service" ] && [ ! -e "$unit" ]; then
+    refuse "$name was installed as a package, nothing was changed; run: apt remove tidegate (apt purge also deletes all keys and events)"
+  fi
   if [ -n "$unit" ] && [ -e "$unit" ]; then
     if [ -z "$root" ] || [ $start = 1 ]; then
       manager stop || :

@@ -68,6 +68,13 @@ called "daemon-reload
 grep -q '# mine' "$root/etc/tidegate/edge.toml" || no "the configuration was replaced"
 ok "upgraded: running services are restarted and the configuration is kept"
 
+status=0
+deploy/install.sh --root "$root" --role edge --uninstall --purge >"$work/out" 2>&1 || status=$?
+[ $status = 64 ] || no "install.sh --uninstall exited with $status"
+grep -q 'apt remove tidegate' "$work/out" || no "install.sh does not say how to remove the package"
+[ -e "$root/var/lib/tidegate/event" ] || no "install.sh deleted the package's data"
+ok "install.sh refuses to uninstall the package"
+
 package --remove tidegate
 called "--quiet disable --now tidegate-edge.service tidegate-cloud.service
 daemon-reload"
