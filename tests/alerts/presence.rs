@@ -139,7 +139,7 @@ fn dead_gateway_keeps_its_last_report_after_a_month_and_a_restart() {
     assert_both_are_offline(&site);
 
     site.clouds[0].kill9();
-    site.broker.truncate("dead-for-long/reports/gateways");
+    site.broker.delete_messages("dead-for-long/reports/gateways");
     site.clouds[0].restart();
     site.wait_ready(0);
     assert_both_are_offline(&site);

@@ -126,7 +126,7 @@ async fn file_sink_with_outdated_state_file_keeps_events_the_broker_has_lost() {
     let broker = Broker::shared();
     let mut stored_lane = StoredLane::start(&broker, "old-state", "");
     let backup = stored_lane.stop_with_old_backup().await;
-    broker.truncate(&stored_lane.topic);
+    broker.delete_messages(&stored_lane.topic);
     fs::copy(backup.join("state"), stored_lane.lane().join("state")).unwrap();
     stored_lane.assert_files_recover().await;
 }

@@ -146,7 +146,7 @@ fn control_process_asks_for_the_events_that_a_worker_misses() {
     site.wait_history(2);
     site.clouds[0].kill9();
     for partition in 0..2 {
-        site.broker.truncate(&format!("worker-gap/telemetry/telemetry-partition-{partition}"));
+        site.broker.delete_messages(&format!("worker-gap/telemetry/telemetry-partition-{partition}"));
     }
 
     site.add_worker(&database.sink());

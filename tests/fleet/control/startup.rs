@@ -124,7 +124,7 @@ async fn expiry_of_all_reports_keeps_the_state() {
     site.register(&["old", "new"]);
     send_reports(&site, "old", false, 3).await;
     site.wait(0, "/v1/gateways/old", |gateway| gateway["uptime_s"] == 3);
-    site.broker.truncate("expired/reports/gateways");
+    site.broker.delete_messages("expired/reports/gateways");
     site.broker.unload("expired/reports/gateways");
     send_reports(&site, "new", false, 1).await;
     site.wait(0, "/v1/gateways/new", |gateway| gateway["uptime_s"] == 1);

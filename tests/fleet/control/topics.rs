@@ -107,10 +107,8 @@ async fn pulsar_topic_reader_reports_caught_up_when_all_messages_were_deleted() 
         writer.write(message(&format!("a{i}"))).await.unwrap();
     }
     assert_eq!(take(&reader(&tasks, &cluster, &topic), 10).len(), 10);
-    // After truncation the broker still reports the last message ID. Unload first, because the open ledger is never
-    // deleted.
-    broker.unload("trimmed/rollouts/config");
-    broker.truncate("trimmed/rollouts/config");
+    // After truncation the broker still reports the last message ID.
+    broker.delete_messages("trimmed/rollouts/config");
     let heard = reader(&tasks, &cluster, &topic);
     let first = heard.recv_timeout(Duration::from_secs(60)).unwrap();
     assert!(matches!(first, TopicEvent::CaughtUp), "{first:?}");

@@ -266,6 +266,12 @@ impl Broker {
     }
 
     /// Deletes all messages of a topic, regardless of retention.
+    pub fn delete_messages(&self, topic: &str) {
+        self.unload(topic);
+        self.truncate(topic);
+    }
+
+    /// Truncates a topic, regardless of retention. Pulsar keeps the open ledger, which [`Self::unload`] closes.
     pub fn truncate(&self, topic: &str) {
         let url = format!("{}/admin/v2/persistent/{topic}/truncate", self.admin_url());
         // Pulsar moves every cursor first, which fails for that of a reader that is disconnecting just then.
