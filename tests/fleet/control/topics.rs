@@ -99,8 +99,8 @@ async fn pulsar_topic_readers_see_same_message_order_before_and_after_broker_kil
 #[tokio::test(flavor = "multi_thread")]
 async fn pulsar_topic_reader_reports_caught_up_when_all_messages_were_deleted() {
     let broker = Broker::shared();
-    let (_, cluster) = ready(&broker, "trimmed");
-    let topic = names::rollouts_topic("trimmed");
+    let (_, cluster) = ready(&broker, "all-deleted");
+    let topic = names::rollouts_topic("all-deleted");
     let tasks = Tasks::new();
     let writer = writer(&tasks, &cluster, &topic);
     for i in 0..10 {
@@ -108,7 +108,7 @@ async fn pulsar_topic_reader_reports_caught_up_when_all_messages_were_deleted() 
     }
     assert_eq!(take(&reader(&tasks, &cluster, &topic), 10).len(), 10);
     // After truncation the broker still reports the last message ID.
-    broker.delete_messages("trimmed/rollouts/config");
+    broker.delete_messages("all-deleted/rollouts/config");
     let heard = reader(&tasks, &cluster, &topic);
     let first = heard.recv_timeout(Duration::from_secs(60)).unwrap();
     assert!(matches!(first, TopicEvent::CaughtUp), "{first:?}");
