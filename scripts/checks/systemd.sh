@@ -84,6 +84,7 @@ life() {
   until grep -q "$2" "$work/log"; do
     if grep -q -e '^FAILED' -e 'Failed.*check.service' "$work/log" || [ $SECONDS -gt $end ] || ! kill -0 $qemu 2>/dev/null; then
       tr -d '\r' <"$work/log" | tail -n 60 >&2
+      [ $SECONDS -le $end ] || echo "timed out after $BOOT_MAX s; on a busy machine, set CHECK_BOOT_MAX" >&2
       echo "FAILED in the systemd VM, stage $1" >&2
       exit 1
     fi
