@@ -15,7 +15,7 @@ fi
 need qemu-system-x86_64=qemu-system-x86 mmdebstrap=mmdebstrap mke2fs=e2fsprogs shellcheck=shellcheck
 shellcheck -x scripts/checks/systemd.sh scripts/checks/systemd-inside.sh
 tidegate=$(realpath "${1:-target/debug/tidegate}")
-BOOT_MAX=${CHECK_BOOT_MAX:-600} # timeout in seconds for one boot of the VM
+BOOT_MAX=${CHECK_BOOT_MAX:-600} # timeout in seconds for one boot of the VM; a debug build on a slow host can need more
 work=$(mktemp -d)
 trap '[ -z "${qemu:-}" ] || kill -KILL "$qemu" 2>/dev/null; rm -rf "$work"' EXIT
 
@@ -96,8 +96,7 @@ life() {
   tr -d '\r' <"$work/log" | grep '^ok:' || true
 }
 
-life install '^installed'
-life package '^acknowledged 40'
+life install '^acknowledged 40'
 acknowledged=$(tr -d '\r' <"$work/log" | sed -n 's/^acknowledged \([0-9]*\)$/\1/p' | tail -n 1)
 life "after-$acknowledged" '^all done'
 checks=$(grep -c '^  *ok "' scripts/checks/systemd-inside.sh)
