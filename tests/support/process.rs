@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::ports::free_port;
 use super::web;
+use tidegate_common::sys::run::SUPERVISED_VARIABLE;
 
 /// Returns `TIDEGATE_TEST_BINARY` if set, otherwise `built`. The variable can name a release build, or a script that
 /// runs a cross build in an emulator.
@@ -29,6 +30,34 @@ impl Drop for Running {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Kills `process`. A release that it supervises dies a moment later. Waits for both, as systemd does.
+fn kill_and_wait(mut process: Child) {
+    let release = supervised_by(process.id());
+    let _ = process.kill();
+    let _ = process.wait();
+    let killed = Instant::now();
+    while release.is_some_and(|pid| !has_ended(pid)) {
+        assert!(killed.elapsed() < Duration::from_secs(60), "the release has outlived its supervisor");
+        std::thread::sleep(pause_since(killed));
+    }
+}
+
+/// Returns the ID of the process that runs a release for `supervisor`.
+fn supervised_by(supervisor: u32) -> Option<u32> {
+    let children = fs::read_to_string(format!("/proc/{supervisor}/task/{supervisor}/children")).ok()?;
+    let variable = format!("{SUPERVISED_VARIABLE}={supervisor}");
+    children.split_whitespace().flat_map(str::parse).find(|child| {
+        let environment = fs::read(format!("/proc/{child}/environ")).unwrap_or_default();
+        environment.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes())
+    })
+}
+
+/// A process is a zombie once its first thread has ended, but it keeps its files until the last one has.
+fn has_ended(pid: u32) -> bool {
+    let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else { return true };
+    status.contains("State:\tZ") && status.contains("Threads:\t1\n")
 }
 
 /// A Tidegate process that can be killed and started again with the same configuration.
@@ -159,10 +188,10 @@ impl Tidegate {
         self.child = Some(child);
     }
 
+    /// Sends SIGKILL, and returns once the ports and file locks are free.
     pub fn kill9(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
+        if let Some(child) = self.child.take() {
+            kill_and_wait(child);
         }
     }
 
@@ -183,8 +212,7 @@ impl Tidegate {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        let _ = child.kill();
-        let _ = child.wait();
+        kill_and_wait(child);
         None
     }
 

@@ -74,7 +74,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Kills the process, and waits until the child that it may have had has died too.
+/// Kills the process, and checks that no child survives, not even one that was just being started.
 fn kill(gateway: &mut Gateway) {
     gateway.kill9();
     let killed = std::time::Instant::now();

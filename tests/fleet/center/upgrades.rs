@@ -1,6 +1,7 @@
 //! Upgrades with good and bad programs. A release is a script that names its version and executes the real program.
 
 use std::fs;
+use std::net::TcpStream;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
@@ -66,7 +67,10 @@ fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
     let base = format!("--base {}={}", tidegate_fleet::release::processor(), site.file("base", first));
     site.publish("9.0.2", script("9.0.2", "") + &padding, &base);
     site.ok("release rollout 9.0.2 --gateway gw-0 --wait");
-    site.gateways[0].kill_and_restart();
+    site.gateways[0].kill9();
+    let connection = TcpStream::connect(site.gateways[0].url().trim_start_matches("http://"));
+    assert!(connection.is_err(), "the release still listens");
+    site.gateways[0].start_again();
     site.wait_gateway("gw-0", |gateway| gateway["health"]["restarts"] == 3 && gateway["software"] == "9.0.2");
     assert!(site.ok("release list").contains("0.00 MB"), "the patch is tiny");
 
