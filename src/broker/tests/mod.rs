@@ -48,6 +48,8 @@ impl Site {
     async fn start() -> Self {
         let (dir, mut config) = (tempfile::tempdir().unwrap(), CloudConfig::default());
         config.broker.listen.set_port(0);
+        // A `Client` answers no ping, and may be idle for long on a busy machine.
+        config.broker.keep_alive = Duration::from_secs(3600);
         (config.broker.dir, config.broker.disk_max) = (dir.path().to_owned(), 1 << 20);
         let (clock, time_ms) = Clock::set_to(Clock::system().unix_ms());
         let site = Self { broker: crate::start(&config, &clock).await.unwrap(), config, clock, time_ms, _dir: dir };
