@@ -59,9 +59,10 @@ pub use self::finding::list;
 
 pub const AFTER: &str = "\
 Without --config, it checks the installed configuration: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml. If both
-exist, it uses the one whose service is enabled; if neither exists, the defaults. The service's variables are read from
-edge.env or cloud.env in the same directory. Some checks require root. In the directory where you started
-\"tidegate standalone\", or with one of its files, it checks both of its parts instead.
+exist, it uses the one whose service is enabled, or else the one that \"tidegate init\" wrote; if neither exists, the
+defaults. The service's variables are read from edge.env or cloud.env in the same directory. Some checks require root.
+In the directory where you started \"tidegate standalone\", or with one of its files, it checks both of its parts
+instead.
 
 After \"tidegate operators login\" on a machine where no such service is enabled, or with --cloud URL, it asks the cloud
 about itself.

@@ -28,6 +28,7 @@ use crate::shared::authority::{self, CertificateAuthority, CertificateFiles, DAY
 use crate::shared::bundle::{self, Changes, SignedBundle};
 use crate::shared::error::CliError;
 use crate::shared::files::{create_encrypted_key, create_secret_key, replace};
+use crate::shared::installed::SERVICE_DIR;
 use crate::shared::operators;
 use crate::shared::passphrase::Passphrase;
 use crate::shared::pulsar_args::{PulsarArgs, service_url};
@@ -73,10 +74,6 @@ Exit codes: 0 success; 64 the options or the directory must be fixed first; 75 t
 const CONFIG_FILE: &str = "cloud.toml";
 const OPERATORS_FILE: &str = "operators.toml";
 const BUNDLE_FILE: &str = "bundle.json";
-
-/// The directory with the keys of the running process, which renews its certificate there. A gateway on the same
-/// machine has its own in `tls`.
-const SERVICE_DIR: &str = "cloud";
 
 const SERVICE: &str = "tidegate-cloud";
 

@@ -7,6 +7,10 @@ use tidegate_config::Mode;
 
 const SERVICES: [(Mode, &str); 2] = [(Mode::Edge, "edge"), (Mode::Cloud, "cloud")];
 
+/// The directory with the keys of the running process, which renews its certificate there. A gateway on the same
+/// machine has its own in `tls`.
+pub const SERVICE_DIR: &str = "cloud";
+
 /// Finds the installed edge or cloud configuration file below `root`.
 ///
 /// The package installs both files. If it is unclear which one is in use, both are returned.
@@ -15,7 +19,12 @@ pub fn find(root: &Path, mode: Option<Mode>) -> Option<(PathBuf, Option<PathBuf>
     let wanted = SERVICES.into_iter().filter(|(of, _)| mode.is_none_or(|mode| mode == *of)).map(|(_, name)| name);
     let there: Vec<&str> = wanted.filter(|name| config(name).exists()).collect();
     let enabled: Vec<&str> = there.iter().copied().filter(|name| is_enabled(root, name)).collect();
-    let sides = if enabled.len() == 1 { enabled } else { there };
+    let is_initialized_server = there.contains(&"cloud") && root.join("etc/tidegate").join(SERVICE_DIR).is_dir();
+    let sides = match enabled.len() {
+        0 if is_initialized_server => vec!["cloud"],
+        1 => enabled,
+        _ => there,
+    };
     let mut files = sides.into_iter().map(config);
     Some((files.next()?, files.next()))
 }
@@ -74,6 +83,17 @@ mod tests {
         assert_eq!(find(root.path(), None), Some((cloud, None)));
         enable("tidegate-edge.service");
         assert_eq!(find(root.path(), None), unsure, "both are enabled");
+    }
+
+    #[test]
+    fn cli_defaults_to_an_initialized_server_before_its_service_is_enabled() {
+        let root = tempfile::tempdir().unwrap();
+        let file = |name: &str| root.path().join("etc/tidegate").join(name);
+        fs::create_dir_all(file(SERVICE_DIR)).unwrap();
+        fs::write(file("edge.toml"), "").unwrap();
+        fs::write(file("cloud.toml"), "").unwrap();
+        assert_eq!(find(root.path(), None), Some((file("cloud.toml"), None)));
+        assert_eq!(find(root.path(), Some(Mode::Edge)), Some((file("edge.toml"), None)));
     }
 
     #[test]
