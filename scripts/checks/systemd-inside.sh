@@ -11,7 +11,7 @@ no() {
   systemctl status tidegate-edge --no-pager | head -n 12 || true
   echo "FAILED: $*"
   sleep 1000
-}
+} >&2
 trap 'no "line $LINENO: $BASH_COMMAND"' ERR
 # Avoids is-active, whose exit code would trigger the ERR trap.
 state() { systemctl show -P ActiveState tidegate-edge; }
@@ -112,13 +112,15 @@ watchdog() {
 
   before=$(pid)
   fsfreeze --freeze /var/lib/tidegate
-  post >/tmp/late &
+  # This request starts the write that hangs. It may get a 503 after 30 s, but its event is stored all the same.
+  post &>/dev/null || true &
   eventually says 'the disk is not responding'
-  sleep 21 # with the wait above, longer than the watchdog timeout but shorter than the request timeout
+  post >/tmp/late &
+  sleep 21 # longer than the watchdog timeout but shorter than the request timeout
   [ "$(pid)" = "$before" ]
   fsfreeze --unfreeze /var/lib/tidegate
   wait $!
-  [ "$(cat /tmp/late)" = 6 ]
+  [ "$(cat /tmp/late)" = 7 ]
   [ "$(pid)" = "$before" ]
   ok "a hung disk is reported and causes no restart; pending requests complete when it recovers"
 }
@@ -131,7 +133,7 @@ package() {
   dpkg --install dist/*.deb
   systemctl enable --now tidegate-edge
   ready
-  [ "$(post)" = 7 ]
+  [ "$(post)" = 8 ]
   ok "the package replaces the script installation: ready once enabled, with the earlier events"
   before=$(pid)
   dpkg --install dist/*.deb
@@ -175,6 +177,13 @@ upgrade_from_the_center() {
 
 if [ "$stage" = install ]; then
   install_and_upgrade
+  sync
+  echo installed
+  sleep 1000
+fi
+
+if [ "$stage" = package ]; then
+  eventually ready
   watchdog
   package
   # Post events until the power is cut.
