@@ -19,6 +19,8 @@ readonly TEST_PARTS=(
   'load 2 test(/::(scale|many_subscribers|many_gateways|openapi)::|flood|thousand/)'
   'links 3 test(/^uplink::/) - test(/::kill_nine::/)'
   'kills 3 test(/::(kill_nine|kill|interruptions|faults)::/)'
+  # Busy neighbors starve the one thread that fills a model's windows after each kill.
+  'model-windows 1 test(/^models::windows::/)'
   'analytics 3 test(/^(alerts|summaries|models)::/)'
   'restores 3 test(/::(backups|disasters)::/)'
   'histories 3 test(/::(random_histories|trust_model)::/)'
