@@ -177,13 +177,6 @@ upgrade_from_the_center() {
 
 if [ "$stage" = install ]; then
   install_and_upgrade
-  sync
-  echo installed
-  sleep 1000
-fi
-
-if [ "$stage" = package ]; then
-  eventually ready
   watchdog
   package
   # Post events until the power is cut.

@@ -96,8 +96,7 @@ life() {
   tr -d '\r' <"$work/log" | grep '^ok:' || true
 }
 
-life install '^installed'
-life package '^acknowledged 40'
+life install '^acknowledged 40'
 acknowledged=$(tr -d '\r' <"$work/log" | sed -n 's/^acknowledged \([0-9]*\)$/\1/p' | tail -n 1)
 life "after-$acknowledged" '^all done'
 checks=$(grep -c '^  *ok "' scripts/checks/systemd-inside.sh)
