@@ -2,7 +2,7 @@
 # Tests Tidegate under a real systemd in a minimal Debian VM (qemu, no KVM needed): installation with deploy/install.sh and with
 # the package, good and bad upgrades by hand and from the center, reload, kill -9, the watchdog, a hung disk and a power cut.
 # The steps that run inside the VM are in systemd-inside.sh.
-# usage: scripts/checks/systemd.sh [TIDEGATE]    (target/debug/tidegate, or a static one)
+# usage: scripts/checks/systemd.sh [TIDEGATE]    (default: target/release/tidegate)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
@@ -14,7 +14,7 @@ if [ "$(uname -m)" != x86_64 ] || [ "$ID" != debian ] || [ "$(id -u)" != 0 ]; th
 fi
 need qemu-system-x86_64=qemu-system-x86 mmdebstrap=mmdebstrap mke2fs=e2fsprogs shellcheck=shellcheck
 shellcheck -x scripts/checks/systemd.sh scripts/checks/systemd-inside.sh
-tidegate=$(realpath "${1:-target/debug/tidegate}")
+tidegate=$(realpath "${1:-target/release/tidegate}")
 BOOT_MAX=${CHECK_BOOT_MAX:-600} # timeout in seconds for one boot of the VM; a debug build on a slow host can need more
 work=$(mktemp -d)
 trap '[ -z "${qemu:-}" ] || kill -KILL "$qemu" 2>/dev/null; rm -rf "$work"' EXIT

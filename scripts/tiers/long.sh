@@ -79,7 +79,11 @@ run_part() {
       scripts/test.sh
       cargo test --locked
       ;;
-    systemd) scripts/checks/systemd.sh "${CARGO_TARGET_DIR:-target}/debug/tidegate" ;;
+    systemd)
+      # The emulated machine copies the program many times, which takes too long with a debug build.
+      cargo build --locked --release --bin tidegate
+      scripts/checks/systemd.sh "${CARGO_TARGET_DIR:-target}/release/tidegate"
+      ;;
     libreoffice) TIDEGATE_BIN=${CARGO_TARGET_DIR:-target}/debug/tidegate tests/clients/libreoffice.sh ;;
     upgrade) scripts/checks/upgrade.sh ;;
     anomaly) examples/anomaly/run.sh --quick ;;
