@@ -27,6 +27,8 @@ readonly TEST_PARTS=(
   'workers 1 test(/^cloud::workers::/)'
   'single-faults 1 test(/^cloud::single_faults::/)'
   'sinks 3 test(/^cloud::(files|failover|bucket|clickhouse|mqtt_sink)::/)'
+  # As root, Chromium raises its own priority, and starves the tests beside it.
+  'console 2 test(/^cloud::console::/)'
   'cloud 4 test(/^cloud::/)'
   'inputs 4 test(/^(ingest|mqtt)::/)'
   'other-tests 6 all()'
