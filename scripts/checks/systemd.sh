@@ -99,5 +99,5 @@ life() {
 life install '^acknowledged 40'
 acknowledged=$(tr -d '\r' <"$work/log" | sed -n 's/^acknowledged \([0-9]*\)$/\1/p' | tail -n 1)
 life "after-$acknowledged" '^all done'
-checks=$(grep -c '^  *ok "' scripts/checks/systemd-inside.sh)
+checks=$(grep -c '^ *ok "' scripts/checks/systemd-inside.sh)
 echo "$checks passed, 0 failed"
