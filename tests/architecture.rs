@@ -63,7 +63,14 @@ const READINGS: House = House {
     has_top_code: false,
 };
 
-const HOUSES: &[House] = &[READINGS, CONFIG, CLOUD, CONTROL];
+const CLI: House = House {
+    folder: "src/cli",
+    rooms: &["terminal", "installation", "credentials", "client", "server", "commands"],
+    single_files: &[],
+    has_top_code: true,
+};
+
+const HOUSES: &[House] = &[READINGS, CONFIG, CLOUD, CONTROL, CLI];
 
 /// Strings that a pure file must not contain outside its tests.
 const IMPURE: &[&str] = &[

@@ -1,7 +1,7 @@
 //! Runs provisioning in-process and takes snapshots of the cluster state that it can change.
 
 use serde_json::{Value, json};
-use tidegate_cli::broker::provision::{ProvisionArgs, RunError, run};
+use tidegate_cli::commands::broker::provision::{ProvisionArgs, RunError, run};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::credentials::Credentials;

@@ -11,7 +11,7 @@ use crate::broker::provision::{api, config_for, everything, failure, provision};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::pulsar_client::{client, receive, send};
-use tidegate_cli::broker::provision::{ProvisionArgs, run};
+use tidegate_cli::commands::broker::provision::{ProvisionArgs, run};
 use tidegate_cloud_config::{Cluster, Lane};
 use tidegate_pulsar::admin::{Change, Verb};
 

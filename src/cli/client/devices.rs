@@ -1,0 +1,28 @@
+//! Finds a device in the cloud's history.
+
+use super::cloud::{CloudClient, encode};
+use crate::terminal::error::CliError;
+use tidegate_api::history::DevicePage;
+
+/// Returns the gateway of the only device with this name.
+pub fn gateway_of(cloud: &CloudClient, device: &str) -> Result<String, CliError> {
+    let mut gateways = Vec::new();
+    let mut offset = 0;
+    loop {
+        let page: DevicePage = cloud.get(&format!("/v1/devices?name={}&offset={offset}", encode(device)))?;
+        // The list is ordered by name.
+        let is_past_name = page.items.last().is_none_or(|last| last.device.as_str() > device);
+        gateways.extend(page.items.into_iter().filter(|found| found.device == device).map(|found| found.gateway));
+        offset += page.page;
+        if is_past_name || offset >= page.total || gateways.len() > 1 {
+            break;
+        }
+    }
+    match gateways.as_slice() {
+        [only] => Ok(only.clone()),
+        [] => Err(CliError::usage(format!("history has no device {device:?}; check the name, or pass --gateway"))),
+        [first, second, ..] => Err(CliError::usage(format!(
+            "several gateways have a device {device:?}, such as {first:?} and {second:?}; choose one with --gateway"
+        ))),
+    }
+}

@@ -1,0 +1,47 @@
+//! `--dry-run`: shows how often rules would have fired in the last week.
+
+use crate::client::cloud::{CloudClient, print_cloud_warnings};
+use crate::terminal::error::CliError;
+use crate::terminal::output::print;
+use crate::terminal::table::table;
+use tidegate_api::gateways::Names;
+use tidegate_api::rules::{DryRun, DryRunRequest, PastEpisode, RuleOutcome};
+use tidegate_common::event::Timestamp;
+use tidegate_readings::rules::Rule;
+
+pub fn run(cloud: &CloudClient, rules: Vec<Rule>) -> Result<(), CliError> {
+    let result: DryRun = cloud.post_once("/v1/alerts/dry-run", &DryRunRequest { rules })?;
+    let DryRun { from_ms, to_ms, events, items, warnings, .. } = result;
+    print(&format!("nothing was changed; stored events from {} to {}: {events}\n\n", time(from_ms), time(to_ms)));
+    print(&table(&["RULE", "EPISODES", "DEVICES", "TOTAL TIME"], &items.iter().map(outcome_row).collect::<Vec<_>>()));
+    let names = cloud.names()?;
+    let longest: Vec<_> =
+        items.iter().flat_map(|outcome| &outcome.longest).map(|past| episode_row(past, &names)).collect();
+    if !longest.is_empty() {
+        print(&format!("\n{}", table(&["LONGEST", "GATEWAY", "DEVICE", "SINCE", "LASTED", "SUMMARY"], &longest)));
+    }
+    print_cloud_warnings(&warnings);
+    Ok(())
+}
+
+fn outcome_row(RuleOutcome { rule, episodes, devices, total_ms, .. }: &RuleOutcome) -> Vec<String> {
+    vec![rule.clone(), episodes.to_string(), devices.to_string(), duration(*total_ms)]
+}
+
+fn episode_row(PastEpisode { gateway, duration_ms, episode }: &PastEpisode, names: &Names) -> Vec<String> {
+    let lasted = duration(*duration_ms) + if episode.is_open() { " so far" } else { "" };
+    let since = time(episode.since.unix_ms());
+    vec![episode.rule.clone(), names.name_of(gateway), episode.device.clone(), since, lasted, episode.summary.clone()]
+}
+
+fn time(unix_ms: i64) -> String {
+    Timestamp::from_unix_ms(unix_ms / 1000 * 1000).to_string()
+}
+
+fn duration(ms: i64) -> String {
+    match ms / 1000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}

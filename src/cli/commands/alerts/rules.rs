@@ -1,0 +1,377 @@
+//! `tidegate alerts set`, `remove`, `rules` and `apply`: the fleet's alert rules, one by one or from a file.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::{dry_run, receivers};
+use crate::client::cloud::{CloudArgs, CloudClient, ConfirmArgs, print_cloud_warnings};
+use crate::client::descriptions::{PATH, differences, read_file, refuse_unasked_removal};
+use crate::terminal::args::{label, one_of};
+use crate::terminal::error::{CliError, config_error};
+use crate::terminal::output::print;
+use crate::terminal::table::table;
+use crate::terminal::text::{json_line, pluralize};
+use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
+use tidegate_api::rules::{FleetRules, RuleStatus};
+use tidegate_common::sys::duration::signed_millis;
+use tidegate_config::descriptions::AlertsFile;
+use tidegate_config::fleet_rules::{NO_SWITCH, assignments, default_rules, initial_rule};
+use tidegate_config::labels;
+use tidegate_config::units::parse_duration;
+use tidegate_readings::rules::{Rule, Severity, When};
+
+const WHERE_RULES_RUN: &str = "rules about readings run on the gateways that have joined, and \
+    \"tidegate alerts rules\" shows which lack them; events of other gateways and of other producers raise no \
+    alerts in the cloud\n";
+
+const SET_AFTER: &str = "\
+Rules about readings run on the gateways, also without a link. They get there within seconds, without a restart. Events
+of gateways that have not joined, and of other producers, raise no alerts in the cloud.
+
+  tidegate alerts set freezer-warm --series temp --above -15 --for 10min --dry-run
+  tidegate alerts set freezer-warm --series temp --above -15 --for 10min --group stores
+  tidegate alerts set probe-dead --when silent --series temp --label kind=freezer
+  tidegate alerts set gateway-offline --for 30min
+  tidegate alerts set audit-gap --enabled false
+
+Only a rule in edge.toml or in a signed document can switch a siren or a relay.
+
+Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable.";
+
+const APPLY_AFTER: &str = "\
+The file has [[alert]] and [[notify]] tables, whose keys are the options of `tidegate alerts set` and `tidegate alerts
+receivers set`. Events of gateways that have not joined, and of other producers, raise no alerts in the cloud.
+
+  tidegate alerts rules --toml > alerts.toml
+  tidegate alerts apply alerts.toml --dry-run
+  tidegate alerts apply alerts.toml --yes
+
+A file with [[notify]] needs the role admin, and a file without it leaves the receivers alone. The file needs no
+secrets: a receiver keeps its token and its CA, and a URL with … keeps the stored one.
+
+Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable.";
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum RulesCommand {
+    /// List the rules, what they watch, whom they notify, and the gateways that lack them
+    Rules(ListArgs),
+    /// Add a rule, or change some of its keys
+    #[command(after_long_help = SET_AFTER)]
+    Set(Box<SetArgs>),
+    /// Remove a rule, or the changes to a default rule
+    Remove {
+        /// Name of the rule
+        name: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+        #[command(flatten)]
+        at: CloudArgs,
+    },
+    /// Replace all rules with those in a file, and all receivers if it has any
+    #[command(after_long_help = APPLY_AFTER)]
+    Apply(ApplyArgs),
+    /// List, add, change or remove the receivers of notifications
+    #[command(after_long_help = receivers::AFTER)]
+    Receivers(receivers::ReceiversArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ListArgs {
+    /// Print the rules and receivers as a file for `apply`, without secrets
+    #[arg(long)]
+    toml: bool,
+    /// Print the list as one JSON object
+    #[arg(long, conflicts_with = "toml")]
+    json: bool,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ApplyArgs {
+    /// TOML file, as `tidegate alerts rules --toml` prints it
+    file: PathBuf,
+    /// Also change or remove what the cloud has, even if that ends a watch; without it, the command only adds
+    #[arg(long)]
+    yes: bool,
+    /// Change nothing, but show how often each rule would have fired in the last week
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct SetArgs {
+    /// Name of the rule: lower-case letters, digits and -
+    name: String,
+    /// What the rule watches [default: value]
+    #[arg(long, value_parser = one_of(&When::NAMES))]
+    when: Option<When>,
+    /// Name of the series; * matches any characters, here and in the next four options
+    #[arg(long)]
+    series: Option<String>,
+    /// Only these devices
+    #[arg(long)]
+    device: Option<String>,
+    /// Only these gateways
+    #[arg(long)]
+    gateway: Option<String>,
+    /// Only the gateways in this group
+    #[arg(long)]
+    group: Option<String>,
+    /// Only devices that have this label, or whose gateway has it; NAME= takes one out; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = label)]
+    label: Vec<(String, String)>,
+    /// Fire for a value above this, after scaling
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    above: Option<f64>,
+    /// Fire for a value below this
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    below: Option<f64>,
+    /// Fire for this state or number, such as true or OFF
+    #[arg(long, value_name = "STATE", allow_negative_numbers = true)]
+    equals: Option<String>,
+    /// How far a value must be back within the limit for the alert to end
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    hysteresis: Option<f64>,
+    /// How long the condition must last, or alarms must stay away [default: 0s for a value, 1h for a silence, 30min for
+    /// an alarm, otherwise 5min]
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
+    duration: Option<Duration>,
+    /// How urgent its alerts are [default: warning]
+    #[arg(long, value_parser = one_of(&Severity::NAMES))]
+    severity: Option<Severity>,
+    /// Whether the rule applies
+    #[arg(long, value_name = "BOOL")]
+    enabled: Option<bool>,
+    /// Take this key out of the rule; can be repeated
+    #[arg(long, value_name = "KEY")]
+    unset: Vec<Key>,
+    /// Change nothing, but show how often the rule would have fired in the last week
+    #[arg(long)]
+    dry_run: bool,
+    /// Exists only for its error.
+    #[arg(long, hide = true, aliases = ["payload-on", "payload-off"])]
+    topic: Vec<String>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Key {
+    Series,
+    Device,
+    Gateway,
+    Group,
+    Above,
+    Below,
+    Equals,
+    Hysteresis,
+    For,
+}
+
+pub fn run(command: &RulesCommand) -> Result<(), CliError> {
+    match command {
+        RulesCommand::Rules(args) => list(args),
+        RulesCommand::Set(args) => set(args),
+        RulesCommand::Remove { name, confirm, at } => remove(name, &at.client()?, confirm.yes),
+        RulesCommand::Apply(args) => apply(args),
+        RulesCommand::Receivers(args) => receivers::run(args),
+    }
+}
+
+fn list(args: &ListArgs) -> Result<(), CliError> {
+    let cloud = args.at.client()?;
+    if args.toml {
+        let rules = cloud.get::<DescriptionsView>(PATH)?.rules;
+        print(&AlertsFile::text_of(&rules, &receivers::fetch_if_permitted(&cloud)?));
+        return Ok(());
+    }
+    let mut rules: FleetRules = cloud.get("/v1/alerts/rules")?;
+    if args.json {
+        print(&json_line(&rules));
+        return Ok(());
+    }
+    let names = cloud.names()?;
+    for status in &mut rules.items {
+        status.rule.gateway = names.name_of(&status.rule.gateway);
+        status.condition = status.rule.describe();
+        for gateway in status.lacking.names.iter_mut().chain(&mut status.local_on.names) {
+            *gateway = names.name_of(gateway);
+        }
+    }
+    let rows: Vec<_> = rules.items.iter().map(row).collect();
+    print(&table(&["RULE", "SEVERITY", "CONDITION", "NOTIFIES", "WATCHES", "NOT YET ON"], &rows));
+    print_cloud_warnings(&rules.warnings);
+    Ok(())
+}
+
+fn row(status: &RuleStatus) -> Vec<String> {
+    let RuleStatus { rule, condition, lacking, local_on, receivers, watched, .. } = status;
+    let condition = if local_on.count == 0 { condition.clone() } else { format!("{condition}, local on {local_on}") };
+    let notifies = if watched.is_none_or(|watched| watched.count == 0) {
+        if receivers.is_empty() { "-".to_owned() } else { format!("at most {}", receivers.join(", ")) }
+    } else if receivers.is_empty() {
+        "nobody".to_owned()
+    } else {
+        receivers.join(", ")
+    };
+    let lacking = if lacking.count == 0 { "-".to_owned() } else { lacking.to_string() };
+    vec![rule.name.clone(), rule.severity.name().to_owned(), condition, notifies, describe_watched(status), lacking]
+}
+
+fn describe_watched(RuleStatus { rule, watched, .. }: &RuleStatus) -> String {
+    if !rule.enabled {
+        return "disabled".to_owned();
+    }
+    if matches!(rule.when, When::DiskFull | When::NotStoring | When::NotNotifying) {
+        return "the server".to_owned();
+    }
+    let Some(watched) = watched else { return "unknown".to_owned() };
+    let count = usize::try_from(watched.count).unwrap_or(usize::MAX);
+    if !rule.when.is_about_readings() {
+        return pluralize(count, "gateway");
+    }
+    let text = if rule.selects_series("") { pluralize(count, "device") } else { format!("{count} series") };
+    if watched.is_partial { format!("at least {text}") } else { text }
+}
+
+fn set(args: &SetArgs) -> Result<(), CliError> {
+    if !args.topic.is_empty() {
+        return Err(CliError::usage(format!("a topic or payload {NO_SWITCH}")));
+    }
+    let cloud = args.at.client()?;
+    let old: DescriptionsView = cloud.get(PATH)?;
+    let mut rules = old.rules.clone();
+    let position = rules.iter().position(|rule| rule.name == args.name).unwrap_or(rules.len());
+    if position == rules.len() {
+        rules.push(initial_rule(&args.name));
+    }
+    let rule = &mut rules[position];
+    change_keys(rule, args);
+    rule.gateway = cloud.names()?.id_of(&rule.gateway);
+    rule.check().map_err(|error| CliError::usage(format!("{} {error}", error.key())))?;
+
+    print(&differences(&old.rules, &rules, line).concat());
+    if args.dry_run {
+        return dry_run::run(&cloud, vec![rules.swap_remove(position)]);
+    }
+    store(&cloud, &old, DescriptionsChange { rules: Some(rules), ..DescriptionsChange::default() }, args.confirm.yes)
+}
+
+fn change_keys(rule: &mut Rule, args: &SetArgs) {
+    for key in &args.unset {
+        match key {
+            Key::Series => rule.series = None,
+            Key::Device => rule.device = Rule::default().device,
+            Key::Gateway => rule.gateway = Rule::default().gateway,
+            Key::Group => rule.group = None,
+            Key::Above => rule.above = None,
+            Key::Below => rule.below = None,
+            Key::Equals => rule.equals = None,
+            Key::Hysteresis => rule.hysteresis = None,
+            Key::For => rule.for_ms = None,
+        }
+    }
+    rule.when = args.when.unwrap_or(rule.when);
+    rule.series = args.series.clone().or(rule.series.take());
+    rule.device = args.device.clone().unwrap_or_else(|| rule.device.clone());
+    rule.gateway = args.gateway.clone().unwrap_or_else(|| rule.gateway.clone());
+    rule.group = args.group.clone().or(rule.group.take());
+    rule.labels = labels::changed(&rule.labels, &args.label.iter().cloned().collect());
+    rule.above = args.above.or(rule.above);
+    rule.below = args.below.or(rule.below);
+    rule.equals = args.equals.clone().or(rule.equals.take());
+    rule.hysteresis = args.hysteresis.or(rule.hysteresis);
+    rule.for_ms = args.duration.map(signed_millis).or(rule.for_ms);
+    rule.severity = args.severity.unwrap_or(rule.severity);
+    rule.enabled = args.enabled.unwrap_or(rule.enabled);
+}
+
+fn remove(name: &str, cloud: &CloudClient, yes: bool) -> Result<(), CliError> {
+    let old: DescriptionsView = cloud.get(PATH)?;
+    let is_default = default_rules().any(|rule| rule.name == name);
+    let mut rules = old.rules.clone();
+    rules.retain(|rule| rule.name != name);
+    if rules.len() == old.rules.len() {
+        return Err(CliError::usage(if is_default {
+            format!("{name} is a default rule; turn it off with `tidegate alerts set {name} --enabled false`")
+        } else {
+            format!(
+                "the fleet has no rule {name:?}; `tidegate alerts rules` lists them, and a gateway's local rule is \
+                 changed in its configuration"
+            )
+        }));
+    }
+    print(&differences(&old.rules, &rules, line).concat());
+    store(cloud, &old, DescriptionsChange { rules: Some(rules), ..DescriptionsChange::default() }, yes)?;
+    if is_default {
+        print(&format!("the default rule {name} applies again\n"));
+    }
+    Ok(())
+}
+
+fn apply(ApplyArgs { file, yes, dry_run, at }: &ApplyArgs) -> Result<(), CliError> {
+    let name = file.display().to_string();
+    let AlertsFile { mut rules, receivers: entries } =
+        AlertsFile::parse(&name, read_file(file)?).map_err(config_error)?;
+    let cloud = at.client()?;
+    let old: DescriptionsView = cloud.get(PATH)?;
+    let names = cloud.names()?;
+    for rule in &mut rules {
+        rule.gateway = names.id_of(&rule.gateway);
+    }
+    let mut lines = differences(&old.rules, &rules, line);
+    let mut change = DescriptionsChange { rules: Some(rules), ..DescriptionsChange::default() };
+    if let Some(entries) = entries {
+        let mut new = entries.into_iter().map(receivers::with_files).collect::<Result<Vec<_>, _>>()?;
+        for gateway in new.iter_mut().filter_map(|receiver| receiver.labels.get_mut("gateway")) {
+            *gateway = names.id_of(gateway);
+        }
+        lines.extend(receivers::shown_differences(&receivers::fetch(&cloud)?, &new));
+        change.receivers = Some(new);
+    }
+    print(&lines.concat());
+    if *dry_run {
+        return dry_run::run(&cloud, change.rules.unwrap_or_default());
+    }
+    if !yes {
+        refuse_unasked_removal(&name, &lines)?;
+    }
+    store(&cloud, &old, change, *yes)
+}
+
+/// Fails if another operator has changed something since `old` was read.
+fn store(cloud: &CloudClient, old: &DescriptionsView, change: DescriptionsChange, yes: bool) -> Result<(), CliError> {
+    let change = DescriptionsChange { version: Some(old.version), ..change };
+    let changed: ChangedDescriptions = cloud.post_asking(PATH, &change, yes)?;
+    print_outcome(old.version, &changed);
+    if change.rules.iter().flatten().any(|rule| rule.when.is_about_readings() && !old.rules.contains(rule)) {
+        print(WHERE_RULES_RUN);
+    }
+    Ok(())
+}
+
+pub(super) fn print_outcome(old_version: u64, changed: &ChangedDescriptions) {
+    print_cloud_warnings(&changed.warnings);
+    if changed.version == old_version {
+        print("nothing has changed\n");
+    } else if changed.receivers.is_empty() {
+        print(&format!("stored version {}\n", changed.version));
+    } else {
+        let names = changed.receivers.join(", ");
+        print(&format!(
+            "stored version {}, which changes {names}; `tidegate alerts test` sends a sample\n",
+            changed.version
+        ));
+    }
+}
+
+fn line(rule: &Rule) -> String {
+    format!("[[alert]] {}", assignments(rule).join(", "))
+}

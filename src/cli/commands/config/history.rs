@@ -1,0 +1,173 @@
+//! `tidegate config history`: shows who changed which keys, and when.
+
+use serde_json::Value;
+
+use super::difference::Difference;
+use super::preview::Documents;
+use crate::client::cloud::{CloudArgs, CloudClient, encode};
+use crate::terminal::error::CliError;
+use crate::terminal::table::table;
+use crate::terminal::text::{document_label, json_line, pluralize};
+use tidegate_api::List;
+use tidegate_api::documents::DocumentView;
+use tidegate_api::rollouts::{ChangeView, RolloutLogEntryView, RolloutLogView, RolloutView, Stage, Verdict};
+use tidegate_config::layers::Layer;
+
+pub(super) const AFTER: &str = "\
+  tidegate config history
+  tidegate config history --gateway press-7    includes the outcome of each assignment
+
+Below each new rollout are the keys in which it differs from the last one of its layer that was not aborted. Only
+operators see them, because documents can hold passwords.
+
+Names marked \"(unverified)\" were supplied by the client; set control.operators_file in cloud.toml to authenticate
+operators.";
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct Args {
+    /// Show only the entries that affect this gateway
+    #[arg(long)]
+    gateway: Option<String>,
+    /// Maximum number of entries to show
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    limit: u32,
+    /// Print the cloud's response as JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+pub(super) fn run(args: &Args) -> Result<String, CliError> {
+    let gateway = args.gateway.as_ref().map(|gateway| format!("&gateway={}", encode(gateway))).unwrap_or_default();
+    let path = format!("/v1/rollout-log?limit={}{gateway}", args.limit);
+    let cloud = args.at.client()?;
+    if args.json {
+        return Ok(json_line(&cloud.get::<Value>(&path)?));
+    }
+    let log: RolloutLogView = cloud.get(&path)?;
+    if log.lines.is_empty() {
+        return Ok(match &args.gateway {
+            Some(name) => format!("the rollout log has nothing about the gateway {name}\n"),
+            None => "the rollout log is empty\n".to_owned(),
+        });
+    }
+    let head = ["WHEN", "WHO", "ROLLOUT", "WHAT", "WHY"];
+    let rows = table(&head, &log.lines.iter().cloned().map(entry_row).collect::<Vec<_>>());
+    let mut changes = KeyChanges::load(&cloud, args.gateway.as_deref(), &log)?;
+    let mut out = String::new();
+    // The first row is the head.
+    let entries = std::iter::once(None).chain(log.lines.iter().map(Some));
+    for (row, entry) in rows.split_inclusive('\n').zip(entries) {
+        out += row;
+        out.extend(entry.and_then(|entry| changes.describe(entry)));
+    }
+    if !log.assignments.is_empty() {
+        let head = ["ASSIGNED", "NUMBER", "DOCUMENT", "ROLLOUT", "OUTCOME", "REASON"];
+        out.push('\n');
+        out += &table(&head, &log.assignments.into_iter().map(assignment_row).collect::<Vec<_>>());
+    }
+    Ok(out)
+}
+
+/// Finds what the rollouts of documents have changed.
+struct KeyChanges<'c> {
+    /// Newest first.
+    rollouts: Vec<RolloutView>,
+    stored: Vec<DocumentView>,
+    documents: Documents<'c>,
+    gateway: Option<&'c str>,
+}
+
+impl<'c> KeyChanges<'c> {
+    fn load(cloud: &'c CloudClient, gateway: Option<&'c str>, log: &RolloutLogView) -> Result<Self, CliError> {
+        let mut rollouts = cloud.get::<List<RolloutView>>("/v1/rollouts")?.items;
+        rollouts.retain(|rollout| rollout.progress.model.is_none());
+        if gateway.is_some() {
+            rollouts
+                .retain(|rollout| log.assignments.iter().any(|change| change.rollout.as_ref() == Some(&rollout.id)));
+        }
+        let stored = cloud.get_all("/v1/documents", "")?;
+        Ok(Self { rollouts, stored, documents: Documents::new(cloud), gateway })
+    }
+
+    /// Returns the lines below `entry`, if it has created a rollout of a document that the cloud still knows.
+    fn describe(&mut self, entry: &RolloutLogEntryView) -> Option<String> {
+        let index = self.rollouts.iter().position(|rollout| rollout.number == entry.number)?;
+        let rollout = &self.rollouts[index];
+        let Some(layer) = &rollout.progress.layer else { return Some("  all layers are removed\n".to_owned()) };
+        let mut title = format!("{layer} layer");
+        let gateways = self.gateways_of(rollout);
+        if !gateways.is_empty() {
+            title += &format!(" of {}", gateways.join(", "));
+        }
+        if rollout.progress.target.is_none() {
+            title += " is removed";
+        }
+        let earlier = self.rollouts[index + 1..].iter().find(|earlier| self.is_replaced_by(earlier, rollout));
+        let earlier = earlier.filter(|earlier| earlier.progress.target.is_some());
+        if let Some(earlier) = earlier {
+            title += &format!(", compared with {}", document_label(&earlier.document));
+        }
+        let mut settings = |rollout: Option<&RolloutView>| match rollout.and_then(|rollout| rollout.progress.target) {
+            Some(sha256) => self.documents.get(sha256).map(|document| document.settings().clone()),
+            None => Ok(toml::Table::new()),
+        };
+        Some(match (settings(earlier), settings(Some(rollout))) {
+            (Ok(old), Ok(new)) => format!("  {title}\n{}", Difference::between(&old, &new).text),
+            (Err(error), _) | (_, Err(error)) => format!("  {title}: cannot show the keys: {error}\n"),
+        })
+    }
+
+    /// Returns whether `later` has replaced what `earlier` had brought.
+    fn is_replaced_by(&self, earlier: &RolloutView, later: &RolloutView) -> bool {
+        if matches!(earlier.progress.stage, Stage::Aborted { .. }) {
+            return false;
+        }
+        // For a single gateway, `rollouts` has only its own.
+        let is_one_gateway = self.gateway.is_some();
+        match &earlier.progress.layer {
+            None => is_one_gateway,
+            Some(layer) if Some(layer) != later.progress.layer.as_ref() => false,
+            Some(Layer::Gateway) if !is_one_gateway => {
+                self.gateways_of(earlier).iter().any(|name| self.gateways_of(later).contains(name))
+            }
+            Some(_) => true,
+        }
+    }
+
+    /// Returns the gateways that the document of `rollout` names.
+    fn gateways_of(&self, rollout: &RolloutView) -> &[String] {
+        let document = self.stored.iter().find(|document| Some(document.sha256) == rollout.progress.target);
+        document.map(|document| document.gateways.as_slice()).unwrap_or_default()
+    }
+}
+
+fn entry_row(entry: RolloutLogEntryView) -> Vec<String> {
+    let mut event = entry.what;
+    if let Some(wave) = entry.wave {
+        event += &format!(" wave {}", wave + 1);
+    }
+    if entry.gateways > 0 {
+        event += &format!(" {}", pluralize(entry.gateways, "gateway"));
+    }
+    if let Some(document) = &entry.document {
+        event += &format!(" {}", document_label(document));
+    }
+    let reason = match entry.rejected {
+        Some(rejection) => format!("(no effect: {rejection})"),
+        None => entry.reason,
+    };
+    vec![entry.at, entry.by, entry.rollout.unwrap_or_default(), event, reason]
+}
+
+fn assignment_row(change: ChangeView) -> Vec<String> {
+    vec![
+        change.at,
+        change.number.to_string(),
+        document_label(&change.document),
+        change.rollout.unwrap_or_default(),
+        change.outcome.map_or("pending", Verdict::text).to_owned(),
+        change.reason.unwrap_or_default(),
+    ]
+}

@@ -1,0 +1,234 @@
+//! The device list of a gateway or group, which the cloud stores and this machine signs.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::print_note;
+use crate::client::cloud::{CloudAddressArgs, CloudArgs, CloudClient, encode};
+use crate::credentials::server_files::ARTIFACT_KEY;
+use crate::terminal::error::CliError;
+use tidegate_api::documents::StoredDeviceList;
+use tidegate_api::gateways::{GatewayView, PartState};
+use tidegate_api::members::Standing;
+use tidegate_api::requests::{GatewayActionRequest, SentCommand};
+use tidegate_api::status::Status;
+use tidegate_config::gateway_name;
+use tidegate_fleet::artifact::device_list::ListOwner;
+use tidegate_fleet::artifact::{Action, DeviceList, Envelope, PayloadKind, PublicKey, TrustStore};
+use tidegate_fleet::assignment_number::NEW_EPOCH;
+use tidegate_fleet::parts::Part;
+
+/// Time for which `--wait` waits for the gateways that are online.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which the removal of a device waits for a gateway that is offline. The cloud allows no longer one.
+const FORGET_EXPIRES_IN: &str = "365d";
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct CentralArgs {
+    /// Use this gateway's list in the cloud
+    #[arg(long, value_parser = gateway_name, conflicts_with_all = ["group", "file"])]
+    gateway: Option<String>,
+    /// Use this group's list in the cloud, which its future gateways get too
+    #[arg(long, value_parser = gateway_name, conflicts_with = "file")]
+    group: Option<String>,
+    /// File with the artifact key that signs the list [default: the one from `tidegate init`, if it is on this machine]
+    #[arg(long, value_name = "FILE")]
+    sign: Option<PathBuf>,
+    /// Public key of a colleague who has signed the list last; can be repeated
+    #[arg(long, value_name = "PUBLIC KEY", value_parser = PublicKey::parse)]
+    trust: Vec<PublicKey>,
+    /// Wait until the gateways that are online have the list
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    at: CloudAddressArgs,
+}
+
+#[derive(Clone)]
+pub struct CentralList {
+    owner: ListOwner,
+    args: CentralArgs,
+    at: CloudArgs,
+    cloud: CloudClient,
+}
+
+impl CentralArgs {
+    /// Returns the list that the options name, if they name one.
+    pub fn list(&self, config: Option<&Path>) -> Result<Option<CentralList>, CliError> {
+        let at = self.at.with(config);
+        let owner = match (&self.gateway, &self.group) {
+            (Some(name), _) => {
+                let gateway = at.client()?.gateway(name)?;
+                // The list is signed for the ID, which only the cloud vouches for.
+                if gateway.gateway != *name || gateway.name != *name {
+                    print_note(&format!("this is the list of {}", gateway.name_and_id()));
+                }
+                ListOwner::Gateway(gateway.gateway)
+            }
+            (None, Some(group)) => ListOwner::Group(group.clone()),
+            (None, None) => return Ok(None),
+        };
+        Ok(Some(CentralList { owner, args: self.clone(), cloud: at.client()?, at }))
+    }
+}
+
+impl fmt::Display for CentralList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the list of {}", self.owner)
+    }
+}
+
+impl CentralList {
+    /// Returns this list, and before it those of a gateway's groups.
+    pub fn with_groups(self) -> Result<Vec<Self>, CliError> {
+        let gateways = if matches!(self.owner, ListOwner::Gateway(_)) { self.gateways()? } else { Vec::new() };
+        let groups = gateways.into_iter().flat_map(|gateway| gateway.groups);
+        let owners = groups.map(ListOwner::Group).chain([self.owner.clone()]);
+        Ok(owners.map(|owner| Self { owner, ..self.clone() }).collect())
+    }
+
+    /// Returns all lists that this list's gateways have.
+    pub fn related(&self) -> Result<Vec<Self>, CliError> {
+        let mut owners = BTreeSet::new();
+        for part in self.gateways()?.into_iter().flat_map(|gateway| gateway.parts.into_keys()) {
+            if let Part::DeviceList(owner) = part {
+                owners.insert(owner);
+            }
+        }
+        Ok(owners.into_iter().map(|owner| Self { owner, ..self.clone() }).collect())
+    }
+
+    /// Returns the devices without verifying who has signed them.
+    pub fn read(&self) -> Result<String, CliError> {
+        Ok(self.fetch()?.as_ref().and_then(unverified).map(|list| list.devices).unwrap_or_default())
+    }
+
+    /// Signs and stores what `change` makes of the list. The cloud cannot slip a device into what gets signed.
+    pub fn edit(&self, change: impl FnOnce(&str) -> Result<String, CliError>) -> Result<(), CliError> {
+        let key = self.at.signing_key(self.args.sign.as_deref(), ARTIFACT_KEY)?;
+        let trust = TrustStore::of_artifact_keys(self.args.trust.iter().chain([key.public()]).cloned().collect());
+        let verify = |envelope| {
+            let list = trust.verify(envelope, PayloadKind::DeviceList).and_then(|verified| DeviceList::of(&verified));
+            list.ok().filter(|list| list.owner == self.owner).ok_or_else(|| {
+                CliError::usage(format!(
+                    "{self} is not signed by your key; after a rotation, pass the new key with --sign, and if a \
+                     colleague has changed the list, pass their public key with --trust"
+                ))
+            })
+        };
+        let old = self.fetch()?.map(verify).transpose()?.unwrap_or_else(|| DeviceList::empty(self.owner.clone()));
+        let epoch = self.cloud.get::<Status>("/v1/status")?.control.bundle_epoch;
+        let is_replaced = |gateway: &GatewayView| {
+            self.is_unknown_on(gateway) && self.epoch_on(gateway).is_some_and(|has| has < epoch)
+        };
+        let replaced = names(&self.gateways()?, is_replaced);
+        let list = DeviceList { devices: change(&old.devices)?, ..old.next(epoch) };
+        self.cloud.post_envelope::<StoredDeviceList>("/v1/device-lists", &list.to_envelope().signed_by(&key))?;
+        if !replaced.is_empty() {
+            print_note(&format!(
+                "this replaces a list on {replaced} that the cloud does not know; check `tidegate devices credentials`, \
+                 and repeat the changes that were lost"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Tells this list's gateways to close the alerts of `device`. Its next event makes it watched again.
+    pub fn forget_device(&self, device: &str) -> Result<(), CliError> {
+        let action = Action::ForgetDevice { device: device.to_owned() };
+        let request = GatewayActionRequest { action, expires_in: Some(FORGET_EXPIRES_IN.to_owned()) };
+        for gateway in self.gateways()?.iter().filter(|gateway| gateway.standing == Standing::Joined) {
+            self.cloud.post::<SentCommand>(&format!("/v1/gateways/{}/requests", encode(&gateway.gateway)), &request)?;
+        }
+        Ok(())
+    }
+
+    /// Says which gateways do not have the newest list yet, after waiting for them if that is wanted.
+    pub fn report_delivery(&self) -> Result<(), CliError> {
+        if self.fetch()?.is_none() {
+            return Ok(());
+        }
+        let is_late = |gateway: &GatewayView| {
+            gateway.present && gateway.parts.get(&self.part()).is_none_or(|state| *state == PartState::Behind)
+        };
+        let started = Instant::now();
+        let mut is_announced = false;
+        let (gateways, late) = loop {
+            let gateways = self.gateways()?;
+            let late = names(&gateways, is_late);
+            if late.is_empty() || !self.args.wait || started.elapsed() > WAIT_MAX {
+                break (gateways, late);
+            }
+            if !std::mem::replace(&mut is_announced, true) {
+                print_note(&format!(
+                    "waiting up to {} s for these gateways to confirm the list: {late}",
+                    WAIT_MAX.as_secs()
+                ));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        let offline = names(&gateways, |gateway| !gateway.present);
+        if !offline.is_empty() {
+            print_note(&format!("these gateways are offline, and get the list when they return: {offline}"));
+        }
+        let open = names(&gateways, |gateway| gateway.health.as_ref().is_some_and(|health| health.is_open));
+        if !open.is_empty() {
+            print_note(&format!(
+                "these gateways are open to clients without a credential; push identity.mode = \"required\": {open}"
+            ));
+        }
+        let ahead = names(&gateways, |gateway| self.is_unknown_on(gateway));
+        if !ahead.is_empty() {
+            let problem = format!(
+                "the change does not reach {ahead}, whose list the cloud does not know; after a restore or a stolen \
+                 key, {NEW_EPOCH}, and then repeat this change and those that were lost"
+            );
+            if self.args.wait {
+                return Err(CliError::temporary(problem));
+            }
+            print_note(&problem);
+        }
+        if self.args.wait && !late.is_empty() {
+            return Err(CliError::temporary(format!(
+                "{late} did not confirm the list; `tidegate gateways logs NAME` says why"
+            )));
+        }
+        Ok(())
+    }
+
+    fn fetch(&self) -> Result<Option<Envelope>, CliError> {
+        self.cloud.find_envelope(&format!("/v1/device-lists/{}", encode(&self.owner.to_string())))
+    }
+
+    fn gateways(&self) -> Result<Vec<GatewayView>, CliError> {
+        match &self.owner {
+            ListOwner::Gateway(gateway) => self.cloud.gateways(std::slice::from_ref(gateway), &[]),
+            ListOwner::Group(group) => self.cloud.gateways(&[], std::slice::from_ref(group)),
+        }
+    }
+
+    fn part(&self) -> Part {
+        Part::DeviceList(self.owner.clone())
+    }
+
+    fn epoch_on(&self, gateway: &GatewayView) -> Option<u64> {
+        Some(gateway.health.as_ref()?.parts.as_ref()?.get(&self.part())?.epoch)
+    }
+
+    fn is_unknown_on(&self, gateway: &GatewayView) -> bool {
+        gateway.parts.get(&self.part()) == Some(&PartState::Ahead)
+    }
+}
+
+fn unverified(envelope: &Envelope) -> Option<DeviceList> {
+    serde_json::from_slice(envelope.unverified_payload()).ok()
+}
+
+/// Lists the names of the gateways that satisfy `is_listed`.
+fn names(gateways: &[GatewayView], is_listed: impl Fn(&GatewayView) -> bool) -> String {
+    let listed = gateways.iter().filter(|gateway| is_listed(gateway));
+    listed.map(|gateway| gateway.name.as_str()).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,116 @@
+//! `tidegate devices list`: shows the devices in the cloud's history, with their states and last values.
+
+use crate::client::cloud::{CloudArgs, encode, print_cloud_warnings};
+use crate::terminal::error::CliError;
+use crate::terminal::output::print;
+use crate::terminal::table::table;
+use crate::terminal::text::{ago, json_line};
+use tidegate_api::gateways::Names;
+use tidegate_api::history::{DevicePage, DeviceState, DeviceView, SeriesView};
+use tidegate_common::event::Timestamp;
+use tidegate_readings::rules::quantity;
+
+/// History counts as behind with more than this many bytes of stored events to read.
+const BEHIND_BYTES_MAX: u64 = 1_000_000;
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct ListArgs {
+    /// Only the devices with this text in their name, their labels or their site's name
+    text: Option<String>,
+    /// Only the devices of this gateway
+    #[arg(long)]
+    gateway: Option<String>,
+    /// Only the devices of this group's gateways
+    #[arg(long)]
+    group: Option<String>,
+    /// Print one JSON object per device
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+pub fn run(args: &ListArgs) -> Result<(), CliError> {
+    let cloud = args.at.client()?;
+    let mut filters = String::new();
+    for (name, value) in [("name", &args.text), ("gateway", &args.gateway), ("group", &args.group)] {
+        if let Some(value) = value {
+            filters += &format!("&{name}={}", encode(value));
+        }
+    }
+    let mut devices: Vec<DeviceView> = Vec::new();
+    let mut offset = 0;
+    // The pages are in the order of names, so that a change of state meanwhile skips no device.
+    let progress = loop {
+        let page: DevicePage = cloud.get(&format!("/v1/devices?offset={offset}{filters}"))?;
+        let is_last = page.items.is_empty() || offset + page.page >= page.total;
+        offset += page.page;
+        devices.extend(page.items);
+        if is_last {
+            break page.progress;
+        }
+    };
+    print_cloud_warnings(progress.problem.as_slice());
+    if progress.behind_bytes > BEHIND_BYTES_MAX {
+        print_cloud_warnings(&["history is catching up, so these may not be the last values".to_owned()]);
+    }
+    devices.sort_by_key(|device| device.state as u8);
+    if args.json {
+        print(&devices.iter().map(json_line).collect::<String>());
+    } else if devices.is_empty() {
+        print("no such device has sent anything; `tidegate devices credentials` lists those that may connect\n");
+    } else {
+        // A cloud that has started without its broker knows only the IDs.
+        let names = cloud.names().unwrap_or_default();
+        let rows: Vec<Vec<String>> = devices.iter().map(|device| row(device, &names)).collect();
+        print(&table(&["DEVICE", "GATEWAY", "STATE", "LAST READING", "LAST VALUES"], &rows));
+    }
+    Ok(())
+}
+
+fn row(device: &DeviceView, names: &Names) -> Vec<String> {
+    let mut values: Vec<String> = device.series.iter().map(last_value).collect();
+    let more = device.total - device.series.len() as i64;
+    if more > 0 {
+        values.push(format!("{more} more"));
+    }
+    vec![
+        with_label(&device.device, device.labels.get("name")),
+        with_label(&names.name_of(&device.gateway), names.sites.get(&device.gateway)),
+        state(device),
+        ago(Some(&Timestamp::from_unix_ms(device.reading_ms).to_string())),
+        values.join(", "),
+    ]
+}
+
+/// Puts the name that commands take first, and the one that people see after it.
+fn with_label(name: &str, label: Option<&String>) -> String {
+    label.map_or_else(|| name.to_owned(), |label| format!("{name} ({label})"))
+}
+
+fn state(device: &DeviceView) -> String {
+    let word = match device.state {
+        DeviceState::Critical => "critical",
+        DeviceState::Warning => "warning",
+        DeviceState::Stale => "stale",
+        DeviceState::Info => "info",
+        DeviceState::Ok => "ok",
+        DeviceState::Removed => "removed",
+    };
+    let mut reasons: Vec<&str> = device.alerts.iter().map(|open| open.alert.key.rule.as_str()).collect();
+    reasons.dedup();
+    if device.is_stale {
+        reasons.push(if device.is_gateway_offline { "gateway offline" } else { "readings overdue" });
+    }
+    if reasons.is_empty() { word.to_owned() } else { format!("{word}: {}", reasons.join(", ")) }
+}
+
+fn last_value(series: &SeriesView) -> String {
+    let is_boolean = matches!(series.text.as_str(), "true" | "false");
+    let value = match series.number {
+        _ if !series.has_value => "has no value".to_owned(),
+        Some(number) if !is_boolean => quantity(number, series.unit.as_deref()),
+        _ => series.text.clone(),
+    };
+    format!("{} {value}", series.label.as_ref().unwrap_or(&series.name))
+}

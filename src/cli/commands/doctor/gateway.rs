@@ -1,0 +1,258 @@
+//! Checks a running gateway's status, or whether a stopped gateway could bind its addresses.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use super::finding::Finding;
+use super::limits;
+use crate::client::gateway_status::{GatewayStatus, Lane, LinkState};
+use crate::client::local_process::{self, NoResponseError};
+use tidegate_common::listen::{BindError, BoundListener};
+use tidegate_common::sys::files::LockHolder;
+use tidegate_config::EdgeConfig;
+use tidegate_config::edge::Listener;
+use tidegate_fleet::health::Severity;
+use tidegate_fleet::release::Version;
+
+const NAME: &str = "gateway";
+
+/// Whether a gateway is running, according to the lock on its data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunState {
+    Stopped,
+    /// A process holds the lock. Contains its PID, if known.
+    Running(Option<u32>),
+    /// The current user cannot inspect the lock, so checks must not do anything that could disturb a running gateway.
+    Unknown,
+}
+
+impl RunState {
+    pub fn of(data: &Path) -> Self {
+        match LockHolder::of(data) {
+            Ok(LockHolder::Nobody) => Self::Stopped,
+            Ok(LockHolder::Process(pid)) => Self::Running(pid),
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Self::Stopped,
+            Err(_) => Self::Unknown,
+        }
+    }
+
+    pub fn pid(self) -> Option<u32> {
+        if let Self::Running(pid) = self { pid } else { None }
+    }
+}
+
+/// Queries a running gateway's status, or checks that a stopped gateway's addresses are free.
+pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
+    if run_state == RunState::Stopped {
+        return ports(config);
+    }
+    let page = local_process::get(config.http.listen, "/v1/status");
+    let status = page.map_err(StatusError::from).and_then(|page| read(&page));
+    let refusals = status.as_ref().ok().and_then(|status| status.refused.clone());
+    let limits = limits::check(refusals, &config.gateway.data_dir);
+    let mut findings = match (status, run_state) {
+        (Ok(status), _) => status_findings(&status, run_state.pid()),
+        (Err(e), RunState::Running(pid)) => {
+            let who = pid.map_or_else(|| "a process".to_owned(), |pid| format!("process {pid}"));
+            let what = format!("{who} has locked {}, but {e}", config.gateway.data_dir.display());
+            let why =
+                "the gateway is hung, is still starting, has no free connection, or uses a different configuration";
+            vec![Finding::error(NAME, what, why, "sudo journalctl -u tidegate-edge -n 50")]
+        }
+        (Err(e), _) => {
+            let what = format!("cannot access {}, and {e}", config.gateway.data_dir.display());
+            let why = "cannot determine whether the gateway is running";
+            let remedy = "run this command with sudo; if you did, look for links and foreign files there with ls -l";
+            vec![Finding::warning(NAME, what, why, remedy)]
+        }
+    };
+    findings.extend(limits);
+    findings
+}
+
+#[derive(Debug, thiserror::Error)]
+enum StatusError {
+    #[error(transparent)]
+    NoResponse(#[from] NoResponseError),
+    #[error("the server at http.listen is not a Tidegate gateway")]
+    NotAGateway,
+    #[error("the server at http.listen responded with: {page}")]
+    NotAStatus { page: String },
+}
+
+fn read(page: &str) -> Result<GatewayStatus, StatusError> {
+    let status: GatewayStatus = serde_json::from_str(page).map_err(|_| StatusError::NotAGateway)?;
+    if status.lanes.is_none() {
+        return Err(StatusError::NotAStatus { page: page.trim().to_owned() });
+    }
+    Ok(status)
+}
+
+/// Converts the response of `/v1/status` to findings.
+fn status_findings(status: &GatewayStatus, pid: Option<u32>) -> Vec<Finding> {
+    let version = &status.version;
+    let hours = status.uptime_seconds / 3600;
+    let process = pid.map_or_else(String::new, |pid| format!(", process {pid}"));
+    let mut findings = vec![Finding::ok(NAME, format!("version {version}, running for {hours} h{process}"))];
+    // A newer one comes from `tidegate release rollout`.
+    if Version::parse(version).ok() < Some(Version::own()) {
+        let what = format!("version {version} is running, but this binary is version {}", env!("CARGO_PKG_VERSION"));
+        findings = vec![Finding::warning(
+            NAME,
+            what,
+            "an upgrade has not taken effect",
+            "sudo systemctl restart tidegate-edge",
+        )];
+    }
+    for lane in status.lanes.iter().flatten() {
+        add_lane_findings(status, lane, &mut findings);
+    }
+    for warning in &status.warnings {
+        let why = "persistent MQTT sessions, retained messages and commands are rejected";
+        let finding = Finding::from_error(NAME, warning, why, "check the disk's free space and dmesg");
+        findings.push(finding.lasting(status.lasted_s("journal-failing", None)));
+    }
+    add_summary_findings(status, &mut findings);
+    findings
+}
+
+fn add_summary_findings(status: &GatewayStatus, findings: &mut Vec<Finding>) {
+    findings.extend(status.describe_raw().map(|text| Finding::ok("summaries", text)));
+    for problem in &status.problems {
+        let why = match problem.code.as_str() {
+            "summary-unused" | "summaries-limited" => "events that should stay on the gateway may cross the link",
+            "summaries-not-sent" => "charts and exports lack the readings until the summaries are made",
+            _ => continue,
+        };
+        let text = format!("{}: {}", problem.summary, problem.detail);
+        let finding = Finding::from_error("summaries", &text, why, "read the gateway's log").lasting(problem.lasted_s);
+        findings.push(if problem.severity == Severity::Error { finding } else { finding.downgrade() });
+    }
+}
+
+fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Finding>) {
+    let lasted_s = |code| status.lasted_s(code, Some(&lane.name));
+    let about = |text: &str| format!("lane {}: {text}", lane.name);
+    if let Some(reason) = &lane.refusing {
+        let why = "devices get 503 responses and must keep their events";
+        let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to the broker so that the \
+             backlog drains";
+        findings.push(Finding::from_error("outbox", &about(reason), why, remedy).lasting(lasted_s("events-refused")));
+    }
+    let link = &lane.link;
+    if let Some(warning) = &link.warning {
+        let why = "events are still delivered, but this should be fixed";
+        findings.push(Finding::from_error("lanes", &about(warning), why, "").lasting(lasted_s("lane-warning")));
+    }
+    if lane.dead_letters > 0 {
+        let why = "the broker rejects these events; all others are delivered";
+        let remedy = "see the reasons with `tidegate outbox dead-letters list`, then retry or drop them";
+        findings.push(Finding::warning("lanes", about(&format!("{} dead letters", lane.dead_letters)), why, remedy));
+    }
+    let waiting = lane.backlog_events;
+    match (link.state, &link.last_error) {
+        (LinkState::Down | LinkState::Connecting, Some(error)) => {
+            let why = format!("nothing is lost: {waiting} events are waiting on disk");
+            let finding = Finding::from_error("lanes", &about(error), &why, "see the broker findings below");
+            findings.push(finding.lasting(lasted_s("uplink-down")));
+        }
+        (LinkState::Off, _) => {}
+        (LinkState::Held, _) if !link.paused_by.contains("quiet_hours") => {
+            let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
+            let remedy = "wait, or raise the limit with a push or a reload";
+            findings
+                .push(Finding::warning("lanes", about(&link.paused_by), &why, remedy).lasting(lasted_s("lane-paused")));
+        }
+        (state, _) => {
+            findings.push(Finding::ok("lanes", about(&format!("{}, {waiting} events waiting", state.text()))));
+        }
+    }
+}
+
+/// Checks that the listen addresses are free by binding each one briefly.
+fn ports(config: &EdgeConfig) -> Vec<Finding> {
+    let check = |Listener { protocol, address }| port(protocol.name(), &protocol.key(), address);
+    let taken: Vec<Finding> = config.listeners().into_iter().filter_map(check).collect();
+    let stopped = Finding::ok(NAME, "not running; its addresses are free");
+    if taken.is_empty() { vec![stopped] } else { taken }
+}
+
+/// Returns an error finding if `address`, the value of `key`, cannot be bound.
+pub fn port(protocol: &'static str, key: &str, address: SocketAddr) -> Option<Finding> {
+    let BindError { reason, remedy, .. } = BoundListener::bind(protocol, key, address).err()?;
+    let what = format!("{key} {address}: {reason}");
+    let way_out = match reason.kind() {
+        std::io::ErrorKind::AddrInUse => {
+            format!("{remedy}; find the process with: sudo ss -ltnp 'sport = :{}'", address.port())
+        }
+        _ => remedy,
+    };
+    Some(Finding::error("ports", what, "the process cannot start", way_out))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::super::finding::Level;
+    use super::*;
+
+    #[test]
+    fn doctor_reports_gateway_status_per_lane() {
+        let lane = |link: Value, refusing: Value| {
+            json!({
+                "name": "a",
+                "backlog_events": 7,
+                "refusing": refusing,
+                "link": link,
+            })
+        };
+        let said = |lane: Value| {
+            let page = json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane] }).to_string();
+            status_findings(&read(&page).unwrap(), Some(42))
+        };
+        let fine = said(lane(json!({ "state": "up", "last_error": "old; news" }), Value::Null));
+        assert!(fine.iter().all(|f| f.level == Level::Ok) && fine[0].what.contains("process 42"), "{fine:?}");
+        let ill =
+            json!({ "state": "down", "last_error": "no way; check it", "warning": "deduplication is OFF; run it" });
+        let found = said(lane(ill, json!("full; make room")));
+        let outs: Vec<_> = found.iter().skip(1).map(|f| (&*f.check, f.what.as_str())).collect();
+        assert_eq!(
+            outs,
+            [
+                ("outbox", "lane a: full; make room"),
+                ("lanes", "lane a: deduplication is OFF; run it"),
+                ("lanes", "lane a: no way; check it")
+            ]
+        );
+        let mut dead = lane(json!({ "state": "up" }), Value::Null);
+        dead["dead_letters"] = json!(3);
+        let found = said(dead);
+        assert!(found[1].level == Level::Warning && found[1].what == "lane a: 3 dead letters", "{found:?}");
+        assert!(read("{}").is_err() && read("<html>").unwrap_err().to_string().contains("not a Tidegate gateway"));
+    }
+
+    #[test]
+    fn doctor_reports_raw_events_and_problems_of_summaries() {
+        let problem = |code, severity| json!({ "code": code, "severity": severity, "summary": "A", "detail": "b; c" });
+        let problems = [problem("summary-unused", "warning"), problem("summaries-not-sent", "error")];
+        let summaries = json!({ "raw": { "kept": 5, "since_ms": 0 } });
+        let page = json!({ "lanes": [], "summaries": summaries, "problems": problems }).to_string();
+        let found = status_findings(&read(&page).unwrap(), None);
+        assert!(found[1].what.starts_with("5 raw events are kept, back to 1970-01-01"), "{found:?}");
+        let problems: Vec<_> = found[2..].iter().map(|finding| (finding.level, finding.what.as_str())).collect();
+        assert_eq!(problems, [(Level::Warning, "A: b; c"), (Level::Error, "A: b; c")]);
+    }
+
+    #[test]
+    fn doctor_reports_port_in_use_with_its_config_key() {
+        let mut config = EdgeConfig::default();
+        let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        config.http.listen = taken.local_addr().unwrap();
+        config.mqtt.listen = None;
+        let found = ports(&config);
+        assert!(found[0].what.contains("http.listen") && found[0].remedy.contains("ss -ltnp"), "{found:?}");
+        drop(taken);
+        assert_eq!(ports(&config)[0].level, Level::Ok);
+    }
+}

@@ -1,0 +1,119 @@
+//! The steps of `tidegate init --pulsar`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use super::{InitArgs, cloud_toml};
+use crate::commands::broker::provision::{self, ProvisionArgs};
+use crate::terminal::error::CliError;
+use crate::terminal::files::{read, replace};
+use tidegate_cloud_config::{CloudConfig, Pulsar};
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::secret::Secret;
+use tidegate_pulsar::credentials::Credentials;
+use tidegate_pulsar::token::SigningKey;
+use tidegate_pulsar::wire::{Address, Connector, LinkError};
+
+/// Maximum size of a token, key or CA file that is copied.
+const COPY_BYTES_MAX: usize = 1 << 20;
+
+/// Lifetime of the token that tests the token key, long enough for clocks that differ. Its role has no permissions.
+const TEST_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Copies the cluster's files to where the service can read them, and returns `[pulsar]` for each
+/// cluster, with the original paths. There must be a cluster.
+pub fn copy_files(args: &InitArgs, to: &Path) -> Result<Vec<Pulsar>, CliError> {
+    let defaults = Pulsar { tenant: args.tenant.clone(), ..Pulsar::default() };
+    let sections = args.of_pulsar.sections(&args.pulsar, &defaults)?;
+    let names: BTreeSet<_> = sections.iter().map(|section| &section.clusters).collect();
+    if names.len() < sections.len() {
+        return Err(CliError::usage("two of the clusters have the same name; give each its own clusterName"));
+    }
+    let pulsar = &sections[0];
+    if pulsar.token_file.is_some() && args.token_key_file.is_none() && args.token_command.is_none() {
+        return Err(CliError::usage(
+            "gateways need tokens for this cluster too; pass its token key with --token-key-file, or a program that \
+             makes tokens with --token-command",
+        ));
+    }
+    if let Some(program) = &args.token_command
+        && !(program.is_absolute() && program.is_file())
+    {
+        return Err(CliError::usage(format!("--token-command {}: pass a program's absolute path", program.display())));
+    }
+    for (file, name) in [
+        (&pulsar.token_file, cloud_toml::PULSAR_TOKEN),
+        (&pulsar.ca_file, cloud_toml::PULSAR_CA),
+        (&args.token_key_file, cloud_toml::PULSAR_KEY),
+    ] {
+        let Some(file) = file else { continue };
+        replace(&to.join(name), &read(file, COPY_BYTES_MAX)?, 0o600)?;
+    }
+    Ok(sections)
+}
+
+/// Provisions the cluster, and prints only the warnings.
+pub fn provision(config: &CloudConfig, services: &[Address], clock: &Clock) -> Result<(), CliError> {
+    services.iter().try_for_each(|service| check_connection(config, service, clock))?;
+    let others = if services.len() > 1 { " and its standby, and proving their replication" } else { "" };
+    eprintln!("provisioning {}{others} …", config.pulsar.admin);
+    let mut out = Vec::new();
+    let done = provision::run(&ProvisionArgs::default(), config, &mut out);
+    for warning in String::from_utf8_lossy(&out).lines().filter(|line| line.starts_with("warning: ")) {
+        eprintln!("tidegate: {warning}");
+    }
+    done.map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
+}
+
+/// Connects as a gateway would. Provisioning uses only the admin API, and would miss a wrong service URL or token key.
+fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> Result<(), CliError> {
+    let key_file = config.join.token_key_file.as_deref();
+    let tests_key = key_file.is_some();
+    let credentials = match key_file {
+        Some(file) => Credentials::Token(Secret::new(test_token(file, clock)?)),
+        None => Credentials::from(&config.pulsar),
+    };
+    let connector = Connector { credentials, ca_file: config.pulsar.ca_file.clone(), ..Connector::default() };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
+    match runtime.block_on(async { connector.connect(service, None).await.map(drop) }) {
+        Ok(()) => Ok(()),
+        // The broker has accepted the token, and only keeps out roles without permissions.
+        Err(LinkError::Refused { code, .. }) if tests_key && code.as_str_name() == "AuthorizationError" => Ok(()),
+        Err(LinkError::Refused { message, .. }) if tests_key => Err(CliError::usage(format!(
+            "{service} rejects a token signed with --token-key-file ({message}); pass the key that signs its tokens, \
+             as raw bytes or PEM, or use --token-command"
+        ))),
+        // The error names keys of `edge.toml`. Name the options of this command instead.
+        Err(error) => Err(CliError::temporary(
+            error.to_string().replace("uplink.pulsar", "--pulsar").replace("uplink.ca_file", "--ca-file"),
+        )),
+    }
+}
+
+/// Returns a token signed with the key in `key_file`. The broker accepts it only if that is its own token key.
+fn test_token(key_file: &Path, clock: &Clock) -> Result<String, CliError> {
+    let expires = Duration::from_millis(clock.unix_ms_or_zero()) + TEST_TOKEN_LIFETIME;
+    let token = SigningKey::read(key_file).and_then(|key| key.sign("tidegate-init", Some(expires)));
+    token.map_err(|error| CliError::usage(format!("cannot use --token-key-file: {error}")))
+}
+
+/// Says what the cluster's administrator must do, and what the token key allows.
+pub fn notes(args: &InitArgs) -> String {
+    let service = args.pulsar.iter().map(Address::to_string).collect::<Vec<_>>().join(" and ");
+    let mut notes = format!("\nPulsar is provisioned. Its administrator must:\n- let gateways reach {service}\n");
+    if args.pulsar.iter().any(|service| !service.tls) {
+        notes += "- turn on TLS: events and tokens now cross the network unencrypted\n";
+    }
+    notes += if args.token_key_file.is_some() || args.token_command.is_some() {
+        "- keep authenticationEnabled and authorizationEnabled on, and this server's role in superUserRoles\n"
+    } else {
+        "- turn on token authentication and authorization: anyone can now read and delete the topics\n"
+    };
+    notes += &format!("- grant nobody access to the namespace {}/rollouts\n", args.tenant);
+    if args.token_key_file.is_some() {
+        notes += "This server now has Pulsar's token key, which can also make superuser tokens. To keep the key\n\
+                  elsewhere, set join.token_command instead of join.token_key_file, and delete the copy.\n";
+    }
+    notes
+}

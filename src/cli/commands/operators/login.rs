@@ -1,0 +1,83 @@
+//! `tidegate operators login`: saves the cloud's address and an operator's token for the other commands.
+
+use std::io::{self, Read as _};
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::client::cloud::{CloudClient, read_token, unreachable_error};
+use crate::client::login::{Login, fetch_bundle};
+use crate::credentials::server_files::read_cas;
+use crate::terminal::args::http_url;
+use crate::terminal::error::CliError;
+use crate::terminal::output::print;
+use tidegate_api::operators::Operator;
+use tidegate_fleet::join::{JoinToken, TokenKind};
+
+pub const AFTER: &str = "\
+\"tidegate init\" and \"tidegate operators add\" print a login token. It names the server and proves its identity, so
+nothing else has to be copied. The login also follows a replaced CA.
+
+  tidegate operators login tglogin1.…
+  tidegate operators login - < anna.token        keeps the token out of the process list
+  tidegate operators login --cloud https://cloud.example:8900 --ca-file ca.pem --token-file token
+
+The last form is for a server that was set up by hand. Commands use the login unless they get --config or --cloud, or
+run in the directory of a standalone. It is saved in ~/.config/tidegate/login.json; delete that file to log out.
+
+Exit codes: 0 logged in; 64 the token or the server was rejected; 75 the cloud is unreachable.";
+
+/// How much of standard input is read. A token is far shorter.
+const INPUT_BYTES_MAX: u64 = 4096;
+
+#[derive(Args, Clone)]
+pub struct LoginArgs {
+    /// Login token, or - to read it from standard input
+    #[arg(required_unless_present = "token_file")]
+    token: Option<String>,
+    /// File with the token
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    /// URL of the cloud's API [default: the one in the login token]
+    #[arg(long, value_name = "URL", value_parser = http_url)]
+    cloud: Option<String>,
+    /// PEM file with the CA certificates that verify the cloud [default: those of the login token, or the system's]
+    #[arg(long, value_name = "FILE", requires = "cloud")]
+    ca_file: Option<PathBuf>,
+}
+
+pub fn run(args: &LoginArgs) -> Result<(), CliError> {
+    let login = login_of(args, token_of(args)?)?;
+    let Operator { name, role } = CloudClient::of_login(login.clone())?.get("/v1/operator")?;
+    let file = login.save()?;
+    print(&format!("Logged in to {} as {name} ({}). Saved in {}.\n", login.url, role.text(), file.display()));
+    Ok(())
+}
+
+fn token_of(args: &LoginArgs) -> Result<String, CliError> {
+    let text = match (&args.token_file, args.token.as_deref()) {
+        (Some(file), _) => return read_token(file),
+        (None, Some("-")) => io::read_to_string(io::stdin().take(INPUT_BYTES_MAX))
+            .map_err(|e| CliError::usage(format!("cannot read the token from standard input: {e}")))?,
+        (None, text) => text.unwrap_or_default().to_owned(),
+    };
+    Ok(text.trim().to_owned())
+}
+
+fn login_of(args: &LoginArgs, text: String) -> Result<Login, CliError> {
+    let url = args.cloud.as_ref().map(|url| url.trim_end_matches('/').to_owned());
+    match (url, &args.ca_file) {
+        (Some(url), Some(file)) => Ok(Login::with_cas(url, text, read_cas(file)?)),
+        (Some(url), None) if !text.starts_with(TokenKind::Operator.prefix()) => {
+            Ok(Login::with_cas(url, text, Vec::new()))
+        }
+        (url, _) => {
+            let token = JoinToken::parse(&text, TokenKind::Operator).map_err(CliError::usage)?;
+            let url = url.unwrap_or_else(|| format!("https://{}", token.address));
+            let chain = fetch_bundle(&url, "0").map_err(|error| unreachable_error(&url, &error.to_string()))?;
+            let chain = chain.ok_or_else(|| unreachable_error(&url, "it has no trust bundle"))?;
+            let bundle = token.verify(&chain);
+            Ok(Login::with_bundle(url, text, bundle.map_err(CliError::usage)?))
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Finds the gateway or server that is installed on this machine: its configuration, data, user and address.
+
+pub mod config_file;
+pub mod data_dir;
+pub mod effective_config;
+pub mod embedded;
+pub mod endpoint;
+pub mod identity_files;
+pub mod installed;
+pub mod service;
+pub mod standalone_files;
+pub mod target;
