@@ -69,7 +69,6 @@ pub struct ReplayView {
 #[serde(rename_all = "kebab-case")]
 pub enum ReplayState {
     Running,
-    Paused,
     Done,
     Stopped,
     Failed,
@@ -80,7 +79,6 @@ impl ReplayState {
     pub fn text(self) -> &'static str {
         match self {
             Self::Running => "running",
-            Self::Paused => "paused",
             Self::Done => "done",
             Self::Stopped => "stopped",
             Self::Failed => "failed",

@@ -46,8 +46,6 @@ const REQUESTS = {
   "POST models/{model}/assign": "Assign {model} to gateways",
   "POST models/{model}/rollouts": "Create a rollout of {model}",
   "POST replays": "Start a replay",
-  "POST replays/{id}/pause": "Pause the replay {id}",
-  "POST replays/{id}/resume": "Resume the replay {id}",
   "DELETE replays/{id}": "Stop the replay {id}",
   "POST trigger/consume": "Start a replay",
   "DELETE trigger/consume": "Stop a replay",

@@ -8,7 +8,6 @@ use super::subscribers::{site, stream_of};
 use crate::broker::provision::config_for;
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
-use crate::support::eventually;
 use crate::support::lane_producer::LaneProducer;
 use crate::support::process;
 use crate::support::{binary, web};
@@ -63,14 +62,14 @@ async fn replay_returns_exactly_the_events_stored_in_its_time_range() {
     assert_eq!(sorted(lines(&text)), sorted(between));
 
     assert_eq!(
-        replay(&cloud, &["count", "--gateway", "oven", "--where", "$.n=250"]).1.split(',').next(),
+        replay(&cloud, &["read", "--count", "--gateway", "oven", "--where", "$.n=250"]).1.split(',').next(),
         Some("1 of 1198 events")
     );
 
     // Copies in another topic are unchanged and name their origin.
     broker.create_namespace("again/replays");
     broker.create_partitioned_topic("again/replays/copies", 3);
-    let (code, text) = replay(&cloud, &["copy", "--gateway", "oven", "--to", &from, "--into", "again/replays/copies"]);
+    let (code, text) = replay(&cloud, &["read", "--gateway", "oven", "--to", &from, "--into", "again/replays/copies"]);
     assert!(code == 0 && text.starts_with("copied 199 of 398 events"), "{text}");
     let copies = lines(&replay(&cloud, &["read", "--topic", "again/replays/copies"]).1);
     let seqs: Vec<_> = sorted(copies.clone()).iter().map(|copy| copy["seq"].as_u64().unwrap()).collect();
@@ -79,12 +78,12 @@ async fn replay_returns_exactly_the_events_stored_in_its_time_range() {
         copies.iter().all(|copy| copy["gateway"] == "oven" && copy["properties"]["tg_replay"].is_string()),
         "{copies:?}"
     );
-    let (code, text) = replay(&cloud, &["copy", "--into", "persistent://again/telemetry/telemetry"]);
+    let (code, text) = replay(&cloud, &["read", "--into", "persistent://again/telemetry/telemetry"]);
     assert!(code == 64 && text.contains("duplicates"), "{text}");
     broker.create_partitioned_topic("public/default/not-again", 1);
-    for [action, option] in [["copy", "--into"], ["read", "--topic"]] {
-        let (code, text) = replay(&cloud, &[action, option, "public/default/not-again"]);
-        assert!(code == 64 && text.contains("outside this cloud's tenant"), "{action}: {text}");
+    for option in ["--into", "--topic"] {
+        let (code, text) = replay(&cloud, &["read", option, "public/default/not-again"]);
+        assert!(code == 64 && text.contains("outside this cloud's tenant"), "{option}: {text}");
     }
     assert_eq!(cloud.get("/v1/audit").unwrap()["totals"]["duplicates_removed"], 0);
     nothing_is_left(&broker);
@@ -99,54 +98,42 @@ fn nothing_is_left(broker: &Broker) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replay_can_be_paused_resumed_and_stopped() {
+async fn stopped_replay_can_be_continued() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     let (mut cloud, mut gateway) = site(&broker, "told", dir.path(), "").await;
     send(&mut gateway, 1..400).await;
     cloud.wait_delivered(2 * 399);
-    let send = |method: &str, path: &str, body: Value| {
-        let agent: ureq::Agent = web::config().http_status_as_error(false).build().into();
-        let url = format!("{}{path}", cloud.url());
-        let answer = match method {
-            "DELETE" => agent.delete(url).header("authorization", cloud.bearer()).call(),
-            _ => {
-                let request = agent.post(url).header("content-type", "application/json");
-                request.header("authorization", cloud.bearer()).send(body.to_string())
-            }
-        };
-        let mut answer = answer.unwrap();
+    let url = cloud.url();
+    let bearer = cloud.bearer();
+    let post = |path: &str, body: Value| {
+        let request = web::post(format!("{url}{path}")).header("content-type", "application/json");
+        let mut answer = request.header("authorization", &bearer).send(body.to_string()).unwrap();
         (answer.status().as_u16(), answer.body_mut().read_json::<Value>().unwrap())
     };
-    let (status, begun) = send("POST", "/v1/replays", json!({ "lane": "telemetry", "rate": 100 }));
+    let (status, begun) = post("/v1/replays", json!({ "lane": "telemetry", "partition": 1, "rate": 2 }));
     assert_eq!((status, &begun["state"]), (201, &"running".into()), "{begun}");
-    let path = format!("/v1/replays/{}", begun["id"].as_str().unwrap());
-    let read = |cloud: &Cloud| cloud.get(&path).unwrap()["read"].as_u64().unwrap();
-    assert_eq!(send("POST", &format!("{path}/pause"), json!({})).1["state"], "paused");
-    // A replay pauses after an entry, and opening the topic for the first one may take long.
-    eventually("the first entry", Duration::from_secs(60), || read(&cloud), |read| *read > 0).await;
-    // A replay that ignored the pause would stand still only at its end.
-    let before = loop {
-        let before = read(&cloud);
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        if read(&cloud) == before {
-            break before;
-        }
-    };
-    assert!(before < 798, "{before}");
-    assert_eq!(send("POST", &format!("{path}/resume"), json!({})).1["state"], "running");
-    while read(&cloud) == before {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    send("DELETE", &path, Value::Null);
+    let id = begun["id"].as_str().unwrap();
+    let path = format!("/v1/replays/{id}");
+    cloud.wait_for(&path, |replay| replay["at"].is_string());
+    let (code, advice) = replay(&cloud, &["stop", id]);
+    let stopped = cloud.get(&path).unwrap();
+    let at = stopped["at"].as_str().unwrap();
+    assert!(code == 0 && advice.contains(&format!("--partition 1 --from {at}")), "{advice}");
 
     // The short form, which replays the whole topic.
-    let (status, begun) = send("POST", "/trigger/consume?topic=telemetry&partition=1", json!({}));
+    let (status, begun) = post("/trigger/consume?topic=telemetry&partition=1", json!({}));
     assert_eq!((status, &begun["target"]), (202, &"count".into()), "{begun}");
     let (first, second) = (path, format!("/v1/replays/{}", begun["id"].as_str().unwrap()));
     let ended = cloud.wait_for(&second, |replay| replay["state"] != "running");
     assert_eq!((&ended["state"], &ended["events"]), (&"done".into(), &200.into()), "{ended}");
     assert_eq!(cloud.wait_for(&first, |replay| replay["state"] != "running")["state"], "stopped");
     assert_eq!(cloud.get("/trigger/consume").unwrap()["items"].as_array().unwrap().len(), 2);
+
+    let read = |range: &[&str]| lines(&replay(&cloud, &[&["read", "--partition", "1"], range].concat()).1);
+    let done = read(&["--to", at]);
+    let rest = read(&["--from", at]);
+    assert!(!rest.is_empty() && Some(done.len() as u64) <= stopped["events"].as_u64(), "{stopped}");
+    assert_eq!([done, rest].concat(), read(&[]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +144,7 @@ async fn replay_into_a_topic_copies_every_event_despite_topic_unloads() {
     cloud.wait_delivered(2 * 499);
     broker.create_namespace("moves/replays");
     broker.create_partitioned_topic("moves/replays/copies", 1);
-    let (code, id) = replay(&cloud, &["copy", "--rate", "100", "--into", "moves/replays/copies", "--detach"]);
+    let (code, id) = replay(&cloud, &["read", "--rate", "100", "--into", "moves/replays/copies", "--detach"]);
     assert_eq!(code, 0, "{id}");
     let path = format!("/v1/replays/{}", id.trim());
     for written in [200, 600] {

@@ -48,7 +48,7 @@ pub async fn check_forged_events(server: &mut Server, tenant: &str) {
     assert!(said.contains("100 event(s) of lane telemetry in the name of victim were dead-lettered"), "{said}");
 
     // A replay checks the tags again, and still accepts what was sent before a revocation.
-    let count = |what: &[&str]| server.succeed(&[&["broker", "replay", "count"], what].concat());
+    let count = |what: &[&str]| server.succeed(&[&["broker", "replay", "read", "--count"], what].concat());
     assert!(count(&["--lane", "telemetry", "--gateway", "victim"]).starts_with("101 of"));
     assert!(count(&["--lane", "telemetry", "--gateway", "revoked"]).starts_with("1 of"));
     let dead = format!("{tenant}/telemetry/telemetry-dead");

@@ -261,6 +261,7 @@ fn gateway_on_its_own_delivers_beside_a_useless_token_and_joins_without_a_loss()
     gateway.wait_joined();
     assert_eq!(server.wait_delivered(posted)["forged"], serde_json::json!([]));
     // A replay checks the tags again, and the first events have none.
-    let replayed = server.succeed(&["broker", "replay", "count", "--lane", "telemetry", "--gateway", "press-7"]);
+    let replayed =
+        server.succeed(&["broker", "replay", "read", "--count", "--lane", "telemetry", "--gateway", "press-7"]);
     assert!(replayed.starts_with(&format!("{posted} of")), "{replayed}");
 }

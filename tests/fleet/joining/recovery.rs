@@ -91,7 +91,7 @@ async fn recovery_ends_all_stolen_tag_secrets_and_loses_no_event() {
     assert_eq!(pass_on_request(&server, &away, stolen_ca), 400, "the thief would read the new secret");
     away.start_again();
     assert_eq!(forged(&server.wait_delivered(8)), refused);
-    let replayed = server.succeed(&["broker", "replay", "count", "--lane", "telemetry"]);
+    let replayed = server.succeed(&["broker", "replay", "read", "--count", "--lane", "telemetry"]);
     assert!(replayed.starts_with("8 of"), "{replayed}");
 
     // A backup from before the recovery knows only the stolen secrets.

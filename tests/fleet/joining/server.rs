@@ -114,7 +114,7 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
         ("doctor config", "join.required = true"),
         ("gateways list", "press-7"),
         ("audit", "press-7"),
-        ("broker replay count", "1 of 1 events"),
+        ("broker replay read --count", "1 of 1 events"),
         ("gateways token list", "admin"),
         ("broker provision", "nothing to do"),
         ("broker access grant press-8", "now has permission"),

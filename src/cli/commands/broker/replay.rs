@@ -4,15 +4,11 @@ use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::Value;
 
 use crate::client::cloud::{CloudArgs, CloudClient, encode, to_json};
 use crate::terminal::args::{condition, range_end, range_start};
 use crate::terminal::error::CliError;
 use crate::terminal::output::{data_output, print};
-use crate::terminal::table::table;
-use crate::terminal::text::{ago, json_line, or_dash};
-use tidegate_api::List;
 use tidegate_api::replays::{ReplayRequest, ReplayState, ReplayView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -23,9 +19,8 @@ without disturbing live consumption, at no more than --rate events per second.
 
   tidegate broker replay read --from 2026-12-01T08:00:00Z --to 2026-12-01T09:00:00Z >hour.ndjson
   tidegate broker replay read --gateway press-7 --where '$.motor.state=on'
-  tidegate broker replay count --lane alarms                     accepts the same filters
-  tidegate broker replay copy --lane alarms --into tidegate/replays/alarms-again
-  tidegate broker replay list
+  tidegate broker replay read --lane alarms --count
+  tidegate broker replay read --lane alarms --into tidegate/replays/alarms-again
   tidegate broker replay stop 0123456789abcdef
 
 Times refer to when the gateway sent an event to the broker, which is later than the event's own time if the gateway was
@@ -39,20 +34,11 @@ was lost.";
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum ReplayCommand {
-    /// Print events as one JSON object per line, in the format of the cloud's files
-    Read(SelectionArgs),
-    /// Count the events that match the filters
-    Count(SelectionArgs),
-    /// Copy events to another topic
-    Copy(CopyArgs),
-    /// List the replays of the cloud process, newest first
-    List(ListArgs),
-    /// Pause a running replay
-    Pause(ReplayIdArgs),
-    /// Resume a paused replay
-    Resume(ReplayIdArgs),
-    /// Stop a replay permanently
-    Stop(ReplayIdArgs),
+    /// Print events as one JSON object per line, count them, or copy them to another topic
+    #[command(after_long_help = AFTER)]
+    Read(Box<ReadArgs>),
+    /// Stop a replay, and print how to continue it
+    Stop(StopArgs),
 }
 
 /// Options that select the events to replay.
@@ -94,29 +80,23 @@ pub struct SelectionArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct CopyArgs {
-    /// Destination topic in the cloud's tenant: persistent://tenant/namespace/name
+pub struct ReadArgs {
+    /// Only count the events
+    #[arg(long, conflicts_with_all = ["into", "detach"])]
+    count: bool,
+    /// Copy the events to this topic of the cloud's tenant: persistent://tenant/namespace/name
     #[arg(long, value_name = "TOPIC")]
-    into: String,
-    /// Print the replay's ID and return without waiting for it to finish
-    #[arg(long)]
+    into: Option<String>,
+    /// With --into: print the replay's ID and return without waiting for it to finish
+    #[arg(long, requires = "into")]
     detach: bool,
     #[command(flatten)]
     selection: SelectionArgs,
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct ListArgs {
-    /// Print one JSON object per line
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    at: CloudArgs,
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct ReplayIdArgs {
-    /// ID of the replay, as shown by `tidegate broker replay list`
+pub struct StopArgs {
+    /// ID of the replay, as `read --into` and `tidegate operators log` print it
     id: String,
     #[command(flatten)]
     at: CloudArgs,
@@ -124,32 +104,40 @@ pub struct ReplayIdArgs {
 
 pub fn run(command: &ReplayCommand) -> Result<(), CliError> {
     match command {
-        ReplayCommand::Read(selection) => read(selection),
-        ReplayCommand::Count(selection) => {
-            let cloud = selection.at.client()?;
-            let ended = wait(&cloud, start(&cloud, selection, "count")?)?;
-            print(&format!("{} of {} events, {} bytes of data\n", ended.events, ended.read, ended.bytes));
-            Ok(())
-        }
-        ReplayCommand::Copy(CopyArgs { into, detach, selection }) => {
-            let cloud = selection.at.client()?;
-            let replay = start(&cloud, selection, into)?;
-            if *detach {
-                print(&format!("{}\n", replay.id));
-                return Ok(());
-            }
-            let ended = wait(&cloud, replay)?;
-            print(&format!("copied {} of {} events to {into}\n", ended.events, ended.read));
-            Ok(())
-        }
-        ReplayCommand::List(args) => list(args),
-        ReplayCommand::Pause(replay) => act(replay, "pause"),
-        ReplayCommand::Resume(replay) => act(replay, "resume"),
-        ReplayCommand::Stop(ReplayIdArgs { id, at }) => {
-            at.client()?.delete::<ReplayView>(&format!("/v1/replays/{}", encode(id)))?;
-            Ok(())
-        }
+        ReplayCommand::Read(args) => match &args.into {
+            Some(topic) => copy(args, topic),
+            None if args.count => count(&args.selection),
+            None => read(&args.selection),
+        },
+        ReplayCommand::Stop(args) => stop(args),
     }
+}
+
+fn count(selection: &SelectionArgs) -> Result<(), CliError> {
+    let cloud = selection.at.client()?;
+    let ended = wait_until_done(&cloud, start(&cloud, selection, "count")?)?;
+    print(&format!("{} of {} events, {} bytes of data\n", ended.events, ended.read, ended.bytes));
+    Ok(())
+}
+
+fn copy(args: &ReadArgs, topic: &str) -> Result<(), CliError> {
+    let cloud = args.selection.at.client()?;
+    let replay = start(&cloud, &args.selection, topic)?;
+    if args.detach {
+        print(&format!("{}\n", replay.id));
+        return Ok(());
+    }
+    eprintln!("tidegate: the copy goes on after Ctrl-C; to stop it, run: tidegate broker replay stop {}", replay.id);
+    let ended = wait_until_done(&cloud, replay)?;
+    print(&format!("copied {} of {} events to {topic}\n", ended.events, ended.read));
+    Ok(())
+}
+
+fn stop(StopArgs { id, at }: &StopArgs) -> Result<(), CliError> {
+    let cloud = at.client()?;
+    let replay = cloud.delete(&format!("/v1/replays/{}", encode(id)))?;
+    print(&format!("{}\n", describe_end(&wait(&cloud, replay)?)));
+    Ok(())
 }
 
 impl SelectionArgs {
@@ -202,46 +190,39 @@ fn read(selection: &SelectionArgs) -> Result<(), CliError> {
     }
 }
 
-/// Polls a replay until it finishes. Fails unless it completed successfully.
+/// Polls a replay until it has ended.
 fn wait(cloud: &CloudClient, mut replay: ReplayView) -> Result<ReplayView, CliError> {
-    while matches!(replay.state, ReplayState::Running | ReplayState::Paused) {
+    while replay.state == ReplayState::Running {
         std::thread::sleep(POLL_INTERVAL);
         replay = cloud.get(&format!("/v1/replays/{}", replay.id))?;
     }
+    Ok(replay)
+}
+
+/// Like [`wait`], but fails unless the replay has read its whole range.
+fn wait_until_done(cloud: &CloudClient, replay: ReplayView) -> Result<ReplayView, CliError> {
+    let ended = wait(cloud, replay)?;
+    if ended.state != ReplayState::Done {
+        return Err(CliError::failed(describe_end(&ended)));
+    }
+    Ok(ended)
+}
+
+/// Says how a replay has ended, and how to continue it.
+fn describe_end(replay: &ReplayView) -> String {
+    let problem = replay.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
+    let outcome = format!("replay {} is {}{problem}", replay.id, replay.state.text());
     if replay.state == ReplayState::Done {
-        return Ok(replay);
+        return outcome;
     }
-    let reason = replay.problem.as_deref().unwrap_or("requested by an operator");
-    let position = replay.at.map(|at| format!("; it completed all entries up to {at}")).unwrap_or_default();
-    Err(CliError::failed(format!("replay {} is {}: {reason}{position}", replay.id, replay.state.text())))
-}
-
-fn list(args: &ListArgs) -> Result<(), CliError> {
-    let cloud = args.at.client()?;
-    if args.json {
-        print(&cloud.get::<List<Value>>("/v1/replays")?.items.iter().map(json_line).collect::<String>());
-        return Ok(());
+    let from = replay.at.as_ref().map(|at| format!(" --from {at}")).unwrap_or_default();
+    match replay.partition {
+        Some(index) => {
+            format!(
+                "{outcome}; to continue, repeat it with --partition {index}{from}, and then for each later partition"
+            )
+        }
+        None if from.is_empty() => outcome,
+        None => format!("{outcome}; to continue, repeat it with{from}"),
     }
-    let replays = cloud.get::<List<ReplayView>>("/v1/replays")?.items;
-    let row = |replay: &ReplayView| {
-        let partition = replay.partition.map(|index| format!("partition {index} ")).unwrap_or_default();
-        vec![
-            replay.id.clone(),
-            replay.state.text().to_owned(),
-            replay.topic.clone(),
-            format!("{partition}{}", or_dash(replay.at.as_ref())),
-            replay.events.to_string(),
-            replay.target.clone(),
-            ago(Some(&replay.began)),
-            or_dash(replay.problem.as_ref()),
-        ]
-    };
-    let head = ["ID", "STATE", "TOPIC", "POSITION", "EVENTS", "TARGET", "STARTED", "PROBLEM"];
-    print(&table(&head, &replays.iter().map(row).collect::<Vec<_>>()));
-    Ok(())
-}
-
-fn act(ReplayIdArgs { id, at }: &ReplayIdArgs, action: &str) -> Result<(), CliError> {
-    at.client()?.post_empty::<ReplayView>(&format!("/v1/replays/{}/{action}", encode(id)))?;
-    Ok(())
 }

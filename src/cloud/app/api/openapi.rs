@@ -312,8 +312,6 @@ fn rollout_operations() -> Vec<Operation> {
             .takes::<models::ModelRolloutRequest>()
             .returns::<rollouts::CreatedRollout>(200)
             .returns::<rollouts::CreatedRollout>(201),
-        Operation::new("GET /v1/replays", "Lists the replays of this process, newest first")
-            .returns::<List<replays::ReplayView>>(200),
         Operation::new("GET /v1/replays/{replay}", "Returns a replay's state and progress")
             .returns::<replays::ReplayView>(200),
         Operation::new(
@@ -324,10 +322,8 @@ fn rollout_operations() -> Vec<Operation> {
         .takes::<replays::ReplayRequest>()
         .returns_media(200, "application/x-ndjson")
         .returns::<replays::ReplayView>(201),
-        Operation::new("POST /v1/replays/{replay}/{action}", "Pauses or resumes a replay")
-            .returns::<replays::ReplayView>(200),
         Operation::new("DELETE /v1/replays/{replay}", "Stops a replay").returns::<replays::ReplayView>(200),
-        Operation::new("GET /trigger/consume", "Lists the replays, like /v1/replays")
+        Operation::new("GET /trigger/consume", "Lists the replays of this process, newest first")
             .returns::<List<replays::ReplayView>>(200),
         Operation::new("POST /trigger/consume", "Replays a whole topic").returns::<replays::ReplayView>(202),
         Operation::new("DELETE /trigger/consume", "Stops a replay").returns::<replays::ReplayView>(200).fails(404),

@@ -22,14 +22,9 @@ const PATH: &str = "/v1/replays";
 pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let by = request.by;
     match (request.method, request.path) {
-        ("GET", ["replays"] | ["trigger", _]) => Ok(json(StatusCode::OK, &List { items: replays.list() })),
+        ("GET", ["trigger", _]) => Ok(json(StatusCode::OK, &List { items: replays.list() })),
         ("GET", ["replays", id]) => Ok(json(StatusCode::OK, &require_job(replays, id)?.view())),
         ("POST", ["replays"]) => create(replays, &parse_json(body)?, by, StatusCode::CREATED),
-        ("POST", ["replays", id, action]) => {
-            let job = require_job(replays, id)?;
-            job.set_paused(*action == "pause");
-            Ok(json(StatusCode::OK, &job.view()))
-        }
         ("DELETE", ["replays", id]) => stop(replays, id),
         ("POST", ["trigger", _]) => {
             let parameter = |name| request.query.get(name).map(str::to_owned);
@@ -56,8 +51,12 @@ fn create(replays: &Replays, replay: &ReplayRequest, by: &str, created: StatusCo
     let plan =
         replays.plan(replay).map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))?;
     let full = || {
-        let text =
-            format!("the limit of {RUNNING_MAX} running replays is reached; wait for one to finish, or stop one");
+        let running: Vec<String> =
+            replays.jobs().iter().filter(|job| !job.is_finished()).map(|job| job.id.clone()).collect();
+        let text = format!(
+            "the limit of {RUNNING_MAX} running replays is reached; wait for one to finish, or stop one of {}",
+            running.join(", ")
+        );
         Problem::too_many(Limit::Replays, text, RETRY_AFTER)
     };
     let (job, download) = replays.start(plan, by).ok_or_else(full)?;
@@ -85,7 +84,7 @@ fn stop(replays: &Replays, id: &str) -> Result<Response, Problem> {
 
 fn require_job(replays: &Replays, id: &str) -> Result<std::sync::Arc<ReplayJob>, Problem> {
     replays.find(id).ok_or_else(|| {
-        Problem::not_found(format!("replay {id:?} does not exist; GET {PATH} lists the replays of this process"))
+        Problem::not_found(format!("replay {id:?} does not exist; a restart of the cloud ends all replays"))
     })
 }
 

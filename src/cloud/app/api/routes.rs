@@ -177,13 +177,8 @@ pub static ROUTES: &[Route] = &[
     change(Operator, "POST", "/v1/models/{model}/versions", BodyKind::Model),
     post("/v1/models/{model}/assign", GATEWAY_LIST_BYTES_MAX),
     post("/v1/models/{model}/rollouts", GATEWAY_LIST_BYTES_MAX),
-    view("/v1/replays", &[]),
     view("/v1/replays/{replay}", &[]),
     post("/v1/replays", ACTION_BYTES_MAX),
-    Route {
-        actions: &["pause", "resume"],
-        ..change(Operator, "POST", "/v1/replays/{replay}/{action}", BodyKind::Nothing)
-    },
     change(Operator, "DELETE", "/v1/replays/{replay}", BodyKind::Nothing),
     view("/trigger/consume", &[]),
     Route {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::request::{PlanError, ReplayPlan};
@@ -35,7 +35,7 @@ use tidegate_store::erasure::Erasures;
 use tidegate_store::senders::Senders;
 use tidegate_topics::{Cluster, EntryId, TopicError};
 
-/// Maximum number of concurrent replays, including paused ones. Bounds the load on the broker.
+/// Maximum number of concurrent replays. Bounds the load on the broker.
 pub const RUNNING_MAX: usize = 4;
 
 /// Maximum number of replays in the list, including finished ones.
@@ -69,7 +69,6 @@ pub struct ReplayJob {
     by: String,
     started_ms: i64,
     stop: CancellationToken,
-    paused: watch::Sender<bool>,
     progress: Mutex<Progress>,
 }
 
@@ -94,10 +93,6 @@ struct Ending {
 }
 
 impl ReplayJob {
-    pub fn set_paused(&self, is_paused: bool) {
-        self.paused.send_replace(is_paused);
-    }
-
     pub fn stop(&self) {
         self.stop.cancel();
     }
@@ -110,15 +105,6 @@ impl ReplayJob {
         self.progress.lock()
     }
 
-    fn is_paused(&self) -> bool {
-        *self.paused.borrow()
-    }
-
-    async fn wait_until_resumed(&self) {
-        // Cannot fail: this job owns the sender.
-        let _ = self.paused.subscribe().wait_for(|is_paused| !is_paused).await;
-    }
-
     pub fn is_finished(&self) -> bool {
         self.progress().ending.is_some()
     }
@@ -126,11 +112,7 @@ impl ReplayJob {
     pub fn view(&self) -> ReplayView {
         let progress = self.progress().clone();
         let time = |ms| Timestamp::from_unix_ms(ms).to_string();
-        let state = match progress.ending {
-            Some(ending) => ending.state,
-            None if self.is_paused() => ReplayState::Paused,
-            None => ReplayState::Running,
-        };
+        let state = progress.ending.map_or(ReplayState::Running, |ending| ending.state);
         ReplayView {
             id: self.id.clone(),
             state,
@@ -219,7 +201,6 @@ impl Replays {
             by: by.to_owned(),
             started_ms: self.0.clock.unix_ms(),
             stop: self.0.tasks.stopping().child_token(),
-            paused: watch::Sender::new(false),
             progress: Mutex::default(),
         });
         jobs.push_back(job.clone());

@@ -35,8 +35,8 @@ pub enum ReplayError {
     #[error("cannot read the source topic: {0}")]
     Source(TopicError),
     #[error(
-        "cannot write to the target topic: {0}; resume the replay from its reported position (all earlier events were \
-         written)"
+        "cannot write to the target topic: {0}; continue the replay from its reported position (all earlier events \
+         were written)"
     )]
     Target(TopicError),
     #[error(transparent)]
@@ -70,13 +70,6 @@ struct PartitionCursor {
     /// Progress at the last flush, restored if writing to the target fails.
     flushed: Progress,
     joiner: ChunkJoiner,
-}
-
-/// The reason why reading over one connection has ended without an error.
-enum SessionEnd {
-    Finished,
-    /// The replay was paused, and has now been resumed. It continues on a new connection.
-    Resumed,
 }
 
 impl ReplayTask {
@@ -114,11 +107,7 @@ impl ReplayTask {
         let mut furthest = None;
         loop {
             let error = match self.run_session(&topic, &mut cursor).await {
-                Ok(SessionEnd::Finished) => return Ok(()),
-                Ok(SessionEnd::Resumed) => {
-                    backoff.reset();
-                    continue;
-                }
+                Ok(()) => return Ok(()),
                 Err(ReplayError::Source(e)) if tries < RETRIES_MAX => e,
                 Err(ReplayError::Target(e)) if tries < RETRIES_MAX && self.sink.is_retryable(&e) => {
                     self.sink.reopen();
@@ -137,7 +126,7 @@ impl ReplayTask {
     }
 
     /// Replays a partition over one connection.
-    async fn run_session(&mut self, topic: &str, cursor: &mut PartitionCursor) -> Result<SessionEnd, ReplayError> {
+    async fn run_session(&mut self, topic: &str, cursor: &mut PartitionCursor) -> Result<(), ReplayError> {
         let job = self.job.clone();
         let plan = &job.plan;
         let after = match plan.from {
@@ -183,16 +172,10 @@ impl ReplayTask {
                 unflushed_events = 0;
             }
             pace.throttle(count).await;
-            if job.is_paused() {
-                self.flush(cursor).await?;
-                drop(range);
-                job.wait_until_resumed().await;
-                return Ok(SessionEnd::Resumed);
-            }
         }
         self.sink.flush().await?;
         job.update_progress(|progress| progress.at = cursor.last.or(progress.at));
-        Ok(SessionEnd::Finished)
+        Ok(())
     }
 
     async fn flush(&mut self, cursor: &mut PartitionCursor) -> Result<(), ReplayError> {
