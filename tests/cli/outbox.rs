@@ -67,6 +67,9 @@ fn outbox_export_and_import_move_events_to_another_gateway_once() {
         "{peeked}"
     );
     assert_eq!(ok(&old, &["peek", "telemetry", "--from", "2991", "--json"]).lines().count(), 10);
+    let alarms = |option, time| ok(&old, &["peek", "alarms", option, time, "--json"]).lines().count();
+    assert_eq!([alarms("--from", "24h"), alarms("--from", "2999-01-01")], [2, 0]);
+    assert_eq!([alarms("--to", "24h"), alarms("--to", "2999-01-01")], [0, 2]);
     assert!(outbox(&old, &["peek", "no"]).2.contains("has these lanes: alarms, telemetry"));
 
     let exported = ok(&old, &["export"]);

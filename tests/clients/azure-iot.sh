@@ -7,7 +7,7 @@ pip_install azure-iot-device==2.14.0
 # The SDK always uses port 8883, so the gateway gets a loopback address of its own.
 hub=127.88.83.$((RANDOM % 250 + 1))
 {
-  "$tidegate" keys server --ip "$hub" --dir tls
+  "$tidegate" keys server --name "$hub" --dir tls
   "$tidegate" keys device meter-2 --dir tls
 } >keys.log 2>&1
 sas_token="SharedAccessSignature sr=$hub%2Fdevices%2Fmeter-3&sig=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')&se=$(($(date +%s) + 3600))"

@@ -69,5 +69,5 @@ fn problems_logs_checks_and_restarts_work_from_the_center() {
     plant.fails("doctor --gateway press-7", "telemtry");
     plant.ok("gateways restart press-7");
     plant.server.wait_until("/v1/gateways/press-7", |view| view["health"]["restarts"] == 1);
-    wait(|| plant.ok("gateways logs press-7 --since 15min"), |log| log.matches("edge started").count() == 2);
+    wait(|| plant.ok("gateways logs press-7 --from 15min"), |log| log.matches("edge started").count() == 2);
 }

@@ -209,7 +209,7 @@ async fn event_over_topic_size_limit_is_dead_lettered_preserving_order() {
     edge.tasks.spawn_contained("dead letters", async move { gateway.run_dead_letter_retries(stopping).await });
     let list = dead(&edge, &["list"]);
     assert!(list.contains("telemetry/301") && list.contains("telemetry/602"), "{list}");
-    let shown: serde_json::Value = serde_json::from_str(&dead(&edge, &["show", "telemetry/301"])).unwrap();
+    let shown: serde_json::Value = serde_json::from_str(&dead(&edge, &["list", "telemetry/301"])).unwrap();
     assert!(shown["reason"].as_str().unwrap().contains("Exceed maximum message size"), "{shown:#}");
     assert_eq!((&shown["event"]["id"], &shown["event"]["data"]["n"]), (&"e-301".into(), &301.into()));
     dead(&edge, &["drop", "telemetry/602"]);

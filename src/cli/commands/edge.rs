@@ -29,7 +29,7 @@ With a Pulsar cluster (config/edge.toml explains every key):
   tidegate edge --config edge.toml
 
 To accept devices from the network:
-  tidegate keys server --name gw.plant.example --ip 192.168.1.5 --dir tls
+  tidegate keys server --name gw.plant.example --name 192.168.1.5 --dir tls
   tidegate devices add press-7 --file devices.toml
 
 Every key of a [section] can also be set as an environment variable, such as TIDEGATE_GATEWAY_ID or

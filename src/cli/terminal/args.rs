@@ -102,6 +102,14 @@ pub fn range_end(text: &str) -> Result<String, ArgumentError> {
     Ok(Bound::end(text)?.in_local_zone().to_string())
 }
 
+/// Like [`range_start`], but returns how long ago that time is.
+#[cfg(feature = "cloud")]
+pub fn age(text: &str) -> Result<std::time::Duration, ArgumentError> {
+    let start_ms = Bound::start(text)?.in_local_zone().unix_ms();
+    let age_ms = Clock::system().unix_ms().saturating_sub(start_ms);
+    Ok(std::time::Duration::from_millis(u64::try_from(age_ms).unwrap_or(0)))
+}
+
 /// One end of a range of time.
 #[derive(Clone, Copy, Debug)]
 pub enum Bound {

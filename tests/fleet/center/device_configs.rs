@@ -72,7 +72,8 @@ fn configuration_waits_for_gateway_and_device_and_returns_after_a_new_disk() {
     site.wait_config_states("gw-0", &["fetched", "waits-for-device"]);
     assert_eq!(fetch(&site.gateways[0], "c"), None);
     assert!(site.ok("devices config list").ends_with("2 devices: 1 fetched, 1 waiting for the device\n"));
-    assert_eq!(site.ok("devices config show b"), "2\n");
+    assert_eq!(site.ok("devices config list b --data"), "2\n");
+    site.fails("devices config list --data", 64, "several");
 
     site.gateways[0].stop();
     fs::remove_dir_all(site.gateways[0].data_dir().join("commands")).unwrap();

@@ -156,7 +156,7 @@ fn devices_command_errors_give_remedy_and_exit_code_64() {
         (vec!["devices", "remove", "b", "--file", file], "unknown device \"b\""),
         (vec!["devices", "credentials"], "pass --gateway, --group or --file"),
         (vec!["devices", "add", "b", "--token", "--password", "--file", file], "cannot be used with"),
-        (vec!["keys", "server", "--dir", tls], "at least one --name or --ip"),
+        (vec!["keys", "server", "--dir", tls], "at least one --name"),
         (vec!["keys", "device", "a", "--dir", tls], "tidegate keys server"),
         (vec!["keys", "list", "--dir", tls], "cannot read"),
     ] {

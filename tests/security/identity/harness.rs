@@ -31,7 +31,7 @@ pub fn start_gateway(identity: &str, devices: &str, more: &str) -> Gateway {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = Gateway::builder().name("gate").https().mqtt("").mqtts().wss();
     let at = |name: &str| builder.dir().join(name);
-    tidegate(&["keys", "server", "--name", "localhost", "--ip", "127.0.0.1", "--dir", text(&at("tls"))]);
+    tidegate(&["keys", "server", "--name", "localhost", "--name", "127.0.0.1", "--dir", text(&at("tls"))]);
     fs::write(at("devices.toml"), devices).unwrap();
     let sections = format!(
         "[tls]\ncertificate_file = {:?}\nkey_file = {:?}\nclient_ca_file = {:?}\nclient_certificates = \"optional\"\n\n\

@@ -131,9 +131,6 @@ pub struct AddArgs {
     name: String,
     #[command(flatten)]
     credential: CredentialArgs,
-    /// Name in the device's certificate, if it differs from the device name
-    #[arg(long, value_name = "NAME", requires = "certificate")]
-    certificate_name: Option<String>,
     /// Role that determines the device's permissions
     #[arg(long, value_enum, default_value_t = RoleArg::Device)]
     role: RoleArg,
@@ -154,9 +151,10 @@ pub struct CredentialArgs {
     /// Read a password from the first line of standard input
     #[arg(long)]
     password_stdin: bool,
-    /// Authenticate with a client certificate (see `tidegate keys device`)
-    #[arg(long)]
-    certificate: bool,
+    /// Authenticate with a client certificate (see `tidegate keys device`); give the name in it if that is not the
+    /// device's
+    #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    certificate: Option<Vec<String>>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -243,8 +241,8 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
         let password = if credential.password_stdin { read_password()? } else { secrets::new_password()? };
         entries.push(("password", quoted(&secrets::password_hash(password.as_bytes())?)));
         shown = credential.password.then_some(password);
-    } else if credential.certificate {
-        entries.extend(args.certificate_name.as_ref().map(|name| ("certificate", quoted(name))));
+    } else if let Some(names) = &credential.certificate {
+        entries.extend(names.first().map(|name| ("certificate", quoted(name))));
     } else {
         let token = secrets::new_token()?;
         entries.push(("token_sha256", hashes(&[secrets::token_hash(token.as_bytes())])));

@@ -4,10 +4,9 @@ use std::time::{Duration, Instant};
 
 use crate::client::cloud::CloudClient;
 use crate::client::remote::{RemoteArgs, Request, note_if_offline};
-use crate::terminal::args::ConfigArgs;
+use crate::terminal::args::{ConfigArgs, age};
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
-use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::Action;
 use tidegate_fleet::artifact::request::WAIT_S_MAX;
 
@@ -15,7 +14,7 @@ pub const AFTER: &str = "\
 A gateway keeps about the last megabyte of its log, also across crashes and upgrades. An answer has at most the last
 512 KiB, and no secrets. For more detail, push a document with log.level = \"debug\".
 
-  tidegate gateways logs press-7 --since 15min
+  tidegate gateways logs press-7 --from 15min
   tidegate gateways logs press-7 --follow
   tidegate gateways logs --group plant-7 | grep -E 'WARN|ERROR'
 
@@ -28,9 +27,9 @@ const FOLLOW_AGAIN_AFTER: Duration = Duration::from_secs(WAIT_S_MAX as u64 + 15)
 #[command(group(clap::ArgGroup::new("gateways").required(true).multiple(true).args(["gateway", "group"])))]
 #[command(mut_arg("gateway", |arg| arg.long(None)))]
 pub struct LogsArgs {
-    /// Start with the lines of this long ago
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
-    since: Duration,
+    /// Start with the lines of this time, such as 15min (ago) or "2026-12-22 08:00"
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = age)]
+    from: Duration,
     /// Keep printing new lines of one gateway, until Ctrl-C
     #[arg(short, long, conflicts_with_all = ["group", "request"])]
     follow: bool,
@@ -46,12 +45,12 @@ pub fn run(args: &LogsArgs) -> Result<(), CliError> {
         let [gateway] = args.remote.gateway.as_slice() else {
             return Err(CliError::usage("--follow takes one gateway"));
         };
-        return follow(&cloud, gateway, args.since);
+        return follow(&cloud, gateway, args.from);
     }
-    let action = Action::Logs { since_s: args.since.as_secs(), after: None, follow_s: 0 };
+    let action = Action::Logs { since_s: args.from.as_secs(), after: None, follow_s: 0 };
     args.remote.ask_all(&cloud, &action, |gateway, answer| {
         if answer.is_empty() {
-            eprintln!("tidegate: {gateway} has logged nothing in this time; try a longer --since");
+            eprintln!("tidegate: {gateway} has logged nothing in this time; try an earlier --from");
         }
         let prefix = if args.remote.is_single() { String::new() } else { format!("{gateway}: ") };
         for line in String::from_utf8_lossy(&answer).split_inclusive('\n') {

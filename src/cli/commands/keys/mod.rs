@@ -21,7 +21,6 @@ mod signing;
 mod tests;
 
 use std::io::{self, Write as _};
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -46,7 +45,7 @@ Keys have mode 0600 and belong to the owner of DIR, so create DIR as the user th
 again with the same DIR keeps the CA and the gateway's key and renews the certificate; a running gateway loads it within
 seconds. Files that this command did not create are overwritten only with --force.
 
-  tidegate keys server --name gw.plant.example --ip 192.168.1.5 --dir /etc/tidegate/tls";
+  tidegate keys server --name gw.plant.example --name 192.168.1.5 --dir /etc/tidegate/tls";
 
 const AFTER_DEVICE: &str = "\
 Creates NAME.pem and NAME.key in DIR, signed by the CA that \"tidegate keys server\" created there. The certificate's
@@ -109,12 +108,9 @@ pub struct ListArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct ServerArgs {
-    /// Host name that devices connect to; can be repeated
+    /// Host name or IP address that devices connect to; can be repeated
     #[arg(long, value_name = "HOST")]
     name: Vec<String>,
-    /// IP address that devices connect to; can be repeated
-    #[arg(long, value_name = "ADDRESS")]
-    ip: Vec<IpAddr>,
     #[command(flatten)]
     place: CertificateArgs,
 }
@@ -162,15 +158,14 @@ pub fn run(command: &KeysCommand) -> Result<(), CliError> {
 }
 
 fn server(args: &ServerArgs, clock: &Clock) -> Result<String, CliError> {
-    let hosts: Vec<String> = args.name.iter().cloned().chain(args.ip.iter().map(ToString::to_string)).collect();
+    let hosts = &args.name;
     let Some(host) = hosts.first() else {
         return Err(CliError::usage(
-            "the certificate must contain the name or address that devices connect to; pass at least one --name or \
-             --ip",
+            "the certificate must contain the name or address that devices connect to; pass at least one --name",
         ));
     };
     let now = now(clock)?;
-    let params = server_params(&hosts)?;
+    let params = server_params(hosts)?;
     let CertificateArgs { dir, days, force } = &args.place;
     let authority = match CertificateAuthority::load(dir) {
         Ok(Some(found)) => found,

@@ -15,7 +15,7 @@ fn place(dir: &Path) -> CertificateArgs {
 }
 
 fn for_host(dir: &Path) -> ServerArgs {
-    ServerArgs { name: vec!["gw.example".to_owned()], ip: vec!["::1".parse().unwrap()], place: place(dir) }
+    ServerArgs { name: vec!["gw.example".to_owned(), "::1".to_owned()], place: place(dir) }
 }
 
 fn for_device(dir: &Path, name: &str) -> DeviceArgs {
@@ -102,8 +102,8 @@ fn keys_command_rejects_invalid_names_unset_clock_and_missing_or_expired_ca() {
     let dir = tempfile::tempdir().unwrap();
     let e = device(&for_device(dir.path(), "a"), &clock()).unwrap_err().message;
     assert!(e.contains("tidegate keys server --dir"), "{e}");
-    let nobody = ServerArgs { name: vec![], ip: vec![], place: place(dir.path()) };
-    assert!(server(&nobody, &clock()).unwrap_err().message.contains("at least one --name or --ip"));
+    let nobody = ServerArgs { name: vec![], place: place(dir.path()) };
+    assert!(server(&nobody, &clock()).unwrap_err().message.contains("at least one --name"));
     let unset = Clock::set_to(1_000).0;
     assert!(server(&for_host(dir.path()), &unset).unwrap_err().message.contains("clock"));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was made");

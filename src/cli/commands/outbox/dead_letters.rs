@@ -36,7 +36,7 @@ other events of its lane are still delivered.
 
 Examples:
   tidegate outbox dead-letters list
-  tidegate outbox dead-letters show telemetry/4711
+  tidegate outbox dead-letters list telemetry/4711
   tidegate outbox dead-letters retry --all          after raising the broker's limit
   tidegate outbox dead-letters drop telemetry/4711
 
@@ -46,10 +46,8 @@ user.";
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum DeadLettersCommand {
-    /// List dead letters with their reasons, oldest first
+    /// List dead letters with their reasons, oldest first, or print one with its event
     List(ListArgs),
-    /// Print a dead letter's event, and when and why it was rejected
-    Show(ShowArgs),
     /// Append dead letters to their lanes again, as new events
     Retry(SelectionArgs),
     /// Delete dead letters permanently
@@ -58,21 +56,15 @@ pub enum DeadLettersCommand {
 
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    #[command(flatten)]
-    place: DataDirArgs,
+    /// Print this dead letter as JSON, with its event
+    #[arg(value_name = "LANE/SEQ")]
+    letter: Option<String>,
+    /// Print only that event's data, exactly as the device sent it
+    #[arg(long, requires = "letter", conflicts_with = "json")]
+    data: bool,
     /// Print the list as JSON
     #[arg(long)]
     json: bool,
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct ShowArgs {
-    /// Dead letter to show, identified by its lane and sequence number as printed by `list`
-    #[arg(value_name = "LANE/SEQ")]
-    letter: String,
-    /// Print only the event's data, exactly as the device sent it
-    #[arg(long)]
-    data: bool,
     #[command(flatten)]
     place: DataDirArgs,
 }
@@ -93,9 +85,12 @@ pub fn run(command: &DeadLettersCommand) -> Result<(), CliError> {
     match command {
         DeadLettersCommand::List(args) => {
             let store = GatewayDeadLetters::open(&args.place)?;
-            print(&if args.json { store.json()? } else { store.table()? });
+            match &args.letter {
+                Some(id) => show(&store, id, args)?,
+                None if args.json => print(&store.json()?),
+                None => print(&store.table()?),
+            }
         }
-        DeadLettersCommand::Show(args) => show(args)?,
         DeadLettersCommand::Retry(args) => retry(args)?,
         DeadLettersCommand::Drop(args) => {
             let store = GatewayDeadLetters::open(&args.place)?;
@@ -187,9 +182,8 @@ impl GatewayDeadLetters {
     }
 }
 
-fn show(args: &ShowArgs) -> Result<(), CliError> {
-    let store = GatewayDeadLetters::open(&args.place)?;
-    let letter = store.find(&args.letter)?;
+fn show(store: &GatewayDeadLetters, id: &str, args: &ListArgs) -> Result<(), CliError> {
+    let letter = store.find(id)?;
     let opened = store.letters.open(&letter).map_err(|e| store.io_error("read", &e))?;
     let event = opened.event();
     if args.data {

@@ -44,7 +44,7 @@ pub enum OutboxCommand {
     /// Import exported events into a stopped gateway's lanes
     #[command(after_long_help = import::AFTER)]
     Import(import::ImportArgs),
-    /// List, show, retry or drop events that the broker permanently rejected
+    /// List, retry or drop events that the broker permanently rejected
     #[command(subcommand)]
     DeadLetters(dead_letters::DeadLettersCommand),
 }

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::LANE_ATTRIBUTE;
 use crate::installation::data_dir::DataDirArgs;
+use crate::terminal::args::{ArgumentError, Bound};
 use crate::terminal::error::CliError;
 use crate::terminal::output::{data_output, print};
 use crate::terminal::table::table;
@@ -26,7 +27,7 @@ pub(super) const AFTER_PEEK: &str = "\
   tidegate outbox peek                 the 20 oldest undelivered events of each lane
   tidegate outbox peek _raw            the raw events behind summaries
   tidegate outbox peek alarms --device press-7 --limit 5
-  tidegate outbox peek --type '*.alarm' --since 2026-12-01T08:00:00Z --json
+  tidegate outbox peek --type '*.alarm' --from 2026-12-01T08:00:00Z --json
 
 The gateway must be stopped. To see the events that a running gateway delivers, use \"tidegate tail\".";
 
@@ -51,21 +52,18 @@ pub struct FilterArgs {
     /// Read only this lane; can be repeated
     #[arg(value_name = "LANE")]
     lanes: Vec<String>,
-    /// Start at this sequence number in each lane
-    #[arg(long, value_name = "SEQ", default_value_t = 1)]
-    from: Seq,
+    /// Only events accepted from this time on (24h, 2026-12-01T08:00:00Z), or from this sequence number in each lane
+    #[arg(long, value_name = "TIME|SEQ", value_parser = Start::parse)]
+    from: Option<Start>,
+    /// Only events accepted before this time; a date includes that day
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| Bound::end(text).map(Bound::in_local_zone))]
+    to: Option<Timestamp>,
     /// Only events from this device (the event's subject)
     #[arg(long)]
     device: Option<String>,
     /// Only events of this type; `*` matches any characters
     #[arg(long = "type", value_name = "TYPE")]
     ty: Option<String>,
-    /// Only events accepted at or after this time, such as 2026-12-01T08:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = Timestamp::parse)]
-    since: Option<Timestamp>,
-    /// Only events accepted before this time
-    #[arg(long, value_name = "TIME", value_parser = Timestamp::parse)]
-    until: Option<Timestamp>,
     /// Include delivered events that are still on disk
     #[arg(long)]
     all: bool,
@@ -93,6 +91,21 @@ pub struct ExportArgs {
     place: DataDirArgs,
 }
 
+#[derive(Clone, Copy, Debug)]
+enum Start {
+    Seq(Seq),
+    Time(Timestamp),
+}
+
+impl Start {
+    fn parse(text: &str) -> Result<Self, ArgumentError> {
+        match text.parse() {
+            Ok(seq) => Ok(Self::Seq(seq)),
+            Err(_) => Ok(Self::Time(Bound::start(text)?.in_local_zone())),
+        }
+    }
+}
+
 impl FilterArgs {
     /// Calls `seen` for each matching event. `ControlFlow::Break` skips the rest of the current lane.
     fn for_each_match(
@@ -107,6 +120,7 @@ impl FilterArgs {
                 known.join(", ")
             )));
         }
+        let first_seq = if let Some(Start::Seq(seq)) = self.from { seq } else { 1 };
         for lane in if self.lanes.is_empty() { &known } else { &self.lanes } {
             let is_whole = if lane == RAW_LANE { self.includes_raw() } else { self.all };
             let which = if is_whole { EventSelection::All } else { EventSelection::Waiting };
@@ -118,7 +132,7 @@ impl FilterArgs {
                     ControlFlow::Continue(())
                 }
             };
-            let damaged = stopped.read(lane, self.from, which, look).map_err(CliError::temporary)?;
+            let damaged = stopped.read(lane, first_seq, which, look).map_err(CliError::temporary)?;
             for Damage { gap, events, why } in damaged {
                 eprintln!("tidegate: {lane}: skipped {events} damaged events from {} to {}: {why}", gap.0, gap.1);
             }
@@ -132,10 +146,11 @@ impl FilterArgs {
     }
 
     fn matches(&self, stored: &StoredEvent, event: &EventRef<'_>) -> bool {
+        let is_early = matches!(self.from, Some(Start::Time(from)) if stored.accepted_ms < from.unix_ms());
         self.device.as_deref().is_none_or(|device| event.subject == Some(device))
             && self.ty.as_deref().is_none_or(|ty| pattern::matches(ty, event.ty))
-            && self.since.is_none_or(|since| stored.accepted_ms >= since.unix_ms())
-            && self.until.is_none_or(|until| stored.accepted_ms < until.unix_ms())
+            && !is_early
+            && self.to.is_none_or(|to| stored.accepted_ms < to.unix_ms())
     }
 }
 

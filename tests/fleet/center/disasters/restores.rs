@@ -256,5 +256,5 @@ fn restored_server_keeps_its_operators_and_undoes_no_device_configuration() {
     site.ok("devices config set b --gateway gw-0 --data 3");
     site.wait_config_states("gw-0", &["waits-for-device"; 3]);
     assert_eq!(["a", "b", "c"].map(|device| fetch(&site.gateways[0], device).unwrap()), ["2", "3", "2"]);
-    assert_eq!(site.ok("devices config show c"), "2\n");
+    assert_eq!(site.ok("devices config list c --data"), "2\n");
 }

@@ -10,12 +10,12 @@ use clap::{Args, Subcommand};
 use serde::de::IgnoredAny;
 
 use self::selection::GatewayArgs;
-use crate::client::cloud::{CloudArgs, encode};
+use crate::client::cloud::{CloudArgs, CloudClient, encode};
 use crate::terminal::error::CliError;
 use crate::terminal::files;
 use crate::terminal::output::print;
 use crate::terminal::text::{json_line, pluralize};
-use tidegate_api::device_configs::{ChangedConfigs, SetConfigRequest, UnsetConfigRequest};
+use tidegate_api::device_configs::{ChangedConfigs, GatewayConfigsView, SetConfigRequest, UnsetConfigRequest};
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::assignment_number::NEW_EPOCH;
 use tidegate_fleet::device_configs::{CONTENT_BYTES_MAX, Content};
@@ -27,7 +27,7 @@ devices may be offline. A device gets it from GET /v1/devices/NAME/config, or on
   tidegate devices config set freezer-2 --gateway store-7 --data '{\"setpoint\":-20}' --wait
   tidegate devices config set 'freezer-*' --group north --file freezer.json
   tidegate devices config list 'freezer-*'
-  tidegate devices config show freezer-2 --gateway store-7
+  tidegate devices config list freezer-2 --gateway store-7 --data
   tidegate devices config unset freezer-2 --gateway store-7
 
 \"set\" looks devices up among those that have sent events so far. Only a name with --gateway needs no event.
@@ -49,9 +49,6 @@ pub enum ConfigCommand {
     /// List the configurations, and whether their devices have fetched them
     #[command(after_long_help = AFTER)]
     List(ListArgs),
-    /// Print a device's configuration
-    #[command(after_long_help = AFTER)]
-    Show(ShowArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -102,16 +99,9 @@ pub struct ListArgs {
     /// Print one JSON object per gateway
     #[arg(long)]
     json: bool,
-    #[command(flatten)]
-    at: CloudArgs,
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct ShowArgs {
-    /// Name of the device
-    device: String,
-    #[command(flatten)]
-    on: GatewayArgs,
+    /// Print the configuration itself, of one device
+    #[arg(long, conflicts_with = "json")]
+    data: bool,
     #[command(flatten)]
     at: CloudArgs,
 }
@@ -121,7 +111,6 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
         ConfigCommand::Set(args) => set(args),
         ConfigCommand::Unset(args) => unset(args),
         ConfigCommand::List(args) => list(args),
-        ConfigCommand::Show(args) => show(args),
     }
 }
 
@@ -191,7 +180,9 @@ fn unset(args: &UnsetArgs) -> Result<(), CliError> {
 fn list(args: &ListArgs) -> Result<(), CliError> {
     let cloud = args.at.client()?;
     let mut found = args.on.find_configs(&cloud, &args.devices)?;
-    if args.json {
+    if args.data {
+        print(&fetch_text(&cloud, &found)?);
+    } else if args.json {
         print(&found.iter().map(json_line).collect::<String>());
     } else if found.is_empty() {
         print("no such device has a configuration from the center; set one with `tidegate devices config set`\n");
@@ -205,20 +196,21 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn show(args: &ShowArgs) -> Result<(), CliError> {
-    let cloud = args.at.client()?;
-    let found = args.on.find_configs(&cloud, std::slice::from_ref(&args.device))?;
-    let gateway = match found.as_slice() {
+/// Returns the configuration of the only device in `found`.
+fn fetch_text(cloud: &CloudClient, found: &[GatewayConfigsView]) -> Result<String, CliError> {
+    let GatewayConfigsView { gateway, devices, .. } = match found {
         [] => return Err(no_config()),
-        [only] => &only.gateway,
-        _ => return Err(CliError::usage("several gateways have this device; choose one with --gateway")),
+        [only] => only,
+        _ => return Err(CliError::usage("several gateways have such a device; choose one with --gateway")),
     };
-    let content: Content = cloud.get(&format!("{PATH}/{}/{}", encode(gateway), encode(&args.device)))?;
+    let [config] = devices.as_slice() else {
+        return Err(CliError::usage("several devices match, and --data takes one; give its whole name"));
+    };
+    let content: Content = cloud.get(&format!("{PATH}/{}/{}", encode(gateway), encode(&config.device)))?;
     let text = String::from_utf8(content.data).map_err(|_| {
         CliError::usage("the configuration is not text; compare its hash in `tidegate devices config list --json`")
     })?;
-    print(&format!("{}\n", text.strip_suffix('\n').unwrap_or(&text)));
-    Ok(())
+    Ok(format!("{}\n", text.strip_suffix('\n').unwrap_or(&text)))
 }
 
 fn no_config() -> CliError {
