@@ -99,7 +99,7 @@ pub struct GatewayView {
 }
 
 impl GatewayView {
-    /// Returns a text such as "store-7 (ID press-7)".
+    /// Returns a text such as "Harbor store (ID press-7)".
     pub fn name_and_id(&self) -> String {
         name_and_id(&self.name, &self.gateway)
     }
@@ -122,18 +122,11 @@ pub struct LinkUsageView {
 pub struct Names {
     /// The names of the gateways that were renamed.
     pub by_id: BTreeMap<String, String>,
-    /// The names of the sites, which are the label `name` of their gateways, by ID.
-    pub sites: BTreeMap<String, String>,
 }
 
 impl Names {
     pub fn name_of(&self, id: &str) -> String {
         self.by_id.get(id).map_or(id, String::as_str).to_owned()
-    }
-
-    /// Returns the name of the gateway's site, or else its own.
-    pub fn site_of(&self, id: &str) -> String {
-        self.sites.get(id).cloned().unwrap_or_else(|| self.name_of(id))
     }
 
     /// Returns the ID for a name, and any other text as it is.

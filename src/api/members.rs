@@ -27,6 +27,8 @@ pub enum Standing {
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct JoinTokenRequest {
+    /// The name of the gateway that joins with the token, which then has one use.
+    pub name: Option<String>,
     /// The groups of the gateways that join with the token.
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
@@ -49,6 +51,8 @@ pub struct TokenView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     pub state: TokenState,
+    /// The name that its gateway gets.
+    pub name: Option<String>,
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
     /// Whether its gateways get `uplink.profile = "metered"`, unless their configuration sets that key.

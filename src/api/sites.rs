@@ -24,7 +24,7 @@ pub struct Sites {
 pub struct Site {
     /// The gateway's ID.
     pub gateway: String,
-    /// The gateway's label `name`, or else its name.
+    /// The gateway's name.
     pub name: String,
     pub state: SiteState,
     pub standing: Standing,

@@ -7,7 +7,7 @@ use crate::plant::Plant;
 #[test]
 fn names_and_units_reach_list_notification_and_acknowledgment() {
     let plant = Plant::start();
-    plant.ok("gateways set press-7 --label name=Harbor");
+    plant.ok("gateways set press-7 --name Harbor");
     plant.ok("devices set f2 --gateway press-7 --label name=Fish");
     plant.ok("devices series set t --label Air --unit °C");
     plant.ok("alerts set warm --series t --above -15");
@@ -19,7 +19,7 @@ fn names_and_units_reach_list_notification_and_acknowledgment() {
     phone.wait_line(summary);
     let acknowledged = plant.ok("alerts ack warm");
     assert!(acknowledged.contains(summary), "{acknowledged}");
-    plant.wait_output("devices list harbor", "f2 (Fish) press-7 (Harbor) warning: warm");
+    plant.wait_output("devices list harbor", "f2 (Fish) Harbor warning: warm");
     plant.wait_output("devices list --group plant-7", "Air -4.5 °C");
 }
 

@@ -81,13 +81,13 @@ fn notification_has_names_the_local_time_a_link_and_a_priority() {
     let mut plant = Plant::on(server, "");
     plant.post("freezer-2", json!({ "temp": -20 }));
     plant.wait_chart("freezer-2", "temp", "-20");
-    plant.server.succeed(&["gateways", "set", "press-7", "--label", "name=Köln Süd"]);
+    plant.server.succeed(&["gateways", "set", "press-7", "--name", "Köln Süd"]);
     plant.server.succeed(&["devices", "set", "freezer-2", "--label", "name=Fish freezer"]);
     plant.server.succeed(&["devices", "series", "set", "temp", "--label", "Air temperature"]);
     plant.ok(WARM);
     plant.post("freezer-2", json!({ "temp": -5 }));
     let summary = "Fish freezer on Köln Süd: Air temperature is -5, above -15";
-    plant.wait_output("alerts", &format!("press-7 freezer-2 {summary}"));
+    plant.wait_output("alerts", &format!("Köln Süd freezer-2 {summary}"));
 
     let chart = plant.server.get("/v1/series?device=freezer-2").unwrap();
     let since = Timestamp::from_millisecond(chart["alerts"][0]["since_ms"].as_i64().unwrap()).unwrap();

@@ -50,13 +50,13 @@ impl Plant {
 
     /// Runs `tidegate` on the server, and returns its exit code and all that it printed.
     pub fn run(&self, line: &str) -> (i32, String) {
-        let (code, out, err) = self.server.cli(&words(line));
+        let (code, out, err) = self.server.cli(&arguments(line));
         (code, out + &err)
     }
 
     /// Runs a command that must succeed, and returns its standard output.
     pub fn ok(&self, line: &str) -> String {
-        self.server.succeed(&words(line)).trim().to_owned()
+        self.server.succeed(&arguments(line)).trim().to_owned()
     }
 
     /// Runs a command that must fail and print `text`, and returns all that it printed.
@@ -172,11 +172,18 @@ pub fn post_picture(gateway: &Gateway, id: u64, bytes: &[u8]) -> bool {
         .is_ok()
 }
 
+/// Splits a command at its spaces. An argument that begins with a single quote lasts until the next one.
+fn arguments(line: &str) -> Vec<&str> {
+    let Some((before, rest)) = line.split_once(" '") else { return words(line) };
+    let (quoted, after) = rest.split_once('\'').unwrap();
+    [words(before), vec![quoted], arguments(after)].concat()
+}
+
 pub fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-fn join(server: &mut Server, token: &str, name: &str, local: &str) -> Gateway {
+pub fn join(server: &mut Server, token: &str, name: &str, local: &str) -> Gateway {
     let gateway = Gateway::builder().name(name).mqtt("").sections(local).join(token).start();
     server.wait_until(&format!("/v1/gateways/{name}"), |view| view["present"] == true && view["health"].is_object());
     gateway

@@ -17,7 +17,7 @@ fn record_has_names_gaps_doors_and_meters() {
     let today = local(Timestamp::now().as_millisecond()).date();
     let first = today.first_of_month().checked_sub(1.month()).unwrap();
     post_a_day(&mut plant, TimeZone::get(ZONE).unwrap().to_timestamp(first.into()).unwrap().as_second());
-    plant.ok("gateways set press-7 --label name=Harbor --group shops");
+    plant.ok("gateways set press-7 --name Harbor --group shops");
     plant.ok("devices set fridge --label name=Fish");
     plant.ok("devices series set t --label Air --unit °C");
     plant.ok("devices series set kwh --counter --unit kWh");
@@ -53,6 +53,11 @@ fn record_has_names_gaps_doors_and_meters() {
     for sheet in ["Alarms", "Values", "Minimum", "Maximum"] {
         assert_eq!(downloaded[sheet], sheets[sheet]);
     }
+
+    let file = plant.server.path("readings.xlsx");
+    plant.ok(&format!("export --gateway Harbor --device meter {month} --out {}", file.display()));
+    let readings = read_sheets(&file).to_string();
+    assert!(readings.contains("Harbor / meter / kwh"), "{readings}");
 
     plant.ok("devices series set leak --hidden");
     plant.server.wait_until("/v1/series?device=door", |chart| chart["total"] == 1);

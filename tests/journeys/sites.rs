@@ -17,7 +17,7 @@ fn wait_site(plant: &mut Plant, wanted: impl Fn(&Value) -> bool) -> Value {
 async fn thawing_site_is_listed_first_with_its_present_value() {
     let mut plant = Plant::with("[[mapping]]\npreset = 'tasmota'\n");
     let _other = plant.add_gateway("");
-    plant.ok("gateways set press-7 --label name=Zurich");
+    plant.ok("gateways set press-7 --name Zurich");
     plant.post("freezer", json!({ "temp": -20 }));
     wait_site(&mut plant, |site| site["devices"]["total"] == 1 && site["has_rules"] == false && site["state"] != "ok");
 

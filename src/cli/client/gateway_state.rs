@@ -65,20 +65,20 @@ pub fn last_known_problems(gateway: &GatewayView) -> &[Problem] {
 
 /// Describes a gateway that is not a regular member of the fleet. Nothing else about it matters then.
 fn membership_state(gateway: &GatewayView) -> Option<String> {
-    let name = &gateway.name;
+    let id = &gateway.gateway;
     if let [only] = gateway.machines.as_slice()
         && let Some(new_id) = &only.new_id
     {
         return Some(format!("becomes {new_id} at its next contact"));
     }
     if gateway.standing == Standing::Pending {
-        let then = if gateway.assignment.is_some() { ", then gets what is assigned to its name" } else { "" };
-        return Some(format!("waits for approval{then}: tidegate gateways approve {name}"));
+        let then = if gateway.assignment.is_some() { ", then gets what is assigned to its ID" } else { "" };
+        return Some(format!("waits for approval{then}: tidegate gateways approve {id}"));
     }
     if let Some(key) = &gateway.claimed_by {
         return Some(format!(
-            "key {key} claims this name (if it is a replacement from after the server's backup: tidegate gateways \
-             approve {name}; otherwise join.secret_file was stolen)"
+            "key {key} claims this ID (if it is a replacement from after the server's backup: tidegate gateways \
+             approve {id}; otherwise join.secret_file was stolen)"
         ));
     }
     match gateway.standing {
@@ -94,14 +94,14 @@ fn identity_conflicts(gateway: &GatewayView) -> Vec<String> {
     if let Some(conflict) = &gateway.key_conflict {
         conflicts.push(format!(
             "untrusted key {} also signs its reports (after a disk swap: tidegate gateways replace {})",
-            conflict.key, gateway.name
+            conflict.key, gateway.gateway
         ));
     }
     if gateway.machines.len() > 1 {
-        conflicts.push(format!("{} machines use this name", gateway.machines.len()));
+        conflicts.push(format!("{} machines use this ID", gateway.machines.len()));
     } else if gateway.duplicate_identity {
         let remedy = "they lack distinct hardware IDs; set gateway.hardware_id";
-        conflicts.push(format!("duplicate identity: two machines use this name ({remedy})"));
+        conflicts.push(format!("duplicate identity: two machines use this ID ({remedy})"));
     }
     conflicts
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::cloud::{CloudAddressArgs, CloudClient, encode};
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
-use crate::terminal::text::ago;
+use crate::terminal::text::{ago, shell_word};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::requests::{Answer, GatewayActionRequest, SentCommand};
 use tidegate_config::units::parse_duration;
@@ -160,7 +160,8 @@ impl Request {
         let Self { gateway, id, .. } = self;
         CliError::temporary(format!(
             "{gateway} has not answered; the request waits a day for it. To fetch the answer, repeat the command \
-             with --gateway {gateway} --request {id}"
+             with --gateway {} --request {id}",
+            shell_word(gateway)
         ))
     }
 }

@@ -45,6 +45,9 @@ impl ModeArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct ProfileArgs {
+    /// Name of the gateway that people see and type, such as "Pump station North"
+    #[arg(long)]
+    pub name: Option<String>,
     /// Group of the gateway, which documents and models can target; can be repeated
     #[arg(long, value_parser = gateway_name)]
     pub group: Vec<String>,

@@ -18,6 +18,14 @@ pub fn in_clusters(names: &[String]) -> String {
     if names.is_empty() { String::new() } else { format!(" in {}", names.join(" and ")) }
 }
 
+/// Quotes a name where a shell needs that, for a command that the user may copy.
+pub fn shell_word(name: &str) -> String {
+    if name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c)) {
+        return name.to_owned();
+    }
+    format!("'{}'", name.replace('\'', r"'\''"))
+}
+
 /// Formats a value for a table, or "-" if there is none.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
@@ -77,6 +85,11 @@ mod tests {
         assert_eq!(label(Some(12), digest), "version 12");
         assert_eq!(label(None, digest), "0123456789ab");
         assert_eq!(label(None, None), "local");
+    }
+
+    #[test]
+    fn name_is_quoted_only_if_a_shell_needs_it() {
+        assert_eq!(["press-7", "Joe's $5 shop"].map(shell_word), ["press-7", r"'Joe'\''s $5 shop'"]);
     }
 
     #[test]

@@ -123,8 +123,7 @@ impl Conditions {
         }
         let mut findings = Findings::default();
         for (id, missing) in missing_by_gateway {
-            let name = gateways.get(&id).map_or(id.as_str(), |gateway| gateway.name_or(&id));
-            let summary = format!("{name}: {missing} of its events are missing; run \"tidegate audit {name}\"");
+            let summary = format!("{id}: {missing} of its events are missing; run \"tidegate audit {id}\"");
             findings.add(rule, gateways.get(&id), gateway_key(rule, &id), one_line(&summary));
         }
         Some(findings)
@@ -199,11 +198,10 @@ impl Conditions {
 pub(super) fn offline_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
     let mut findings = Findings::default();
     for (id, gateway) in gateways.iter().filter(|(_, gateway)| !gateway.is_online) {
-        let name = gateway.name_or(id);
         let summary = match gateway.last_seen_ms {
-            Some(seen_ms) => format!("{name} is offline; its last report is from {}", to_whole_second(seen_ms)),
-            None if gateway.is_unheard => format!("{name} has not reported since the server was restored"),
-            None => format!("{name} joined at {}, and has never reported", to_whole_second(gateway.joined_ms)),
+            Some(seen_ms) => format!("{id} is offline; its last report is from {}", to_whole_second(seen_ms)),
+            None if gateway.is_unheard => format!("{id} has not reported since the server was restored"),
+            None => format!("{id} joined at {}, and has never reported", to_whole_second(gateway.joined_ms)),
         };
         findings.add(rule, Some(gateway), gateway_key(rule, id), summary);
     }
@@ -213,11 +211,10 @@ pub(super) fn offline_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
 pub(super) fn unhealthy_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
     let mut findings = Findings::default();
     for (id, gateway) in gateways {
-        let name = gateway.name_or(id);
         for problem in &gateway.problems {
             let key = Key { series: problem_name(problem), ..gateway_key(rule, id) };
             let separator = if problem.detail.is_empty() { "" } else { ": " };
-            let summary = format!("{name}: {}{separator}{}", problem.summary, problem.detail);
+            let summary = format!("{id}: {}{separator}{}", problem.summary, problem.detail);
             findings.add(rule, Some(gateway), key, one_line(&summary));
         }
         // A full report may have left problems out.

@@ -183,7 +183,6 @@ impl<'s> Search<'s> {
         is_in(outline.name)
             || is_in(outline.gateway)
             || is_in(&self.fleet.names.name_of(outline.gateway))
-            || self.fleet.names.sites.get(outline.gateway).is_some_and(|site| is_in(site))
             || labels.iter().any(is_in_label)
     }
 
@@ -191,7 +190,7 @@ impl<'s> Search<'s> {
         match &self.query.order {
             Order::Device => Some(Rank::Text(outline.name.to_owned())),
             Order::Name => Some(Rank::Text(title.to_lowercase())),
-            Order::Gateway => Some(Rank::Text(self.fleet.names.site_of(outline.gateway))),
+            Order::Gateway => Some(Rank::Text(self.fleet.names.name_of(outline.gateway))),
             Order::State => Some(Rank::Number(f64::from(state as u8))),
             Order::Age => Some(Rank::Number(self.now_ms.saturating_sub(outline.reading_ms) as f64)),
             Order::Value(series) => {

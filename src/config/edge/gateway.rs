@@ -14,9 +14,9 @@ const GATEWAY_NAME_FALLBACK: &str = "edge";
 section! {
     /// `[gateway]`: the gateway's name and data directory.
     "gateway" => Gateway {
-        /// Name of the gateway, unique within the tenant: 1 to 64 letters, digits, `-` or `_`. Set it before the
+        /// ID of the gateway, unique within the tenant: 1 to 64 letters, digits, `-` or `_`. Set it before the
         /// first event is delivered and do not change it. Events that are still buffered at a change keep the old
-        /// name. A gateway that has joined keeps the name that the cloud knows.
+        /// name. A gateway that has joined keeps the ID that the cloud knows.
         id: String = GATEWAY_NAME_FALLBACK.into(),
             key(GATEWAY_ID).default_note("the host name up to its first dot").example("\"press-7\"");
         /// Directory for all persistent data, such as the outbox, MQTT sessions, commands and models.

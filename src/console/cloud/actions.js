@@ -19,37 +19,28 @@ export const ifMayChange = (part) => (mayChange() ? [part] : []);
 
 /** @type {Map<string, string>} */
 let names = new Map();
-/** @type {Map<string, string>} */
-let sites = new Map();
 
 export async function loadNames() {
   try {
     const answer = await ask("/v1/names");
     names = new Map(Object.entries(answer.by_id));
-    sites = new Map(Object.entries(answer.sites));
   } catch {
     // The pages also work without the broker. They then show the last known names, or IDs.
   }
 }
 
 /**
- * Returns the name of a gateway, as commands and rules take it.
+ * Returns the name of a gateway, which is its ID until it is renamed.
  * @param {string} id
  */
 export const nameOf = (id) => names.get(id) ?? id;
-
-/**
- * Returns the name that people see for a gateway: that of its site, or else its own.
- * @param {string} id
- */
-export const siteOf = (id) => sites.get(id) ?? nameOf(id);
 
 /**
  * @param {string} page
  * @param {string} name
  * @param {Values} [query]
  */
-export const link = (page, name, query, text = page === "gateways" ? siteOf(name) : name) =>
+export const link = (page, name, query, text = page === "gateways" ? nameOf(name) : name) =>
   h(
     "a",
     { class: "name", href: `#/${page}/${encodeURIComponent(name)}${query ? `?${new URLSearchParams(query)}` : ""}` },
@@ -193,7 +184,7 @@ export async function answerOf(gateway, id) {
     if (error) throw new Error(error);
     if (text !== null) return text;
   }
-  throw new Refused(408, `${siteOf(gateway)} has not answered within a minute. Is it online?`);
+  throw new Refused(408, `${nameOf(gateway)} has not answered within a minute. Is it online?`);
 }
 
 /**

@@ -10,7 +10,7 @@ import {
   field,
   ifMayChange,
   link,
-  siteOf,
+  nameOf,
   notes,
   onAction,
 } from "./actions.js";
@@ -124,7 +124,7 @@ export function alerts(view) {
     }));
     const silences = all.silences.map((entry) => [
       entry.rule,
-      siteOf(entry.gateway),
+      nameOf(entry.gateway),
       entry.device,
       moment(entry.until_ms),
       `${entry.by}${entry.reason && `: ${entry.reason}`}`,

@@ -1,7 +1,7 @@
 // One series of several devices in one chart, with a table that is also its legend.
 
 import { $, ask, count, duration, groups, h, hint, serverNow, show, svg, table } from "./common.js";
-import { again, link, notes, onAction, siteOf } from "./actions.js";
+import { again, link, nameOf, notes, onAction } from "./actions.js";
 import { deviceState, historyNotes, lastValue, legend, params, timeRange } from "./devices.js";
 import { highlight } from "./chart.js";
 import { extremes, isQuantity, marksKey, plot } from "./plot.js";
@@ -24,7 +24,7 @@ function linesOf(devices) {
   const titles = devices.map((device) => device.labels.name || device.device);
   return devices.map((device, at) => {
     const isUnique = titles.indexOf(titles[at]) === titles.lastIndexOf(titles[at]);
-    const name = isUnique ? titles[at] : `${titles[at]} on ${siteOf(device.gateway)}`;
+    const name = isUnique ? titles[at] : `${titles[at]} on ${nameOf(device.gateway)}`;
     return { device, series: device.series[0], name, color: COLORS[at] };
   });
 }

@@ -1,7 +1,7 @@
 // Shows live events, received as Server-Sent Events. Keeps the newest and redraws at most four times per second.
 
 import { $, count, h, moment, number, rate, show, state } from "./common.js";
-import { siteOf } from "./actions.js";
+import { nameOf } from "./actions.js";
 import { dataText, shorten } from "./stored.js";
 
 /** Maximum number of events on the page. */
@@ -216,7 +216,7 @@ function line({ key, event, skipped }) {
     { "data-key": `k${key}` },
     h("span", {}, event.time && moment(event.time)),
     h("b", {}, event.subject ?? event.source ?? ""),
-    h("span", {}, `${siteOf(event.gateway) ?? "no gateway"} / ${event.lane}`),
+    h("span", {}, `${nameOf(event.gateway) ?? "no gateway"} / ${event.lane}`),
     h("span", {}, event.type ?? ""),
     h("code", {}, shorten(dataText(event))),
   );

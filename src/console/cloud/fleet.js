@@ -61,10 +61,10 @@ export function configuration(gateway, withDetail) {
     refused && line("bad", "rejected", [" ", ago(refused.at), withDetail && `: ${refused.reason}`]),
     gateway.lacks_trust_bundle && line("warn", "lacks the newest trust bundle"),
     gateway.ahead && line("bad", "has changes that this cloud does not know"),
-    isCloned && line("bad", "cloned", `: ${machines.length} machines use this name`),
+    isCloned && line("bad", "cloned", `: ${machines.length} machines use this ID`),
     gateway.duplicate_identity &&
       !isCloned &&
-      line("bad", "duplicate identity", ": two machines use this name; give one of them another gateway.hardware_id"),
+      line("bad", "duplicate identity", ": two machines use this ID; give one of them another gateway.hardware_id"),
     gateway.key_conflict && line("bad", "key conflict"),
   ];
 }
@@ -108,7 +108,7 @@ export function addGateway() {
     const { version } = await ask("/v1/status");
     const { token } = await ask("/v1/join-tokens", {
       groups: group ? [group] : [],
-      labels: site ? { name: site } : {},
+      name: site.trim() || null,
       metered: profile === "metered",
       uses: 1,
       expires_in: "7d",
@@ -141,7 +141,7 @@ export function addGateway() {
     text: "You get a command with a token, which lets one Linux machine join the fleet.",
     label: "Create token",
     fields: [
-      field("Site’s name (optional)", { name: "site", placeholder: "Harbor Street" }),
+      field("Name (optional)", { name: "site", placeholder: "Harbor Street" }),
       field("Group (optional)", { name: "group" }),
       choice,
     ],

@@ -34,7 +34,7 @@ import {
 } from "./actions.js";
 import { deviceTable } from "./device-list.js";
 import { configuration, named, presence, problems } from "./fleet.js";
-import { nameSite } from "./naming.js";
+import { nameGateway } from "./naming.js";
 import { stepTable } from "./changes.js";
 
 /**
@@ -120,7 +120,7 @@ export function gateway(view, [name]) {
         () => showAnswer($("answer"), () => askGateway(name, request).then(render)),
       ]),
     ),
-    names: () => nameSite(name),
+    names: () => nameGateway(name),
     approve: confirmed("Approve", "It gets credentials, and the configuration of its groups.", false, () =>
       ask(`/v1/gateways/${path}/approve`, {}),
     ),
@@ -266,12 +266,11 @@ function assignment(change) {
 
 /** @param {Gateway} gateway */
 function about(gateway) {
-  const { name, machines, rollout, key_conflict: conflict } = gateway;
-  const { name: site, ...labels } = gateway.labels;
+  const { gateway: id, name, labels, machines, rollout, key_conflict: conflict } = gateway;
   return h(
     "section",
     {},
-    h("div", { class: "tools" }, h("h2", {}, site ? [site, " ", h("small", {}, name)] : name), actions(gateway)),
+    h("div", { class: "tools" }, h("h2", {}, name), actions(gateway)),
     gateway.present && gateway.health && figures(gateway),
     facts(
       [
@@ -284,7 +283,7 @@ function about(gateway) {
       ],
       problems(gateway).length > 0 && ["Problems", problems(gateway, true)],
       gateway.health?.raw && ["Raw events", rawEvents(gateway.health.raw)],
-      name !== gateway.gateway && ["ID", h("span", { class: "id" }, gateway.gateway)],
+      name !== id && ["ID", h("span", { class: "id" }, id)],
       ["Software", gateway.software ? `version ${gateway.software}` : "unknown"],
       ["Groups", gateway.groups.join(", ") || "none"],
       labelText(labels) && ["Labels", labelText(labels)],
@@ -298,7 +297,7 @@ function about(gateway) {
             machine.new_id
               ? ` becomes ${machine.new_id}`
               : at
-                ? ` is a clone. Run: tidegate gateways approve ${name} --machine ${machine.hardware} --as NEW`
+                ? ` is a clone. Run: tidegate gateways approve ${id} --machine ${machine.hardware} --as NEW`
                 : "",
           ),
         ),
@@ -311,7 +310,7 @@ function about(gateway) {
         [
           state("bad", "reports signed with a different key"),
           `: ${conflict.key}, ${count(conflict.reports, "report")}. `,
-          `If the gateway's disk was replaced, run: tidegate gateways replace ${name}`,
+          `If the gateway's disk was replaced, run: tidegate gateways replace ${id}`,
         ],
       ],
     ),

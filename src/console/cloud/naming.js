@@ -1,7 +1,7 @@
 // The dialogs that name sites, devices and series, set units, and hide series.
 
 import { ask, count, groups, h, hint } from "./common.js";
-import { confirm, explain, field, notes, siteOf } from "./actions.js";
+import { confirm, explain, field, nameOf, notes } from "./actions.js";
 import { withKey } from "./series-tables.js";
 
 /** The number of series that one dialog shows. */
@@ -9,16 +9,13 @@ const SERIES_MAX = 48;
 /** A range without readings, so that the cloud lists a device's series without drawing them. */
 const NO_TIME = { from: "1990-01-01T00:00:00Z", to: "1990-02-01T00:00:00Z" };
 
-/**
- * Returns a function that posts a change. One that ends a watch is saved only when it is sent a second time.
- * @param {"/v1/descriptions" | `/v1/gateways/${string}/set`} path
- */
-function saver(path) {
+/** Returns a function that posts a change. One that ends a watch is saved only when it is sent a second time. */
+function saver() {
   let refused = "";
   return async (/** @type {object} */ change) => {
     try {
       /** @type {{ warnings: string[] }} */
-      const { warnings } = await ask(`${path}?confirm=${refused === JSON.stringify(change)}`, change);
+      const { warnings } = await ask(`/v1/descriptions?confirm=${refused === JSON.stringify(change)}`, change);
       return warnings.length > 0 && ["Saved.", notes(...warnings)];
     } catch (error) {
       if (error.status !== 428) throw error;
@@ -29,17 +26,15 @@ function saver(path) {
 }
 
 /** @param {string} id */
-export async function nameSite(id) {
-  const path = /** @type {const} */ (`/v1/gateways/${encodeURIComponent(id)}`);
-  const gateway = await ask(path).catch(showFailure);
-  if (!gateway) return;
-  const save = saver(`${path}/set`);
+export function nameGateway(id) {
   confirm({
-    title: `Rename ${siteOf(id)}`,
-    text: `Pages, notifications and records show this name. Commands and rules keep using ${gateway.name}.`,
+    title: `Rename ${nameOf(id)}`,
+    text: `Pages, notifications and records show this name, and commands take it. The ID stays ${id}.`,
     label: "Save",
-    fields: [field("Name", { name: "name", value: gateway.labels.name, placeholder: gateway.name })],
-    send: ({ name }) => save({ labels: { name } }),
+    fields: [field("Name", { name: "name", value: nameOf(id), placeholder: id })],
+    send: async ({ name }) => {
+      await ask(`/v1/gateways/${encodeURIComponent(id)}/set`, { name: name.trim() || id });
+    },
   });
 }
 
@@ -161,12 +156,12 @@ function labelChanges(devices, names) {
 function openDialog(devices) {
   const isOne = devices.length === 1;
   const nameFields = devices.map(({ gateway, device, labels }) => {
-    const title = isOne ? "Name" : [device, siteOf(gateway)].filter(Boolean).join(" on ");
+    const title = isOne ? "Name" : [device, nameOf(gateway)].filter(Boolean).join(" on ");
     return field(title, { name: "name", value: labels.name, placeholder: device });
   });
   const allRows = seriesRows(devices);
   const rows = allRows.slice(0, SERIES_MAX);
-  const save = saver("/v1/descriptions");
+  const save = saver();
   /** @param {Values} values */
   const send = async ({ scope }) => {
     const names = nameFields.map((label) => label.querySelector("input").value.trim());

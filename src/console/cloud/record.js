@@ -1,7 +1,7 @@
 // The form for a month's record. The cloud makes the spreadsheet, with the same code as "tidegate export".
 
 import { ask, bytes, h, hint, section, serverNow, show, state, timeFormat, timeZone } from "./common.js";
-import { siteOf } from "./actions.js";
+import { nameOf } from "./actions.js";
 
 const MONTHS_OFFERED = 60;
 /** The cloud gives up earlier. */
@@ -117,7 +117,7 @@ function placeOptions(gateways, query) {
   };
   const ids = gateways.map(({ gateway }) => gateway);
   const groups = gateways.flatMap((gateway) => gateway.groups);
-  return [options("Groups", "group", groups, String), options("Sites", "gateway", ids, siteOf)];
+  return [options("Groups", "group", groups, String), options("Sites", "gateway", ids, nameOf)];
 }
 
 /** Starts with the running month, and selects the last one that is over. */

@@ -12,7 +12,7 @@ use super::{binary, require, wait_until};
 use crate::support::gateway::Gateway;
 use crate::support::process::run;
 
-const DUPLICATE: &str = "two machines use this name (they lack distinct hardware IDs; set gateway.hardware_id)";
+const DUPLICATE: &str = "two machines use this ID (they lack distinct hardware IDs; set gateway.hardware_id)";
 
 /// Starts a site whose gateway has delivered 50 events.
 fn site_with_50_events() -> AuditedSite {

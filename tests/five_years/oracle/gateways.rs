@@ -123,7 +123,7 @@ pub fn shows_wrong_clock(world: &World, machine: usize) -> Verdict {
 
 pub fn shows_clone(world: &World, original: usize) -> Verdict {
     let list = world.try_command("gateways list")?;
-    let is_shown = row_of(&list, original)?.contains("2 machines use this name");
+    let is_shown = row_of(&list, original)?.contains("2 machines use this ID");
     require(is_shown, || format!("false ok: {} has a clone, but\n{list}", name_of(original)))
 }
 

@@ -47,9 +47,9 @@ fn renamed_gateway_keeps_its_document_and_its_devices() {
     let token = site.ok("devices add pump --gateway gw-0 --wait").trim().to_owned();
     site.ok("devices set pump --gateway gw-0 --label place=cellar");
     site.ok("devices config set pump --gateway gw-0 --data 7");
-    site.fails("gateways rename nobody store-7", 64, "there is no gateway nobody");
+    site.fails("gateways set nobody --name store-7", 64, "there is no gateway nobody");
 
-    site.ok("gateways rename gw-0 store-7");
+    site.ok("gateways set gw-0 --name store-7");
     site.fails("config set log.level=warn --gateway store-7 --wait", 0, "for store-7 (ID gw-0)");
     site.fails("devices add valve --gateway store-7 --wait", 0, "the list of store-7 (ID gw-0)");
     site.ok("devices set valve --gateway store-7 --label place=roof");

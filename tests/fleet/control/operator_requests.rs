@@ -90,7 +90,7 @@ async fn rollout_api_rejects_invalid_requests_with_a_reason() {
     let (status, answer) = site.request(0, "POST", "/v1/gateways/press-7/devices/b/commands", r#"["reboot"]"#);
     assert!(status == 400 && answer.to_string().contains("expected a JSON object"), "{answer:#}");
     refused(json!({ "gateways": [] }), 422, "selects no gateway");
-    refused(json!({ "gateways": ["press 7"] }), 404, "invalid gateway name");
+    refused(json!({ "gateways": ["press/7"] }), 404, "invalid gateway name");
     refused(json!({ "id": "a b" }), 422, "invalid rollout ID");
     refused(json!({ "document": sha256("x") }), 404, "there is no document");
     refused(json!({ "document": "x" }), 400, "invalid request body");

@@ -354,7 +354,7 @@ fn receipt_neither_approves_another_name_nor_displaces_a_key_by_itself() {
         assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Pending { .. }));
         assert!(matches!(server.ask(1, "press-7", None, Some(&first)), JoinReply::Granted(_)));
     }
-    assert!(server.succeed(&["gateways", "list"]).contains("claims this name"));
+    assert!(server.succeed(&["gateways", "list"]).contains("claims this ID"));
     server.succeed(&["gateways", "approve", "press-7"]);
     assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Granted(_)));
     assert!(is_revoked(server.ask(1, "press-7", None, Some(&first))));

@@ -111,7 +111,7 @@ fn machine(hardware: &str) -> GatewayBuilder {
 #[test]
 fn recovery_loses_no_event_of_a_renamed_gateway() {
     let mut site = Site::start(&["press-7"]);
-    site.change("gateways rename press-7 store-7", "store-7");
+    site.change("gateways set press-7 --name store-7", "store-7");
     site.deliver(20, 21);
     site.assert_recovers(21);
 }

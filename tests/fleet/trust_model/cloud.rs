@@ -190,6 +190,7 @@ pub fn assignment(gateway: &str, number: AssignmentNumber, controller: &SecretKe
 
 fn token_spec(secret: &SharedSecret, gateway: Option<&str>) -> TokenSpec {
     TokenSpec {
+        name: None,
         digest: secret.digest(),
         profile: Default::default(),
         uses_max: gateway.map(|_| 1),

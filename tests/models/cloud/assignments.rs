@@ -81,7 +81,7 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
         (&["press", "--version", "3", "--gateway", "press-7"][..], 64, "was never published"),
         (&["none", "--version", "1", "--gateway", "press-7"], 64, "there is no model"),
         (&["press", "--version", "1", "--group", "nobody"], 64, "selects no gateway"),
-        (&["press", "--version", "1", "--gateway", "a b"], 64, "invalid gateway name"),
+        (&["press", "--version", "1", "--gateway", "a/b"], 64, "invalid gateway name"),
         (&["press", "--gateway", "press-7"], 64, "--version"),
     ] {
         let (found, _, err) = assign(args);

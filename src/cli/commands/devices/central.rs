@@ -29,7 +29,7 @@ const FORGET_EXPIRES_IN: &str = "365d";
 #[derive(clap::Args, Clone, Debug)]
 pub struct CentralArgs {
     /// Use this gateway's list in the cloud
-    #[arg(long, value_parser = gateway_name, conflicts_with_all = ["group", "file"])]
+    #[arg(long, conflicts_with_all = ["group", "file"])]
     gateway: Option<String>,
     /// Use this group's list in the cloud, which its future gateways get too
     #[arg(long, value_parser = gateway_name, conflicts_with = "file")]

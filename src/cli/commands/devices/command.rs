@@ -19,7 +19,7 @@ use crate::client::remote::{self, Request};
 use crate::terminal::args::http_url;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
 use crate::terminal::output::print;
-use crate::terminal::text::escape_control;
+use crate::terminal::text::{escape_control, shell_word};
 use tidegate_api::requests::{CommandRequest, SentCommand};
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
@@ -222,7 +222,12 @@ fn await_result(
             }
         }
         if Instant::now() >= end {
-            let gateway = args.at.gateway.as_ref().map(|gateway| format!(" --gateway {gateway}")).unwrap_or_default();
+            let gateway = args
+                .at
+                .gateway
+                .as_ref()
+                .map(|gateway| format!(" --gateway {}", shell_word(gateway)))
+                .unwrap_or_default();
             eprintln!(
                 "tidegate: timed out, but the command is still queued; cancel it with `tidegate devices command cancel \
                  {} {id}{gateway}`",

@@ -76,7 +76,7 @@ fn row(device: &DeviceView, names: &Names) -> Vec<String> {
     }
     vec![
         with_label(&device.device, device.labels.get("name")),
-        with_label(&names.name_of(&device.gateway), names.sites.get(&device.gateway)),
+        names.name_of(&device.gateway),
         state(device),
         ago(Some(&Timestamp::from_unix_ms(device.reading_ms).to_string())),
         values.join(", "),

@@ -42,11 +42,14 @@ pub fn run(args: &ExportArgs, range: TimeRange, zone: &Zone) -> Result<(), CliEr
         Ok(())
     })?;
     let unreadable = |error: ParquetError| CliError::temporary(format!("cannot read the cloud's export: {error}"));
+    // An export also works without the broker, and then has IDs.
+    let names = args.at.client()?.names().unwrap_or_default();
     let progress = ProgressGuard::start("writing the spreadsheet");
     let mut spreadsheet = Spreadsheet::new(&zone.calendar, Sheet::Readings, limits)?;
     for row in SerializedFileReader::new(file).map_err(unreadable)? {
         let row = row.map_err(unreadable)?;
-        let parts = [GATEWAY, DEVICE, SERIES].map(|column| text(&row, column));
+        let gateway_name = names.name_of(text(&row, GATEWAY));
+        let parts = [gateway_name.as_str(), text(&row, DEVICE), text(&row, SERIES)];
         let column = Column {
             name: parts.strip_prefix(&[""]).unwrap_or(&parts).join(" / "),
             gateway: text(&row, GATEWAY).to_owned(),

@@ -195,7 +195,7 @@ pub(super) fn size(bytes: u64) -> String {
 
 /// Returns the gateway's row, and one row per machine if it has clones.
 fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
-    let name = &gateway.name;
+    let id = &gateway.gateway;
     let mut rows = vec![vec![
         gateway.name_and_id(),
         gateway.groups.join(","),
@@ -217,7 +217,7 @@ fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
             Some(new_id) => format!("{hardware} becomes {new_id} at its next contact"),
             None if index == 0 => format!("{hardware} is the original, first seen {since}"),
             None => {
-                format!("clone, first seen {since}: tidegate gateways approve {name} --machine {hardware} --as NEW")
+                format!("clone, first seen {since}: tidegate gateways approve {id} --machine {hardware} --as NEW")
             }
         };
         let empty = std::iter::repeat_n(String::new(), 7);

@@ -3,32 +3,24 @@
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use crate::client::cloud::{CloudArgs, ConfirmArgs, print_cloud_warnings};
+use crate::client::cloud::{CloudArgs, ConfirmArgs, encode, print_cloud_warnings};
 use crate::terminal::args::ProfileArgs;
 use crate::terminal::error::CliError;
 use crate::terminal::text::in_clusters;
 use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
 use tidegate_config::gateway_name;
 
-const AFTER_RENAME: &str = "\
-  tidegate gateways rename raspberrypi-3fa94c1e store-7
+const AFTER_SET: &str = "\
+  tidegate gateways set raspberrypi-3fa94c1e --name 'Pump station North'
+  tidegate gateways set 'Pump station North' --group north --label line=2
 
-Lists, the console and notifications show the name, and commands take the name or the ID. The ID never changes. Events,
-exports and rules have the ID, and patterns such as store-* match IDs.
+Lists, the console, notifications and spreadsheets show the name, and commands take the name or the ID. The ID never
+changes. Events and rules have the ID, and patterns such as store-* match IDs. --group replaces all groups.
 
 Exit codes: 0 success; 64 unknown gateway, or the name is taken; 75 the cloud is unreachable.";
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum MemberCommand {
-    /// Set the name that people see and type
-    #[command(after_long_help = AFTER_RENAME)]
-    Rename {
-        #[command(flatten)]
-        target: Target,
-        /// Its new name
-        #[arg(value_parser = gateway_name)]
-        name: String,
-    },
     /// Let a waiting gateway in, or decide about a clone
     Approve {
         #[command(flatten)]
@@ -50,7 +42,7 @@ pub enum MemberCommand {
         #[command(flatten)]
         target: Target,
         /// A gateway that has joined already and takes the ID, instead of a token
-        #[arg(long, value_name = "NAME", value_parser = gateway_name)]
+        #[arg(long, value_name = "GATEWAY")]
         with: Option<String>,
     },
     /// Lock a gateway out, delete its topics, and free its ID
@@ -60,9 +52,13 @@ pub enum MemberCommand {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Replace a gateway's groups, or change its labels
+    /// Change a gateway's name, groups or labels
+    #[command(after_long_help = AFTER_SET)]
     #[command(group(
-        clap::ArgGroup::new("change").required(true).multiple(true).args(["group", "label", "no_groups", "reserve"])
+        clap::ArgGroup::new("change")
+            .required(true)
+            .multiple(true)
+            .args(["name", "group", "label", "no_groups", "reserve"])
     ))]
     Set {
         #[command(flatten)]
@@ -80,7 +76,6 @@ pub enum MemberCommand {
 #[derive(Args, Clone, Debug)]
 pub struct Target {
     /// Name or ID of the gateway
-    #[arg(value_parser = gateway_name)]
     gateway: String,
     /// Accept an ID that the cloud does not know, for a gateway that has yet to join
     #[arg(long)]
@@ -92,7 +87,7 @@ pub struct Target {
 impl Target {
     fn path(&self, action: &str) -> String {
         let query = if self.reserve { "?reserve=true" } else { "" };
-        format!("/v1/gateways/{}{action}{query}", self.gateway)
+        format!("/v1/gateways/{}{action}{query}", encode(&self.gateway))
     }
 
     /// Sends a request about this gateway, and prints the cloud's warnings.
@@ -105,10 +100,6 @@ impl Target {
 
 pub fn change(command: &MemberCommand) -> Result<String, CliError> {
     let done = match command {
-        MemberCommand::Rename { target, name } => {
-            let change = target.post("/set", &SetRequest { name: Some(name.clone()), ..SetRequest::default() })?;
-            format!("{} is now called {name}; its ID stays {}", target.gateway, change.gateway)
-        }
         MemberCommand::Approve { target, key: Some(key), .. } => {
             target.post("/approve", &ApproveRequest { key: Some(key.clone()), ..ApproveRequest::default() })?;
             format!("key {key} now belongs to {}; it delivers within six hours if it is online", target.gateway)
@@ -128,7 +119,8 @@ pub fn change(command: &MemberCommand) -> Result<String, CliError> {
             print_cloud_warnings(&change.warnings);
             let clusters = in_clusters(&change.clusters);
             format!(
-                "revoked {gateway}{clusters}; \"tidegate gateways replace {gateway}\" gives its ID to another machine"
+                "revoked {gateway}{clusters}; \"tidegate gateways replace {}\" gives its ID to another machine",
+                change.gateway
             )
         }
         MemberCommand::Replace { target, with } => {
@@ -161,10 +153,13 @@ pub fn change(command: &MemberCommand) -> Result<String, CliError> {
         }
         MemberCommand::Set { target, profile, no_groups, confirm } => {
             let groups = (*no_groups || !profile.group.is_empty()).then(|| profile.group.clone());
-            let request = SetRequest { name: None, groups, labels: profile.labels() };
+            let request = SetRequest { name: profile.name.clone(), groups, labels: profile.labels() };
             let change: GatewayChange = target.at.client()?.post_asking(&target.path("/set"), &request, confirm.yes)?;
             print_cloud_warnings(&change.warnings);
-            format!("changed {}", target.gateway)
+            match &profile.name {
+                Some(name) => format!("{} is now called {name}; its ID stays {}", target.gateway, change.gateway),
+                None => format!("changed {}", target.gateway),
+            }
         }
     };
     Ok(done + "\n")

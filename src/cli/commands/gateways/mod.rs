@@ -17,7 +17,7 @@ const AFTER: &str = "\
   tidegate gateways list
   tidegate gateways show press-7
   tidegate gateways set press-7 --group plant-7 --label line=2
-  tidegate gateways rename raspberrypi-3fa94c1e store-7
+  tidegate gateways set raspberrypi-3fa94c1e --name 'Pump station North'
   tidegate gateways replace press-7
 
 Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";

@@ -58,7 +58,7 @@ pub struct CreateArgs {
     /// Save data on SIM cards: events wait up to a minute, and are sent together (uplink.profile = "metered")
     #[arg(long)]
     metered: bool,
-    /// Number of gateways that may join with the token [default: unlimited]
+    /// Number of gateways that may join with the token [default: unlimited, or 1 with --name]
     #[arg(long, value_name = "N")]
     uses: Option<u32>,
     /// Time after which no gateway can join with the token
@@ -108,6 +108,7 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
 
 fn create(args: &CreateArgs) -> Result<String, CliError> {
     let request = JoinTokenRequest {
+        name: args.profile.name.clone(),
         groups: args.profile.group.clone(),
         labels: args.profile.labels(),
         metered: args.metered,
@@ -133,6 +134,9 @@ fn row(token: &TokenView) -> Vec<String> {
         None => token.uses.to_string(),
     };
     let mut notes = Vec::new();
+    if let Some(name) = &token.name {
+        notes.push(format!("for {name}"));
+    }
     if let Some(gateway) = &token.gateway {
         notes.push(format!("only for {gateway}"));
     }

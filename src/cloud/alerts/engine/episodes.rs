@@ -48,7 +48,7 @@ struct CheckedEpisode {
 }
 
 impl CheckedEpisode {
-    fn of(gateway: &str, condition: &GatewayCondition, episode: &Episode) -> Option<Self> {
+    fn of(gateway: &str, episode: &Episode) -> Option<Self> {
         let bounded = |text: &str, bytes_max| truncate(&escape(truncate(text, bytes_max)), bytes_max).to_owned();
         let id = u64::from_str_radix(&episode.id, 16).ok()?;
         let key = Key {
@@ -60,12 +60,7 @@ impl CheckedEpisode {
         if key.rule.is_empty() {
             return None;
         }
-        let summary = format!(
-            "{} on {}: {}",
-            key.device,
-            condition.name_or(gateway),
-            shorten(&escape(&episode.summary), SUMMARY_BYTES_MAX)
-        );
+        let summary = format!("{} on {gateway}: {}", key.device, shorten(&escape(&episode.summary), SUMMARY_BYTES_MAX));
         let unit = episode.unit.as_deref().map(|unit| bounded(unit, UNIT_BYTES_MAX));
         Some(Self { id, key, episode: Episode { summary, unit, ..episode.clone() } })
     }
@@ -74,7 +69,8 @@ impl CheckedEpisode {
 impl Engine {
     /// Applies a start or an end. One that comes again changes nothing.
     pub fn apply(&mut self, transition: &Transition, gateway: &GatewayCondition, now: Now) {
-        let Some(checked) = CheckedEpisode::of(&transition.gateway, gateway, &transition.episode) else { return };
+        self.wording.follow_name(&transition.gateway, gateway.name.as_deref());
+        let Some(checked) = CheckedEpisode::of(&transition.gateway, &transition.episode) else { return };
         let table = self.saved.tables.entry(transition.gateway.clone()).or_default();
         if firing_record(table, &checked).is_none() {
             if table.ended.contains(checked.id) || is_sent_again(table, &checked) {
@@ -111,33 +107,12 @@ impl Engine {
     /// Compares the alerts with each gateway's last status. `has_read_lane` says whether this process receives the
     /// episodes, and has read all that are stored.
     pub fn heal(&mut self, gateways: &Gateways, has_read_lane: bool, now: Now) {
-        self.follow_names(gateways);
         for (name, gateway) in gateways {
             let listed = gateway.alerts.iter().flat_map(|reported| &reported.status.open);
-            let listed: Vec<_> = listed.filter_map(|episode| CheckedEpisode::of(name, gateway, episode)).collect();
+            let listed: Vec<_> = listed.filter_map(|episode| CheckedEpisode::of(name, episode)).collect();
             self.close_missing(name, gateway, &listed, has_read_lane, now);
             self.open_listed(name, gateway, listed, now);
         }
-    }
-
-    /// Puts new names into the summaries, because another gateway may now have the former name.
-    fn follow_names(&mut self, gateways: &Gateways) {
-        let named = gateways.iter().filter_map(|(id, gateway)| Some((id.clone(), gateway.name.clone()?)));
-        let former = std::mem::replace(&mut self.names.by_id, named.collect());
-        if former == self.names.by_id {
-            return;
-        }
-        let records = self.saved.tables.values_mut().flat_map(|table| table.records_mut());
-        for alert in records.map(|record| &mut record.alert).chain(&mut self.saved.recent) {
-            if let Some(gateway) = gateways.get(&alert.key.gateway) {
-                // A summary starts with "DEVICE on NAME", or with the name.
-                let prefix = format!("{} on ", alert.key.device);
-                let start = if alert.summary.starts_with(&prefix) { prefix.len() } else { 0 };
-                let length = alert.summary[start..].find([':', ' ']).unwrap_or(0);
-                alert.summary.replace_range(start..start + length, gateway.name_or(&alert.key.gateway));
-            }
-        }
-        self.needs_saving = true;
     }
 
     fn open_episode(&mut self, checked: &CheckedEpisode, seq: u64, gateway: &GatewayCondition, wait_ms: i64, now: Now) {

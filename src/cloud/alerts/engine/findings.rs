@@ -145,9 +145,8 @@ impl<'c> Check<'c> {
         let mut ended = Vec::new();
         for (gateway, table) in &mut self.engine.saved.tables {
             let Some(drops) = table.drops else { continue };
-            let name = self.engine.names.name_of(gateway);
             let summary = format!(
-                "{name}: {} alerts were dropped, because a gateway can have {PER_GATEWAY_MAX} and a device \
+                "{gateway}: {} alerts were dropped, because a gateway can have {PER_GATEWAY_MAX} and a device \
                  {PER_DEVICE_MAX} that fire or wait for a receiver; narrow the rules, or fix the receiver",
                 drops.count
             );

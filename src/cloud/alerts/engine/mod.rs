@@ -25,7 +25,6 @@ pub use self::wording::Courses;
 use self::wording::Wording;
 use crate::destination::{destinations_of, receiver_name};
 use tidegate_api::alerts::{AckRequest, Alert, Key, OpenAlert, Silence, State};
-use tidegate_api::gateways::Names;
 use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_config::receivers::Receiver;
 use tidegate_control::state::descriptions::Descriptions;
@@ -76,7 +75,6 @@ pub struct Engine {
     /// Not saved, because nobody checks a condition while the process is down.
     pending: BTreeMap<Key, PendingAlert>,
     device_labels: Arc<DeviceLabels>,
-    names: Names,
     pub wording: Wording,
     pub needs_saving: bool,
 }
@@ -130,7 +128,6 @@ impl Engine {
             saved,
             pending: BTreeMap::new(),
             device_labels: Arc::default(),
-            names: Names::default(),
             wording: Wording::default(),
             needs_saving: false,
         }

@@ -9,7 +9,6 @@ use super::table::GatewayTable;
 use super::{Engine, Now};
 use crate::audience::Audience;
 use tidegate_api::alerts::{Alert, Key, State};
-use tidegate_api::gateways::Names;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_readings::rules::Severity;
 
@@ -79,7 +78,7 @@ impl Notice {
         let alert = if records.len() == 1 {
             engine.wording.worded(first, !first.is_known_to_fire(receiver), now)
         } else {
-            engine.wording.named(sum_up(records, &first.alert, &engine.names))
+            engine.wording.named(sum_up(records, &first.alert))
         };
         Some(Self {
             alert,
@@ -218,12 +217,11 @@ fn rejections(record: &Record, receiver: &str) -> u32 {
 }
 
 /// Returns the line that stands for the unlisted `records` of a flood.
-fn sum_up(records: &[&Record], first: &Alert, names: &Names) -> Alert {
+fn sum_up(records: &[&Record], first: &Alert) -> Alert {
     let gateway = first.key.gateway.clone();
-    let name = names.name_of(&gateway);
     let firing = records.iter().filter(|record| record.is_firing()).count();
     let summary = format!(
-        "{name}: {} more alerts are not listed, of which {firing} fire and {} have ended; run \"tidegate alerts\"",
+        "{gateway}: {} more alerts are not listed, of which {firing} fire and {} have ended; run \"tidegate alerts\"",
         records.len(),
         records.len() - firing
     );

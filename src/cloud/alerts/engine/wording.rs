@@ -1,9 +1,9 @@
 //! Words an alert for people at the moment when it is shown or sent: with today's names, and the newest value. `[pure]`
 //!
-//! A record keeps the summary with which it began or ended. That starts with "DEVICE on GATEWAY: ", with the gateway's
-//! name, or with neither if the alert is about the cloud.
+//! A record keeps the summary with which it began or ended. That starts with "DEVICE on ID: ", with the gateway's
+//! ID, or with neither if the alert is about the cloud.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::record::{Cause, Record};
@@ -18,7 +18,7 @@ use tidegate_history::course::Course;
 use tidegate_readings::rules::{When, quantity};
 use tidegate_readings::series::{SeriesKey, SeriesTables};
 
-/// The label with the name that people see.
+/// The label with a device's name.
 const NAME_LABEL: &str = "name";
 /// A first notification within this time needs no remark on the age of its value.
 const FRESH_MS: i64 = 60_000;
@@ -34,24 +34,31 @@ pub struct Wording {
     pub courses: Courses,
     pub(super) tables: Arc<SeriesTables>,
     pub(super) device_labels: Arc<DeviceLabels>,
-    /// By the gateway's ID.
-    site_names: BTreeMap<String, String>,
+    /// By ID. A gateway that was locked out stays, so that the end of its alerts has its name.
+    gateway_names: BTreeMap<String, String>,
     /// The last status of each gateway that has open episodes.
     reports: BTreeMap<String, ReportedAlerts>,
 }
 
 impl Wording {
     pub fn follow_gateways(&mut self, gateways: &Gateways) {
-        self.site_names.clear();
+        let taken: BTreeSet<&str> =
+            gateways.iter().map(|(id, gateway)| gateway.name.as_ref().unwrap_or(id).as_str()).collect();
+        self.gateway_names.retain(|_, name| !taken.contains(name.as_str()));
         self.reports.clear();
         for (id, gateway) in gateways {
-            if let Some(name) = gateway.labels.get(NAME_LABEL) {
-                self.site_names.insert(id.clone(), escape(name).into_owned());
-            }
+            self.follow_name(id, gateway.name.as_deref());
             if let Some(report) = gateway.alerts.as_ref().filter(|report| !report.status.open.is_empty()) {
                 self.reports.insert(id.clone(), report.clone());
             }
         }
+    }
+
+    pub(super) fn follow_name(&mut self, id: &str, name: Option<&str>) {
+        match name {
+            Some(name) => self.gateway_names.insert(id.to_owned(), name.to_owned()),
+            None => self.gateway_names.remove(id),
+        };
     }
 
     /// Describes an episode as the gateway's last status has it. A gateway sends one at least daily.
@@ -75,22 +82,19 @@ impl Wording {
         self.named(alert)
     }
 
-    /// Puts the names that people have given to the site, the device and the series into the summary.
+    /// Puts the names that people have given to the gateway, the device and the series into the summary.
     pub fn named(&self, mut alert: Alert) -> Alert {
         let Key { gateway, device, series, .. } = &alert.key;
-        let site = self.site_names.get(gateway);
-        if let Some((gateway_name, finding)) = split_summary(&alert) {
+        let gateway_name = self.gateway_names.get(gateway).unwrap_or(gateway);
+        if let Some(finding) = finding_of(&alert) {
             let device_name = labels::of_device(&self.device_labels, gateway, device).get(NAME_LABEL).unwrap_or(device);
             let finding = match self.tables.definition(SeriesKey { gateway, device, series }).label {
                 Some(label) if !series.is_empty() => relabel(finding, series, &escape(label)),
                 _ => finding.to_owned(),
             };
-            let site = site.map_or(gateway_name, String::as_str);
-            alert.summary = format!("{} on {site}: {finding}", escape(device_name));
-        } else if let Some(site) = site
-            && let Some(name_end) = alert.summary.find([':', ' '])
-        {
-            alert.summary.replace_range(..name_end, site);
+            alert.summary = format!("{} on {gateway_name}: {finding}", escape(device_name));
+        } else if let Some(rest) = alert.summary.strip_prefix(gateway.as_str()) {
+            alert.summary = format!("{gateway_name}{rest}");
         }
         alert
     }
@@ -99,7 +103,7 @@ impl Wording {
     fn with_newest_value(&self, record: &Record, is_news: bool, now: Now) -> Option<String> {
         let Cause::Episode(source) = &record.cause else { return None };
         let Alert { key, since_ms, .. } = &record.alert;
-        let (gateway, finding) = split_summary(&record.alert).filter(|_| record.is_firing())?;
+        let finding = finding_of(&record.alert).filter(|_| record.is_firing())?;
         let reported = ReportedValue::parse(finding, &key.series)?;
         let fired_for_ms = now.elapsed_ms - record.changed_ms;
         let course = self.courses.get(&(key.clone(), *since_ms)).filter(|course| {
@@ -119,14 +123,14 @@ impl Wording {
             None => self.describe_reported(&key.gateway, source.id, now.unix_ms),
         };
         let finding = newer.unwrap_or_else(|| format!("{finding} (when it fired; no newer value is known)"));
-        Some(format!("{} on {gateway}: {finding}", key.device))
+        Some(format!("{} on {}: {finding}", key.device, key.gateway))
     }
 }
 
 /// Returns the summary for a record whose condition was seen to end. A gateway words the end of an episode itself.
 pub fn resolution(Record { alert, cause, .. }: &Record) -> String {
     let summary = &alert.summary;
-    let gateway = summary.split([':', ' ']).next().unwrap_or_default();
+    let gateway = &alert.key.gateway;
     match (cause, summary.split_once(": ").filter(|_| !alert.key.gateway.is_empty())) {
         (Cause::Episode(_), _) => summary.clone(),
         (Cause::Condition(When::Offline), _) => format!("{gateway} is online again"),
@@ -137,9 +141,9 @@ pub fn resolution(Record { alert, cause, .. }: &Record) -> String {
     }
 }
 
-/// Returns the gateway's name and the rest of the summary, if the alert is about a device.
-fn split_summary(alert: &Alert) -> Option<(&str, &str)> {
-    alert.summary.strip_prefix(alert.key.device.as_str())?.strip_prefix(" on ")?.split_once(": ")
+/// Returns the summary without "DEVICE on ID: ", if the alert is about a device.
+fn finding_of(Alert { key, summary, .. }: &Alert) -> Option<&str> {
+    summary.strip_prefix(&format!("{} on {}: ", key.device, key.gateway))
 }
 
 /// Replaces the name of the series where it first begins a clause.

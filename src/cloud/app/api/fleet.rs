@@ -179,7 +179,7 @@ async fn change_gateway(
         ["set"] => {
             let request: SetRequest = parse_json(body)?;
             if let Some(name) = &request.name {
-                names::check_unused(shared, gateway, name)?;
+                names::check_unused(shared, Some(gateway), name)?;
             }
             confirmation::require(shared, query, Proposal::Profile(gateway, &request)).await?;
             control.gateways.set(gateway, request, by).await?

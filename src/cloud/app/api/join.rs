@@ -7,9 +7,9 @@ use warp::reply::Response;
 
 use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
-use super::{ApiContext, AuthorizedRequest, no_handler};
+use super::{ApiContext, AuthorizedRequest, names, no_handler};
 use tidegate_api::List;
-use tidegate_api::members::TokenView;
+use tidegate_api::members::{JoinTokenRequest, TokenView};
 use tidegate_clusters::KeysCopies;
 use tidegate_common::observe::limit::Limit;
 use tidegate_control::joining::JoinError;
@@ -39,7 +39,11 @@ pub async fn handle(
         }
         ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &List { items: control.tokens.list().await? })),
         ("POST", ["join-tokens"]) => {
-            let token = control.tokens.create(&parse_json(body)?, request.by).await?;
+            let wanted: JoinTokenRequest = parse_json(body)?;
+            if let Some(name) = &wanted.name {
+                names::check_unused(shared, None, name)?;
+            }
+            let token = control.tokens.create(&wanted, request.by).await?;
             Ok(json_with_summary(StatusCode::CREATED, &token, token_summary(&token)))
         }
         ("DELETE", ["join-tokens", id]) => {

@@ -12,6 +12,7 @@ use tidegate_api::gateways::Names;
 use tidegate_audit::gateway_of;
 use tidegate_config::syntax::suggest::closest;
 use tidegate_control::Topic;
+use tidegate_control::state::membership::name;
 use tidegate_control::state::rollout::GatewayName;
 use tidegate_control::state::{ControlState, is_gateway};
 use tidegate_store::lane_monitor::LaneMonitor;
@@ -56,10 +57,11 @@ pub fn resolve_address(
         "/v1/gateways/{gateway}/set" => Accepts::Listed,
         _ => Accepts::Known,
     };
-    if !is_gateway(gateway) {
-        return Err(Problem::not_found(describe_invalid(gateway)));
-    }
     *gateway = resolve(shared, gateway, accepts)?;
+    if !is_gateway(gateway) {
+        let text = format!("invalid gateway ID \"{gateway:.64}\"; use 1 to 64 letters, digits, - and _");
+        return Err(Problem::not_found(text));
+    }
     Ok(())
 }
 
@@ -80,8 +82,8 @@ pub fn resolve_body(shared: &ApiContext, route: &Route, body: &[u8]) -> Result<O
 }
 
 /// Fails if events have arrived under the ID `name`, from another gateway than `id`. The fleet checks its own IDs.
-pub fn check_unused(shared: &ApiContext, id: &GatewayName, name: &str) -> Result<(), Problem> {
-    if name != id.as_str() && has_sent(shared, name) {
+pub fn check_unused(shared: &ApiContext, id: Option<&GatewayName>, name: &str) -> Result<(), Problem> {
+    if id.is_none_or(|id| name != id.as_str()) && has_sent(shared, name) {
         let text = format!("{name} is the ID of another gateway; choose another name");
         return Err(Problem::new(StatusCode::CONFLICT, text));
     }
@@ -150,9 +152,7 @@ fn resolve(shared: &ApiContext, text: &str, accepts: Accepts) -> Result<String, 
     if is_accepted(shared, text, accepts) {
         return Ok(text.to_owned());
     }
-    if !is_gateway(text) {
-        return Err(Problem::not_found(describe_invalid(text)));
-    }
+    name::check(text).map_err(|error| Problem::not_found(error.to_string()))?;
     replica.require_read(Topic::Keys)?;
     if accepts == Accepts::Any {
         return Ok(text.to_owned());
@@ -178,9 +178,14 @@ fn is_accepted(shared: &ApiContext, text: &str, accepts: Accepts) -> bool {
         Accepts::Listed | Accepts::Any => false,
         // A saved rule may have a pattern, which an erasure would take literally.
         Accepts::Known => !text.contains('*') && is_known(),
-        Accepts::Filter if !shared.config.join.required => true,
+        Accepts::Filter if !shared.config.join.required && !is_only_a_name(text) => true,
         Accepts::Pattern | Accepts::Filter => text.contains('*') || is_known(),
     }
+}
+
+/// Returns whether `text` can be a name but not an ID, such as "Harbor store".
+fn is_only_a_name(text: &str) -> bool {
+    name::check(text).is_ok() && !is_gateway(text)
 }
 
 /// Returns whether the fleet's state has this ID. An operator must be able to edit or remove a saved rule, even if
@@ -202,16 +207,15 @@ fn has_sent(shared: &ApiContext, id: &str) -> bool {
     })
 }
 
-fn describe_invalid(text: &str) -> String {
-    format!("invalid gateway name \"{text:.64}\"; use 1 to 64 letters, digits, - and _")
-}
-
 fn describe_unknown(state: &ControlState, text: &str) -> String {
     let listed = state.members.after(None).filter(|(_, gateway)| gateway.is_listed());
     let suggestion = match closest(text, listed.flat_map(|(id, _)| [state.members.name_of(id), id.as_str()])) {
         Some(near) => format!("did you mean {near}?"),
         None => "\"tidegate gateways list\" lists them.".to_owned(),
     };
+    if !is_gateway(text) {
+        return format!("there is no gateway {text}; {suggestion}");
+    }
     format!(
         "there is no gateway {text}; {suggestion} If it has yet to join, run \"tidegate gateways set {text} \
          --reserve\" first"

@@ -114,7 +114,7 @@ impl<'r> Lists<'r> {
 
     pub fn title(&self) -> String {
         match (&self.scope.group, self.only_gateway()) {
-            (_, Some(gateway)) => format!("Record of {}", self.names.site_of(gateway)),
+            (_, Some(gateway)) => format!("Record of {}", self.names.name_of(gateway)),
             (Some(group), None) => format!("Record of the group {group}"),
             (None, None) => "Record of several sites".to_owned(),
         }
@@ -123,7 +123,7 @@ impl<'r> Lists<'r> {
     pub fn column(&self, device: &DeviceView, series: &SeriesView) -> Column {
         let mut name = format!("{} / {}", self.device_name(&device.gateway, &device.device), label_of(series));
         if self.only_gateway().is_none() && !device.gateway.is_empty() {
-            name = format!("{} / {name}", self.names.site_of(&device.gateway));
+            name = format!("{} / {name}", self.names.name_of(&device.gateway));
         }
         Column {
             name,
@@ -234,7 +234,7 @@ impl<'r> Lists<'r> {
         }
         let is_behind = |view: &&DeviceView| view.is_gateway_offline && view.reading_ms < self.range_ms.end;
         for gateway in BTreeSet::from_iter(self.devices.iter().filter(is_behind).map(|view| &view.gateway)) {
-            lines.push(format!("{} is offline, so readings and alarms may still arrive.", self.names.site_of(gateway)));
+            lines.push(format!("{} is offline, so readings and alarms may still arrive.", self.names.name_of(gateway)));
         }
         for missing in missing_in(self.progress).iter().chain(&self.episodes.missing) {
             lines.push(format!("This record may lack {missing}."));
@@ -268,7 +268,7 @@ impl<'r> Lists<'r> {
         write_heading(sheet, row + 1, &SUMMARY_COLUMNS)?;
         for (row, (column, total)) in (row + 2..).zip(&self.totals) {
             let Column { gateway, device, series, unit, .. } = column;
-            let site = self.names.site_of(gateway);
+            let site = self.names.name_of(gateway);
             let id = format!("{gateway} / {device} / {series}");
             let mean = total.mean.zip(total.min.zip(total.max)).map(|(mean, (min, max))| round_mean(mean, min, max));
             let fields = [
@@ -305,7 +305,7 @@ impl<'r> Lists<'r> {
         let nobody = if self.episodes.has_all_acknowledgments { "not acknowledged" } else { "unknown" };
         for (row, episode) in (1..).zip(&self.episodes.items) {
             let EpisodeView { key, summary, acknowledgment, .. } = episode;
-            let site = self.names.site_of(&key.gateway);
+            let site = self.names.name_of(&key.gateway);
             let label = labels.get(&[&key.gateway, &key.device, &key.series]);
             let finding = match label.zip(summary.strip_prefix(&format!("{} ", key.series))) {
                 Some((label, rest)) => format!("{label} {rest}"),

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::flaws::and_more;
 use super::losses::losses_between;
 use super::{Coverage, CoverageInputs, Subject};
-use tidegate_api::gateways::Names;
 use tidegate_api::rules::{CoveragePreview, NAMED_MAX};
 use tidegate_config::labels;
 
@@ -56,8 +55,8 @@ pub fn preview(before: &CoverageInputs, after: &CoverageInputs) -> CoveragePrevi
 fn shown_name(subject: &Subject, inputs: &CoverageInputs) -> String {
     let Subject { gateway, device, series } = subject;
     let device = labels::of_device(&inputs.descriptions.labels, gateway, device).get("name").unwrap_or(device);
-    let shown = Subject { gateway: inputs.names.site_of(gateway), device: device.clone(), series: series.clone() };
-    shown.describe(&Names::default())
+    let shown = Subject { gateway: gateway.clone(), device: device.clone(), series: series.clone() };
+    shown.describe(&inputs.names)
 }
 
 fn watches_of(coverage: &Coverage) -> Watches<'_> {

@@ -15,7 +15,7 @@ use super::permissions::Permissions;
 use super::tokens::{EXPIRES_IN, name_token};
 use super::{JoinError, JoinSecrets};
 use crate::state::membership::record::{Change, Exclusion, ExclusionKind, Mover, Profile, TokenSpec};
-use crate::state::membership::{Registration, Standing};
+use crate::state::membership::{Registration, Standing, name};
 use crate::state::rollout::{EventKind, GatewayName, Stack};
 use crate::topics::{ControlTopics, DeviceConfigsTopic, KeysTopic, Replica, RequestError, RolloutLog};
 use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
@@ -70,7 +70,7 @@ impl GatewayChanges {
         by: &str,
     ) -> Result<GatewayChange, RequestError> {
         let SetRequest { name, groups, labels } = request;
-        let name = name.as_deref().map(gateway_name).transpose().map_err(RequestError::invalid)?;
+        name::check_request(name.as_deref(), &labels).map_err(RequestError::invalid)?;
         Profile::default().changed(groups.as_deref(), &labels).check().map_err(RequestError::invalid)?;
         self.keys.catch_up().await?;
         self.keys.change(by, Change::Described { gateway: gateway.clone(), name, groups, labels }).await?;
@@ -149,7 +149,8 @@ impl GatewayChanges {
             let new_id = GatewayName::from(gateway_name(new_id).map_err(RequestError::invalid)?);
             let Some(hardware) = request.machine.clone().filter(|_| has_clones) else {
                 return Err(RequestError::Conflict(format!(
-                    "{name} has no clone, and a gateway keeps its ID; change its name with \"tidegate gateways rename\""
+                    "{name} has no clone, and a gateway keeps its ID; change its name with \"tidegate gateways set \
+                     {name} --name NAME\""
                 )));
             };
             return self.split_off(name, &registration, hardware, &new_id, by).await;

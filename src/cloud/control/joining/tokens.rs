@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::permissions::Permissions;
 use super::{JoinError, JoinSecrets};
-use crate::state::membership::Token;
 use crate::state::membership::record::{Change, Profile, TokenSpec, token_id};
+use crate::state::membership::{Token, name};
 use crate::state::rollout::GatewayName;
 use crate::state::time;
 use crate::topics::{ControlTopics, KeysTopic, Replica, RequestError};
@@ -45,6 +45,12 @@ impl JoinTokens {
         if request.uses == Some(0) {
             return invalid("a token with 0 uses is useless; allow at least 1");
         }
+        name::check_request(request.name.as_deref(), &request.labels).map_err(RequestError::invalid)?;
+        let uses_max = match (&request.name, request.uses) {
+            (None, uses) => uses,
+            (Some(_), None | Some(1)) => Some(1),
+            (Some(_), Some(_)) => return invalid("a name is for one gateway; allow 1 use, or leave out the name"),
+        };
         let mut profile = Profile::default().changed(Some(&request.groups), &request.labels);
         profile.is_metered = request.metered;
         profile.check().map_err(RequestError::invalid)?;
@@ -53,7 +59,8 @@ impl JoinTokens {
         let spec = TokenSpec {
             digest: secret.digest(),
             profile,
-            uses_max: request.uses,
+            name: request.name.clone(),
+            uses_max,
             expires_ms: Some(self.replica.now_ms() + millis(expires_in)),
             needs_approval: request.require_approval,
             gateway: None,
@@ -111,6 +118,7 @@ pub(super) fn name_token(secret: &SharedSecret, gateway: &GatewayName) -> TokenS
     TokenSpec {
         digest: secret.digest(),
         profile: Profile::default(),
+        name: None,
         uses_max: Some(1),
         expires_ms: None,
         needs_approval: false,
@@ -125,6 +133,7 @@ fn token_view(token: &Token, now_ms: u64) -> TokenView {
         id: spec.id(),
         token: None,
         state: token.state(now_ms),
+        name: spec.name.clone(),
         groups: spec.profile.groups.clone(),
         labels: spec.profile.labels.clone(),
         metered: spec.profile.is_metered,

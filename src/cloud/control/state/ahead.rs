@@ -88,14 +88,15 @@ impl AheadCheck<'_> {
         let mut found = gateways
             .into_iter()
             .filter(|gateway| self.would_replace_documents(gateway, layer) || self.would_replace_model(gateway, model));
-        let first = self.state.members.name_of(found.next()?);
+        let id = found.next()?;
+        let first = self.state.members.name_of(id);
         let subject = match found.count() {
             0 => format!("{first} runs"),
             others => format!("{first} and {others} more gateways run"),
         };
         Some(format!(
             "{subject} documents, models or releases that this cloud does not know, as after a restore, and this \
-             change would remove them; save what \"tidegate config show --gateway {first}\" says, {NEW_EPOCH}, and \
+             change would remove them; save what \"tidegate config show --gateway {id}\" says, {NEW_EPOCH}, and \
              repeat the pushes and rollouts that were lost"
         ))
     }

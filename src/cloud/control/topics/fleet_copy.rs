@@ -279,6 +279,7 @@ mod tests {
     #[test]
     fn repeated_replacement_keeps_its_id_and_brings_no_join_token() {
         let token = TokenSpec {
+            name: None,
             digest: Sha256Digest::of(b"of the thief"),
             profile: Profile::default(),
             uses_max: None,

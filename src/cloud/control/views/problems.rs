@@ -39,10 +39,6 @@ pub struct GatewayCondition {
 }
 
 impl GatewayCondition {
-    pub fn name_or<'c>(&'c self, id: &'c str) -> &'c str {
-        self.name.as_deref().unwrap_or(id)
-    }
-
     /// Returns `None` unless the gateway has joined, and is neither locked out nor retired.
     pub(super) fn of(state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> Option<Self> {
         let gateway = state.members.get(name).filter(|gateway| gateway.standing == Standing::Joined)?;

@@ -36,10 +36,9 @@ fn site(state: &ControlState, id: &GatewayName, member: &Gateway, now_ms: u64, p
     }
     let has_fleet_rules = state.alert_rules().runs_any_rule(id);
     let alerts = reported.and_then(|known| known.alerts.as_ref());
-    let name = member.profile.labels.get("name").or(member.name.as_ref());
     Site {
         gateway: id.to_string(),
-        name: name.map_or(id.as_str(), String::as_str).to_owned(),
+        name: state.members.name_of(id).to_owned(),
         standing: member.standing,
         is_online: online.is_some(),
         last_seen_ms: reported.map(|known| timestamp(known.last_seen_ms).unix_ms()),

@@ -67,7 +67,7 @@ impl Members {
             Change::Described { gateway: id, name, groups, labels } => {
                 self.check_capacity(id)?;
                 if let Some(name) = name {
-                    self.check_name(id, name)?;
+                    self.check_name(Some(id), name)?;
                 }
                 if self.get(id).is_some_and(|gateway| gateway.standing == Standing::Retired) {
                     return Err(Refused::other(format!("{id} has replaced another gateway; use that one")));
@@ -132,13 +132,16 @@ impl Members {
         Ok(!self.is_being_removed(name))
     }
 
-    fn check_name(&self, id: &GatewayName, name: &str) -> Result<(), Refused> {
+    /// Fails if `name` belongs to another gateway than `id`, which is `None` for one that has yet to join.
+    pub(super) fn check_name(&self, id: Option<&GatewayName>, name: &str) -> Result<(), Refused> {
         // People would confuse names that differ only in case.
-        let is_taken = |other: &GatewayName, text: &str| other != id && text.eq_ignore_ascii_case(name);
+        let lower_case = name.to_lowercase();
+        let is_taken = |other: &GatewayName, text: &str| Some(other) != id && text.to_lowercase() == lower_case;
         if let Some((_, other)) = self.ids_by_name.iter().find(|(text, other)| is_taken(other, text)) {
             return Err(Refused::other(format!("the name {name} is taken by the gateway {other}; choose another one")));
         }
-        if name != id.as_str() && self.gateways.keys().any(|other| is_taken(other, other.as_str())) {
+        if id.is_none_or(|id| name != id.as_str()) && self.gateways.keys().any(|other| is_taken(other, other.as_str()))
+        {
             return Err(Refused::other(format!("{name} is the ID of another gateway; choose another name")));
         }
         Ok(())
@@ -198,6 +201,9 @@ impl Members {
     fn check_token(&self, spec: &TokenSpec, at_ms: u64) -> Result<(), Refused> {
         if self.tokens.len() >= TOKENS_MAX && self.tokens().all(|token| token.state(at_ms) == TokenState::Valid) {
             return Err(Refused::other(format!("there are {TOKENS_MAX} valid join tokens; revoke some")));
+        }
+        if let Some(name) = &spec.name {
+            self.check_name(None, name)?;
         }
         match &spec.mover {
             Some(mover) => self.check_move(mover, spec.gateway.as_ref(), at_ms),

@@ -28,6 +28,7 @@
 mod check;
 mod gateway;
 mod generations;
+pub mod name;
 pub mod record;
 mod revocations;
 
@@ -177,11 +178,7 @@ impl Members {
 
     pub fn names(&self) -> Names {
         let by_id = self.ids_by_name.iter().map(|(name, id)| (id.to_string(), name.clone())).collect();
-        let sites = self.gateways.iter().filter_map(|(id, gateway)| {
-            let site = gateway.profile.labels.get("name")?;
-            Some((id.to_string(), site.clone()))
-        });
-        Names { by_id, sites: sites.collect() }
+        Names { by_id }
     }
 
     pub fn unheard(&self) -> &BTreeMap<GatewayName, UnheardMachine> {
@@ -322,6 +319,13 @@ impl Members {
         if name != id.as_str() {
             self.edit(id).name = Some(name.clone());
             self.ids_by_name.insert(name, id.clone());
+        }
+    }
+
+    /// Gives a gateway the name from its join token, unless it has one, or another gateway has taken it since.
+    fn offer_name(&mut self, id: &GatewayName, name: String) {
+        if self.name_of(id) == id.as_str() && self.check_name(Some(id), &name).is_ok() {
+            self.set_name(id, name);
         }
     }
 
@@ -470,6 +474,9 @@ impl Members {
         match permit {
             Permit::Token(digest) => {
                 let spec = self.use_token(&digest, at_ms)?;
+                if let Some(wanted) = spec.name {
+                    self.offer_name(name, wanted);
+                }
                 let gateway = self.edit(name);
                 gateway.add_token_profile(&spec.profile);
                 // This time goes into the gateway's receipt, which counts only if it is later than `since_ms`. The

@@ -170,6 +170,9 @@ pub struct TokenSpec {
     /// The digest of the secret, which is never stored.
     pub digest: Sha256Digest,
     pub profile: Profile,
+    /// The name for the one gateway that joins with the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     pub uses_max: Option<u32>,
     /// Unix milliseconds.
     pub expires_ms: Option<u64>,

@@ -30,7 +30,16 @@ fn groups(names: &[&str]) -> Profile {
 fn token(n: u8) -> TokenSpec {
     let digest = Sha256Digest::of(&[n]);
     let profile = Profile::default();
-    TokenSpec { digest, profile, uses_max: None, expires_ms: None, needs_approval: false, gateway: None, mover: None }
+    TokenSpec {
+        digest,
+        profile,
+        name: None,
+        uses_max: None,
+        expires_ms: None,
+        needs_approval: false,
+        gateway: None,
+        mover: None,
+    }
 }
 
 fn token_for(n: u8, gateway: &str) -> TokenSpec {
@@ -472,6 +481,19 @@ fn name_is_unique_and_never_the_id_of_another_gateway() {
     log.apply(rename("b", "store")).unwrap();
     log.show_receipt("store", 3, 5).unwrap();
     assert!(log.0.members.names().by_id.is_empty());
+}
+
+#[test]
+fn join_token_gives_its_name_only_while_that_is_free() {
+    let named = |n, name: &str| Change::TokenCreated(TokenSpec { name: Some(name.to_owned()), ..token(n) });
+    let mut log = Log::new();
+    log.apply(named(1, "Köln Süd")).unwrap();
+    log.apply(named(2, "Köln Süd")).unwrap();
+    assert_eq!([log.join("a", 1, 1), log.join("b", 2, 2)], [Ok(()); 2]);
+    assert_eq!(["a", "b"].map(|id| log.0.members.names().name_of(id)), ["Köln Süd", "b"]);
+    for taken in ["KÖLN SÜD", "b"] {
+        assert!(log.apply(named(3, taken)).is_err(), "{taken}");
+    }
 }
 
 #[test]
