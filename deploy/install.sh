@@ -20,7 +20,7 @@ usage: install.sh --role edge|cloud --binary FILE [options]     install or upgra
 Installs the binary, the user "tidegate", the configuration directory and a systemd or OpenRC service, then starts the service.
 Running it again changes only what differs. An existing configuration is never modified.
 
-  --role edge|cloud   edge: a gateway between devices and Pulsar; cloud: the cloud side
+  --role edge|cloud   edge: a gateway; cloud: the server
   --binary FILE       the tidegate binary to install
   --release FILE      the archive tidegate-VERSION-TARGET.tar.gz; SHA256SUMS and SHA256SUMS.sig must be in the same directory
   --key FILE          the public key that must have signed the release (default: /etc/tidegate/release.pem, where the first

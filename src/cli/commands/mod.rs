@@ -52,13 +52,14 @@ use crate::terminal::error::{EXIT_USAGE, exit_code};
 #[cfg(feature = "cloud")]
 use crate::terminal::output::print;
 
-const ABOUT: &str = "Delivers device events to Apache Pulsar, once and in order";
+const ABOUT: &str = "Delivers every reading from your devices to your server, once and in order";
 
 /// Description for the main manual page. `tidegate --help` shows only the overview of commands.
 const LONG_ABOUT: &str = "\
-Tidegate sits between devices and Apache Pulsar. On a gateway (`tidegate edge`), it accepts events over HTTP and MQTT, \
-stores them on disk before it responds, and delivers each one to the broker once and in order, despite link, power and \
-broker failures. In the cloud (`tidegate cloud`), it stores the events, removes duplicates, and reports missing ones.";
+Every reading from your devices reaches your server, once and in order, through outages and power cuts. Tidegate runs \
+on a small Linux gateway at each site (`tidegate edge`), and on one server (`tidegate cloud`). There you see charts, \
+get alerts, and send configuration, machine learning models and upgrades to the gateways. It is one program, and needs \
+no database or cluster. A large fleet can run it on Apache Pulsar.";
 
 const AFTER: &str = "\
 To get started, run \"tidegate standalone\". For a real site, see \"tidegate init --help\".
@@ -85,11 +86,11 @@ struct Cli {
 // needs a place in the `GROUPS` table of the help module.
 #[derive(Subcommand)]
 enum Command {
-    /// Run gateway, broker, storage and console together
+    /// Run a gateway and a server together
     #[cfg(all(feature = "edge", feature = "cloud"))]
     #[command(after_long_help = standalone::AFTER)]
     Standalone(standalone::StandaloneArgs),
-    /// Deliver device events to the broker
+    /// Run a gateway, which delivers its devices' events
     #[cfg(feature = "edge")]
     #[command(after_long_help = edge::AFTER)]
     Edge(edge::EdgeArgs),
@@ -97,7 +98,7 @@ enum Command {
     #[cfg(feature = "edge")]
     #[command(after_long_help = join::AFTER)]
     Join(join::JoinArgs),
-    /// Store, audit and stream the gateways' events
+    /// Run the server: storage, charts, alerts and changes
     #[cfg(feature = "cloud")]
     #[command(after_long_help = cloud::AFTER)]
     Cloud(ConfigArgs),
