@@ -26,15 +26,13 @@ use std::time::Instant;
 
 use self::actions::Scenario;
 use self::schedule::{GatewayStep, Step};
-use crate::support::size;
-use tidegate_common::testing;
+use crate::support::{seeds, size};
 
 #[test]
 #[ignore = "needs mounts"]
 fn fleet_loses_nothing_and_tells_the_truth_for_five_years() {
     let decks = size(1, 2);
-    let first = testing::seed();
-    let failed: Vec<u64> = (first..first + size(1, 3)).filter(|seed| !passes(*seed, decks)).collect();
+    let failed: Vec<u64> = seeds(size(1, 3)).filter(|seed| !passes(*seed, decks)).collect();
     assert!(failed.is_empty(), "the seeds {failed:?} have failed");
 }
 

@@ -60,12 +60,12 @@ pub mod uplink;
 pub mod web;
 pub mod witness;
 
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use tidegate_common::testing;
+pub use tidegate_common::testing::seeds;
 
 /// Returns the program under test, which Cargo has built together with the calling test, benchmark or demo.
 pub fn binary() -> &'static Path {
@@ -138,13 +138,6 @@ pub fn wait_for_count(what: &str, enough: u64, count: impl Fn() -> u64) {
 pub fn size<T>(full: T, long: T) -> T {
     let is_long = testing::size(false, false, true);
     if is_long { long } else { full }
-}
-
-/// Returns the seeds of `count` histories. They begin at 1, so that each run of CI covers the same steps. At the long
-/// size, they begin at the seed of the run.
-pub fn seeds(count: u64) -> Range<u64> {
-    let first = size(1, testing::seed());
-    first..first + count
 }
 
 /// Returns the path of a tool that `scripts/test.sh` installs in `.work`. Panics if it does not exist.

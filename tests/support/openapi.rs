@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::python::python;
-use super::size;
+use super::{seeds, size};
 
 /// Schemathesis checks: no 5xx, and no undocumented status, media type, field or method.
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,\
@@ -26,7 +26,8 @@ pub fn check(url: &str, left_out: &[&str]) {
     // when two threads are in it.
     let run =
         ["-m", "schemathesis.cli", "run", &url, "--checks", CHECKS, "--max-examples", &examples, "--workers", "1"];
-    let more = ["--phases", "examples,coverage,fuzzing", "--no-shrink", "--seed", "7"];
+    let seed = seeds(1).start.to_string();
+    let more = ["--phases", "examples,coverage,fuzzing", "--no-shrink", "--seed", &seed];
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("hooks.py"), HOOKS).unwrap();
     let mut command = Command::new(python());

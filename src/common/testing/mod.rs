@@ -2,6 +2,7 @@
 
 pub mod properties;
 
+use std::ops::Range;
 use std::process::Command;
 use std::sync::LazyLock;
 
@@ -33,6 +34,14 @@ pub fn seed() -> u64 {
     };
     println!("{SIZE_VARIABLE}={} {SEED_VARIABLE}={seed} repeats this test's choices", size("quick", "full", "long"));
     seed
+}
+
+/// Returns the seeds of `count` histories. They begin at 1, so that each run of CI covers the same steps. At the long
+/// size, or with `TIDEGATE_TEST_SEED`, they begin at [`seed`].
+pub fn seeds(count: u64) -> Range<u64> {
+    let is_fixed = size(true, true, false) && variable(SEED_VARIABLE).is_none();
+    let first = if is_fixed { 1 } else { seed() };
+    first..first + count
 }
 
 /// Returns a command that runs one ignored test of this test program. `test` is its path without the crate.

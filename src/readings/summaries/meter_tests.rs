@@ -7,7 +7,7 @@ use super::{DeviceSummary, Summarizer, Window};
 use crate::series::{Definition, EventView, Extensions, SeriesTables, with_view};
 use crate::steps::{Activity, Bounds, Sample, Summary, sum_up, summarize, summarize_counter};
 use tidegate_common::event::{Timestamp, record};
-use tidegate_common::testing::size;
+use tidegate_common::testing::{seeds, size};
 
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -55,7 +55,7 @@ struct Random(blake3::OutputReader);
 fn days_of_simulated_meters_are_right_or_marked() {
     let bounds = Bounds::every(START_MS..START_MS + DAYS * DAY_MS, DAY_MS);
     let mut sources = ["readings", "hours", "summaries"].map(|name| (name, Days::default(), Days::default()));
-    for number in 0..size(200, 200, 1000) {
+    for number in seeds(size(200, 200, 1000)) {
         let meter = Meter::numbered(number);
         let hour = |at_ms| at_ms / HOUR_MS;
         let found = [summarize_counter(&meter.samples, hour), summarize(&meter.samples, hour), meter.summaries()];
@@ -85,11 +85,11 @@ fn days_of_simulated_meters_are_right_or_marked() {
 }
 
 impl Meter {
-    fn numbered(number: usize) -> Self {
+    fn numbered(number: u64) -> Self {
         let random = &mut Random(blake3::Hasher::new().update(number.to_string().as_bytes()).finalize_xof());
         let truth = true_use(random);
         let window_ms = random.pick(&[15 * MINUTE_MS, HOUR_MS]);
-        let incident = INCIDENTS[number % INCIDENTS.len()];
+        let incident = INCIDENTS[number as usize % INCIDENTS.len()];
 
         // Two incidents in three hit the last or the first reading of a window or a day.
         let edge_ms = random.pick(&[1, window_ms, DAY_MS]);

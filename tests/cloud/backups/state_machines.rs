@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::support::random::Random;
-use crate::support::size;
+use crate::support::{seeds, size};
 use tidegate_audit::{EventArrival, LaneAudit, Summary, Verdict};
 use tidegate_fleet::report::{LaneProgress, RunProgress};
 use tidegate_pulsar::names::RunStart;
@@ -378,7 +378,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(usize, usize), String> {
 #[test]
 fn simulated_clones_and_backup_restores_never_lose_an_event_silently() {
     let runs = size(1000, 10_000);
-    let outcomes = (0..runs).map(|seed| run(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
+    let outcomes = seeds(runs).map(|seed| run(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}")));
     let (events, gone) = outcomes.fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
     println!("{runs} runs, {events} events, {gone} of them destroyed by the steps");
     assert!(gone > 0, "no step destroyed anything");

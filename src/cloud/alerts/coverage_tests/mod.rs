@@ -7,7 +7,7 @@ use self::sequence::{Audiences, BROKEN, DEVICES, Fleet, GATEWAYS, HEALTHY, Seque
 use crate::conditions::offline_gateways;
 use crate::engine::{Check, Engine, Gateways, Now, SavedState, Transition};
 use tidegate_common::event::Timestamp;
-use tidegate_common::testing::{seed, size};
+use tidegate_common::testing::{seeds, size};
 use tidegate_control::views::problems::GatewayCondition;
 use tidegate_readings::rules::{Arrival, Episode, Evaluator, When};
 use tidegate_readings::series::{EventView, Extensions};
@@ -159,12 +159,11 @@ impl Rig {
 #[test]
 fn coverage_names_exactly_the_receivers_that_are_told() {
     let sequences: usize = size(100, 100, 5000);
-    let first_seed = size(1, 1, seed());
     let initial = Fleet::initial();
     let mut kinds_with_effect = HashSet::new();
     let mut told: usize = 0;
     let mut spared = 0;
-    for seed in first_seed..first_seed + sequences as u64 {
+    for seed in seeds(sequences as u64) {
         let mut sequence = Sequence::new(seed);
         let mut fleet = initial.clone();
         let mut context = format!("sequence {seed}:");
