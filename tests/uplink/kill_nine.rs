@@ -21,8 +21,13 @@ const RATE: u64 = 300;
 #[test]
 #[ignore = "needs Python"]
 fn acknowledged_events_survive_kills_of_gateway_and_broker() {
-    let rounds = size(6, 100);
-    campaign(&Broker::start(), rounds, |round, _| (true, round % 10 == 4));
+    kill_mostly_the_gateway(&Broker::embedded());
+}
+
+#[test]
+#[ignore = "needs Pulsar and Python"]
+fn acknowledged_events_survive_kills_of_gateway_and_pulsar() {
+    kill_mostly_the_gateway(&Broker::pulsar());
 }
 
 #[test]
@@ -30,6 +35,10 @@ fn acknowledged_events_survive_kills_of_gateway_and_broker() {
 fn gateway_and_embedded_broker_lose_nothing_when_both_are_killed() {
     let rounds = size(4, 100);
     campaign(&Broker::embedded(), rounds, |_, random| (random.below(4) > 0, true));
+}
+
+fn kill_mostly_the_gateway(broker: &Broker) {
+    campaign(broker, size(6, 100), |round, _| (true, round % 10 == 4));
 }
 
 /// `victims` says whether a round kills the edge, and whether it kills the broker.
