@@ -18,11 +18,6 @@ check_dependencies() {
     echo "the gateway's program must not contain the backup's library" >&2
     return 1
   fi
-  if timeout 60 cargo deny fetch db 2>/dev/null; then
-    cargo deny --locked check advisories
-  else
-    echo "advisories: NOT CHECKED, because their database cannot be reached; the long tier checks them"
-  fi
 }
 
 # The tests have all features. This compiles the code with those of the server's program and of the gateway's.
@@ -44,4 +39,7 @@ run_job release scripts/checks/release.sh
 run_job console scripts/checks/console.sh
 run_job site scripts/site.sh
 run_job dependencies check_dependencies
+run_job advisories scripts/checks/advisories.sh
+run_job tiers scripts/checks/tiers.sh
 finish_jobs
+is_complete || exit_incomplete

@@ -5,8 +5,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
+. scripts/lib/not_run.sh
 . scripts/lib/deb.sh
-command -v dpkg >/dev/null 2>&1 || { echo "not checked: the Debian package (dpkg is not installed)"; exit 0; }
+has dpkg || cannot_run 'the Debian package' 'it needs dpkg'
 need strip=binutils shellcheck=shellcheck
 tidegate=$(realpath "${1:-target/debug/tidegate}")
 work=$(mktemp -d)

@@ -6,6 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
+. scripts/lib/not_run.sh
 . scripts/lib/ports.sh
 need curl=curl shellcheck=shellcheck python3=python3
 [ -z "${CI:-}" ] || need systemd-analyze=systemd
@@ -434,7 +435,7 @@ MACHINE
     "${ports[2]}" "${ports[3]}" "${ports[4]}" >"$work/out" 2>&1 || no "installation as root"
   ok "as root: user, owners and modes are correct; the service runs as that user and joins; a bad upgrade rolls back; --purge leaves nothing; no binary runs from /tmp"
 else
-  echo "not checked: an installation as root (needs root, mount namespaces, and no user tidegate)"
+  not_run 'an installation as root' 'it needs root, mount namespaces, and no user tidegate'
 fi
 
 # --- scripts/lib/need.sh
@@ -447,6 +448,8 @@ if command -v dpkg-query >/dev/null 2>&1; then
   )
   says 'missing: no-such-package (Debian'
   ok "only missing packages are requested"
+else
+  not_run 'the search for missing packages' 'it needs dpkg'
 fi
 
 # --- static checks
@@ -469,6 +472,6 @@ if command -v systemd-analyze >/dev/null 2>&1; then
   ! grep tidegate "$work/out" || no "systemd-analyze verify"
   ok "systemd recognizes every key of the units"
 else
-  echo "not checked: systemd-analyze is not on this machine"
+  not_run 'the analysis of the units' 'it needs systemd-analyze'
 fi
-echo "$checks passed, 0 failed"
+finish_steps "$checks"

@@ -5,6 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
+. scripts/lib/not_run.sh
 . scripts/lib/ports.sh
 need curl=curl python3=python3
 tidegate=$(realpath "${1:-target/debug/tidegate}")
@@ -130,6 +131,6 @@ PYTHON
   promtool check rules "$work/queries.yml" >"$work/out" 2>&1 || { cat "$work/out" >&2; exit 1; }
   ok "the dashboard queries are valid"
 else
-  echo "not checked: the alert tests (promtool is not installed)"
+  not_run 'the alert tests and the queries of the dashboards' 'they need promtool'
 fi
-echo "$checks passed, 0 failed"
+finish_steps "$checks"

@@ -5,7 +5,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
-command -v dpkg >/dev/null 2>&1 || { echo "not checked: the release (dpkg is not installed)"; exit 0; }
+. scripts/lib/not_run.sh
+has dpkg || cannot_run 'the release' 'it needs dpkg'
 need_rust
 need cc=build-essential python3=python3 shellcheck=shellcheck openssl=openssl
 work=$(mktemp -d)
@@ -160,6 +161,6 @@ if try_conda_tool actionlint 1.7.12; then
   actionlint .github/workflows/*.yml
   ok "actionlint"
 else
-  echo "not checked: the workflows (install actionlint or micromamba)"
+  not_run 'the workflows' 'they need actionlint or micromamba'
 fi
-echo "$checks passed, 0 failed"
+finish_steps "$checks"

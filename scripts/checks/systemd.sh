@@ -2,19 +2,24 @@
 # Tests Tidegate under a real systemd in a minimal Debian VM (qemu, no KVM needed): installation with deploy/install.sh and with
 # the package, good and bad upgrades by hand and from the center, reload, kill -9, the watchdog, a hung disk and a power cut.
 # The steps that run inside the VM are in systemd-inside.sh.
-# usage: scripts/checks/systemd.sh [TIDEGATE]    (default: target/release/tidegate)
+# usage: scripts/checks/systemd.sh [TIDEGATE]    (default: a new build with --release)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
+. scripts/lib/not_run.sh
 . scripts/lib/deb.sh
 . /etc/os-release
 if [ "$(uname -m)" != x86_64 ] || [ "$ID" != debian ] || [ "$(id -u)" != 0 ]; then
-  echo "not checked: a running systemd (needs root on x86-64 Debian to build the VM)"
-  exit 0
+  cannot_run 'a running systemd' 'it needs root on x86-64 Debian to build the VM'
 fi
 need qemu-system-x86_64=qemu-system-x86 mmdebstrap=mmdebstrap mke2fs=e2fsprogs shellcheck=shellcheck
 shellcheck -x scripts/checks/systemd.sh scripts/checks/systemd-inside.sh
-tidegate=$(realpath "${1:-target/release/tidegate}")
+if [ $# = 0 ]; then
+  # The emulated machine copies the program many times, which takes too long with a debug build.
+  need_rust
+  cargo build --locked --release --bin tidegate
+fi
+tidegate=$(realpath "${1:-${CARGO_TARGET_DIR:-target}/release/tidegate}")
 BOOT_MAX=${CHECK_BOOT_MAX:-600} # timeout in seconds for one boot of the VM; a debug build on a slow host can need more
 work=$(mktemp -d)
 trap '[ -z "${qemu:-}" ] || kill -KILL "$qemu" 2>/dev/null; rm -rf "$work"' EXIT

@@ -5,6 +5,6 @@ if ! cmp -s examples/anomaly/requirements.txt "$venv/installed"; then
   python3 -c 'import venv, ensurepip' >/dev/null 2>&1 || need_package python3-venv
   rm -rf "$venv"
   python3 -m venv "$venv"
-  "$venv/bin/pip" install -q -r examples/anomaly/requirements.txt
+  pip_install "$venv" -r examples/anomaly/requirements.txt
   cp examples/anomaly/requirements.txt "$venv/installed"
 fi

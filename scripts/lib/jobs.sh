@@ -1,22 +1,32 @@
 #!/usr/bin/env bash
-# Source this to run commands side by side, and to learn at the end which of them failed.
+# Source this to run commands side by side, and to learn at the end which of them failed or did not run.
 # The caller sets "work" to a temporary directory.
 # shellcheck disable=SC2154
+
+. scripts/lib/not_run.sh
 
 declare -A job_ids=()
 
 # run_timed TITLE COMMAND …: runs the command, and prints its result and time. Call it in the background: in a
 # condition, Bash would ignore `set -e` in the command.
 run_timed() {
-  local started=$SECONDS
-  "${@:2}" &
-  if wait $!; then
-    echo "== $1: passed in $((SECONDS - started)) s"
-  else
+  local started=$SECONDS list status=0
+  list=$(mktemp -p "$work")
+  NOT_RUN_LIST=$list "${@:2}" &
+  wait $! || status=$?
+  cat "$list" >>"$(not_run_list)"
+  if [ "$status" != 0 ]; then
     echo "== $1: FAILED after $((SECONDS - started)) s"
     return 1
+  elif [ -s "$list" ]; then
+    echo "== $1: INCOMPLETE after $((SECONDS - started)) s, $(wc -l <"$list") not run"
+  else
+    echo "== $1: passed in $((SECONDS - started)) s"
   fi
 }
+
+# Prints the file that collects what the jobs have not run.
+not_run_list() { echo "${NOT_RUN_LIST:-$work/not-run}"; }
 
 # start_job TITLE COMMAND …: starts the command in the background. finish_jobs prints its output.
 start_job() {
@@ -46,6 +56,9 @@ finish_jobs() {
   printf 'FAILED: %s\n' "${failed_jobs[@]}" >&2
   return 1
 }
+
+# is_complete: whether the jobs have run all their steps.
+is_complete() { [ ! -s "$(not_run_list)" ]; }
 
 # descendants PID
 descendants() {

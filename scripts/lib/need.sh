@@ -124,6 +124,29 @@ need_tool() {
   fi
 }
 
+# try_java VERSION: sets JAVA_HOME to a Java of at least this version, if need be from conda-forge. Debian 12 has only 17.
+try_java() {
+  local home found own=$tools_dir/java-$1
+  for home in "${JAVA_HOME:-}" /usr/lib/jvm/* "$own/lib/jvm"; do
+    found=$(sed -nE 's/^JAVA_VERSION="([0-9]+).*/\1/p' "$home/release" 2>/dev/null) || continue
+    if [ "${found:-0}" -ge "$1" ]; then
+      export JAVA_HOME=$home
+      return
+    fi
+  done
+  has micromamba || return
+  echo "installing Java $1 in $tools_dir" >&2
+  with_lock conda micromamba create -y -q -p "$own" -c conda-forge "openjdk=$1" >/dev/null || return
+  export JAVA_HOME=$own/lib/jvm
+}
+
+# pip_install VENV ARGUMENT …: pip would also compile the packages' own tests, which nothing here imports.
+pip_install() {
+  "$1/bin/pip" install -q --no-compile "${@:2}"
+  # Like pip, this tolerates files that are meant for another version of Python.
+  "$1/bin/python" -m compileall -qq -x '/site-packages/.*/tests?/' "$1/lib" || true
+}
+
 need_nextest() { need_tool cargo-nextest 0.9.132; }
 need_cargo_deny() { need_tool cargo-deny 0.19.0; }
 

@@ -9,7 +9,7 @@ if ! "$venv/bin/python" -c 'import pulsar, paho.mqtt.client, schemathesis, chdb,
   fi
   rm -rf "$venv"
   python3 -m venv "$venv"
-  "$venv/bin/pip" install -q 'pulsar-client>=3.5,<4' 'paho-mqtt>=2.1,<3' \
+  pip_install "$venv" 'pulsar-client>=3.5,<4' 'paho-mqtt>=2.1,<3' \
     'schemathesis>=4,<5' 'chdb-core-lite>=26,<27' 'pyarrow>=17' 'duckdb>=2,<3' 'polars>=2,<3' 'pandas>=3,<4' \
     'datafusion>=55,<56' 'pymodbus==3.16.3' 'pyserial>=3.5,<4' 'pysunspec2==1.3.7' 'aiosmtpd>=1.4,<2'
 fi

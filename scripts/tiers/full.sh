@@ -1,10 +1,16 @@
 #!/usr/bin/env bash
 # The full tier of scripts/test.sh. It runs the quick tests with all features, and the others with cargo-nextest, which
 # gives each test a process and a time limit. .config/nextest.toml says which tests belong to it.
-# shellcheck disable=SC2154 # test.sh sets "work"
+# shellcheck disable=SC2154 # test.sh sets "work" and "full_part"
 
 # Most end-to-end tests wait for servers more than they work.
 readonly TESTS_PER_CPU=5
+readonly OTHER_SHARES=3
+
+full_parts() {
+  printf '%s\n' checks pulsar quick
+  seq -f 'others-%g' "$OTHER_SHARES"
+}
 
 install_peers() {
   need java=openjdk-17-jre-headless mvn=maven curl=curl python3=python3 openssl=openssl
@@ -66,13 +72,52 @@ prepare() {
   finish_jobs
   ignored_tests >"$work/ignored"
   unmet_needs | sed 's/^/ needs .*/' | grep -f - "$work/ignored" >"$work/unmet" || true
-  sed -E 's/^(\S+)/test.sh: NOT RUN on this machine: \1, which/' "$work/unmet" >&2
 }
 
-# nextest PROFILE THREADS FILTER [ARGUMENT …]: uses the programs of `prepare`, so that it never waits for Cargo's lock.
+# call_nextest COMMAND PROFILE [ARGUMENT …]: uses the programs of `prepare`, so that it never waits for Cargo's lock.
+call_nextest() {
+  "${AS_TEST[@]}" cargo nextest "$1" --binaries-metadata "$work/binaries.json" --cargo-metadata "$work/cargo.json" \
+    --profile "$2" --run-ignored all "${@:3}"
+}
+
+# list_tests PROFILE [ARGUMENT …]
+list_tests() {
+  call_nextest list "$@" --message-format json |
+    jq -r '."rust-suites"[].testcases // {} | to_entries[] | select(.value."filter-match".status == "matches").key'
+}
+
+# reason_of TEST: prints the words of its #[ignore].
+reason_of() { sed -n "s/^$1 //p" "$work/ignored" | head -n 1; }
+
+# nextest PROFILE THREADS FILTER [ARGUMENT …]: runs the selected tests, and reports those whose needs are unmet.
 nextest() {
-  "${AS_TEST[@]}" cargo nextest run --binaries-metadata "$work/binaries.json" --cargo-metadata "$work/cargo.json" \
-    --profile "$1" --test-threads "$2" --run-ignored all --filterset "($3) - $(to_filter <"$work/unmet")" "${@:4}"
+  local unmet tests test without_tests=fail
+  unmet=$(to_filter <"$work/unmet")
+  if [ -s "$work/unmet" ]; then
+    tests=$(list_tests "$1" --filterset "($3) & $unmet" "${@:4}") || return
+    for test in $tests; do
+      not_run "$test" "$(reason_of "$test")"
+      without_tests=warn
+    done
+  fi
+  call_nextest run "$1" --test-threads "$2" --no-tests "$without_tests" --filterset "($3) - $unmet" "${@:4}"
+}
+
+# Notes what neither the full nor the long tier runs.
+leave_out_manual_tests() {
+  local tests test
+  # The part `upgrade` runs earlier_build.
+  tests=$(list_tests long --ignore-default-filter --filterset 'not (default() | test(/_child_process$|::earlier_build::/))')
+  for test in $tests; do leave_out "$test" "$(reason_of "$test")"; done
+  leave_out 'the scripts in tests/clients, except libreoffice.sh' 'they install large clients, and run by hand'
+}
+
+# Writes the names of each tier's tests to $work/TIER-tests, and notes the difference.
+leave_out_long_tests() {
+  { list_tests full && list_tests pulsar; } | sort -u >"$work/full-tests"
+  list_tests long | sort -u >"$work/long-tests"
+  leave_out "$(comm -13 "$work"/{full,long}-tests | wc -l) tests that .config/nextest.toml names" 'they are slow; use --long'
+  leave_out "the parts ${OTHER_PARTS[*]}" 'they are slow; use --long'
 }
 
 # on_shared_pulsar COMMAND …: starts one Pulsar for all tests of the command, because a start costs more than a test.
@@ -93,18 +138,40 @@ kill_shared_pulsar() {
   rm -rf "$work/pulsar"
 }
 
+test_threads() { echo "${NEXTEST_TEST_THREADS:-$(($(nproc) * TESTS_PER_CPU))}"; }
+
+# run_other_tests [ARGUMENT …]
+run_other_tests() { nextest full "$(test_threads)" "binary(end_to_end) | $(to_filter <"$work/ignored")" "$@"; }
+
+# run_full_part PART
+run_full_part() {
+  case $1 in
+    # The checks run one after another, so they need a larger share of the processors than one test.
+    checks) nice -n 15 scripts/checks/all.sh ;;
+    pulsar) on_shared_pulsar nextest pulsar 2 'all()' ;;
+    quick) run_quick_tests ;;
+    others) run_other_tests ;;
+    others-*) run_other_tests --partition "hash:${1#*-}/$OTHER_SHARES" ;;
+  esac
+}
+
 # full_tier [NAME …]
 full_tier() {
-  local threads=${NEXTEST_TEST_THREADS:-$(($(nproc) * TESTS_PER_CPU))}
   prepare
   if [ $# != 0 ]; then
-    nextest long "$threads" 'not test(/_child_process$/)' --ignore-default-filter "$@"
+    nextest long "$(test_threads)" 'not test(/_child_process$/)' --ignore-default-filter "$@"
     return
   fi
-  # The checks run one after another, so they need a larger share of the processors than one test.
-  start_job checks nice -n 15 scripts/checks/all.sh
-  start_job 'tests on Pulsar' on_shared_pulsar nextest pulsar 2 'all()'
-  run_job 'quick tests' run_quick_tests
-  run_job 'other tests' nextest full "$threads" "binary(end_to_end) | $(to_filter <"$work/ignored")"
+  leave_out_long_tests
+  leave_out_manual_tests
+  run_job guarantees scripts/checks/guarantees.py docs/explanation/guarantees.md "$work"/{full,long}-tests
+  if [ -n "$full_part" ]; then
+    run_job "$full_part" run_full_part "$full_part"
+  else
+    start_job checks run_full_part checks
+    start_job 'tests on Pulsar' run_full_part pulsar
+    run_job 'quick tests' run_full_part quick
+    run_job 'other tests' run_full_part others
+  fi
   finish_jobs
 }

@@ -34,16 +34,19 @@ readonly TEST_PARTS=(
   'other-tests 6 all()'
 )
 readonly PULSAR_SHARES=8
+readonly OTHER_PARTS=(pulsar-2.10.5 pulsar-5.0.1 readme systemd libreoffice upgrade anomaly)
 
 long_parts() {
-  printf '%s\n' "${TEST_PARTS[@]%% *}" pulsar-2.10.5 pulsar-5.0.1
+  printf '%s\n' "${TEST_PARTS[@]%% *}"
   seq -f 'all-on-pulsar-%g' "$PULSAR_SHARES"
-  printf '%s\n' readme systemd libreoffice upgrade anomaly advisories
+  printf '%s\n' "${OTHER_PARTS[@]}" advisories
 }
 
-# run_test_part PART
+# run_test_part PART: draws one seed for all tests of the part, because a test that passes shows no output.
 run_test_part() {
   local row name threads filter earlier='none()'
+  export TIDEGATE_TEST_SEED=${TIDEGATE_TEST_SEED:-$((1 + (RANDOM << 15 | RANDOM)))}
+  echo "TIDEGATE_TEST_SEED=$TIDEGATE_TEST_SEED scripts/test.sh --long $1 repeats this part's choices"
   for row in "${TEST_PARTS[@]}"; do
     read -r name threads filter <<<"$row"
     [ "$name" != "$1" ] || break
@@ -62,11 +65,7 @@ run_part() {
       ;;
     pulsar-*)
       export TIDEGATE_TEST_SIZE=full TIDEGATE_TEST_PULSAR_VERSION=${1#pulsar-}
-      # Pulsar 5 needs Java 21, which Debian 12 does not have.
-      if [ "$1" = pulsar-5.0.1 ] && ! compgen -G '/usr/lib/jvm/*-2[15]*/bin/java' >/dev/null; then
-        echo "test.sh: Pulsar 5.0.1 cannot run here, so the tests use 4.2.4, the newest version for Java 17" >&2
-        TIDEGATE_TEST_PULSAR_VERSION=4.2.4
-      fi
+      [[ $1 != pulsar-5.* ]] || try_java 21 || cannot_run "$1" 'it needs Java 21; install that, or micromamba'
       on_shared_pulsar nextest other-pulsars 3 'all()'
       ;;
     all-on-pulsar-*)
@@ -81,15 +80,11 @@ run_part() {
       scripts/test.sh
       cargo test --locked
       ;;
-    systemd)
-      # The emulated machine copies the program many times, which takes too long with a debug build.
-      cargo build --locked --release --bin tidegate
-      scripts/checks/systemd.sh "${CARGO_TARGET_DIR:-target}/release/tidegate"
-      ;;
+    systemd) scripts/checks/systemd.sh ;;
     libreoffice) TIDEGATE_BIN=${CARGO_TARGET_DIR:-target}/debug/tidegate tests/clients/libreoffice.sh ;;
     upgrade) scripts/checks/upgrade.sh ;;
     anomaly) examples/anomaly/run.sh --quick ;;
-    advisories) need_cargo_deny && cargo deny --locked check advisories ;;
+    advisories) scripts/checks/advisories.sh ;;
     *) run_test_part "$1" ;;
   esac
 }
@@ -103,6 +98,8 @@ long_tier() {
   done
   need qemu-system-x86_64=qemu-system-x86 busybox=busybox-static
   prepare
+  leave_out_manual_tests
+  leave_out 'the format, the lints and scripts/checks/all.sh' '.ci/run has them'
   for part in "${parts[@]}"; do run_job "$part" run_part "$part"; done
   finish_jobs
 }

@@ -63,8 +63,19 @@ run_quick_tests() {
   echo "$passed passed in $((SECONDS - started)) s"
 }
 
+# Notes the tests that the programs have ignored, by their reasons. Child processes are no tests.
+leave_out_ignored_tests() {
+  local count reason
+  sed -nE '/_child_process /d; s/^test .* \.\.\. ignored, //p' "$work"/*.log | sort | uniq -c |
+    while read -r count reason; do leave_out "$count of the unit tests and journeys" "$reason"; done
+}
+
 # quick_tier [NAME …]
 quick_tier() {
+  local status=0
   build_tests
-  run_quick_tests "$@"
+  run_quick_tests "$@" || status=$?
+  leave_out_ignored_tests
+  leave_out 'the end-to-end tests, inference and scripts/checks' 'they need more than Rust; use --full'
+  return "$status"
 }

@@ -98,13 +98,12 @@ async fn http_connections_beyond_the_limit_wait_and_are_served_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs many open files"]
 async fn http_serves_requests_with_thousands_of_idle_connections() {
     // Both ends are in this process, two descriptors a connection: 10,000 of them need a limit of 22,000 open files.
     let files = tidegate_common::sys::limits::raise_open_files(22_000).unwrap();
-    let count = usize::try_from(files).unwrap().saturating_sub(2000).min(20_000) / 2;
-    if count < 10_000 {
-        eprintln!("only {count} connections: the limit of open files is {files}");
-    }
+    assert!(files >= 10_500, "see `ulimit -Hn`");
+    let count = (usize::try_from(files).unwrap() - 2000).min(20_000) / 2;
     let server = HttpServer::start(|c| c.http.header_timeout = Duration::from_secs(600));
     let mut idle = Vec::with_capacity(count);
     for _ in 0..count {
