@@ -41,3 +41,5 @@ jobs:
       - uses: ./.github/actions/debian
         with:
           run: git config --global --add safe.directory "$PWD"; scripts/test.sh --long ${{ matrix.part }}
+          cache: long
+          save-cache: ${{ matrix.part == 'sinks' }}
