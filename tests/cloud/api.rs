@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::support::certificates::certificates;
-use crate::support::eventually;
 use crate::support::ports::{address_in_network, free_port};
+use crate::support::{eventually, web};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConnection, StreamOwned};
@@ -57,14 +57,9 @@ impl RunningCloud {
 
 /// Sends a request and returns the status, content type and body.
 fn ask(address: SocketAddr, method: &str, path: &str) -> (u16, String, String) {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    write!(stream, "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
-    let (head, body) = text.split_once("\r\n\r\n").unwrap();
-    let kind = head.lines().find_map(|line| line.strip_prefix("content-type: ")).unwrap_or_default();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), kind.to_owned(), body.to_owned())
+    let (head, mut body) = web::send(address, method, path, "host: x", "").into_parts();
+    let kind = head.headers["content-type"].to_str().unwrap().to_owned();
+    (head.status.as_u16(), kind, body.read_to_string().unwrap())
 }
 
 /// Sends a GET with these headers and returns the status.
@@ -73,12 +68,16 @@ fn ask_with(address: SocketAddr, path: &str, headers: &str) -> u16 {
 }
 
 fn status_of(address: SocketAddr, method: &str, path: &str, headers: &str) -> u16 {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    write!(stream, "{method} {path} HTTP/1.1\r\nconnection: close\r\n{headers}\r\n").unwrap();
-    let mut line = String::new();
-    BufReader::new(stream).read_line(&mut line).unwrap();
-    line.split(' ').nth(1).unwrap().parse().unwrap()
+    web::send(address, method, path, headers, "").status().as_u16()
+}
+
+/// Subscribes to the live stream, and returns its lines after the greeting.
+fn subscribe(address: SocketAddr, headers: &str) -> impl Iterator<Item = String> {
+    let response = web::send(address, "GET", "/v1/stream", headers, "");
+    assert_eq!(response.status(), 200);
+    let mut lines = BufReader::new(response.into_body().into_reader()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line == ": listening"));
+    lines
 }
 
 fn problem(address: SocketAddr, method: &str, path: &str) -> (u16, String) {
@@ -89,7 +88,8 @@ fn problem(address: SocketAddr, method: &str, path: &str) -> (u16, String) {
     (status, document["detail"].as_str().unwrap().to_owned())
 }
 
-/// Sends `request` and reads the response up to `end` or the end of the stream.
+/// Sends `request` and reads the response up to `end` or the end of the stream. It is for tests that need the
+/// connection itself: its source address, its TLS session or an upgrade.
 fn said(mut stream: impl Read + Write, request: &str, end: &str) -> String {
     stream.write_all(request.as_bytes()).unwrap();
     let (mut said, mut some) = (String::new(), [0; 1024]);
@@ -256,12 +256,7 @@ async fn live_stream_of_removed_viewer_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("operators.toml");
     let running = running_with(|config| with_viewer(config, &file, "wall"));
-    let mut stream = TcpStream::connect(running.address).unwrap();
-    let headers = "host: localhost\r\nconnection: close\r\nauthorization: Bearer wall";
-    write!(stream, "GET /v1/stream HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
-    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
-    assert_eq!(lines.next().unwrap(), "HTTP/1.1 200 OK");
-    assert!(lines.any(|line| line == ": listening"));
+    let lines = subscribe(running.address, "host: localhost\r\nauthorization: Bearer wall");
     std::fs::write(&file, "").unwrap();
     assert!(lines.filter(|line| line == ": still here").take(3).count() < 3, "he still listens");
 }
@@ -395,11 +390,7 @@ async fn cloud_api_rejections_are_problem_documents_with_remedies() {
 #[tokio::test(flavor = "multi_thread")]
 async fn live_stream_greets_immediately_and_closes_at_shutdown() {
     let running = running();
-    let mut stream = TcpStream::connect(running.address).unwrap();
-    write!(stream, "GET /v1/stream HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
-    assert_eq!(lines.next().unwrap(), "HTTP/1.1 200 OK");
-    assert!(lines.any(|line| line == ": listening"));
+    let mut lines = subscribe(running.address, "host: x");
     assert!(running.tasks.stop(Duration::from_secs(10)).await);
     assert!(lines.all(|line| !line.starts_with("data")), "the connection ends");
 }
@@ -408,9 +399,8 @@ async fn live_stream_greets_immediately_and_closes_at_shutdown() {
 #[tokio::test(flavor = "multi_thread")]
 async fn live_stream_disables_proxy_buffering() {
     let running = running();
-    let stream = TcpStream::connect(running.address).unwrap();
-    let heard = said(stream, "GET /v1/stream HTTP/1.1\r\nhost: x\r\n\r\n", "listening");
-    assert!(heard.contains("\r\nx-accel-buffering: no\r\n"), "{heard}");
+    let response = web::send(running.address, "GET", "/v1/stream", "host: x", "");
+    assert_eq!(response.headers()["x-accel-buffering"], "no");
 }
 
 #[test]

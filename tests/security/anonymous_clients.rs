@@ -1,8 +1,7 @@
 //! Tests what the cloud and the health routes tell a client without a credential, and which JSON counts as a request.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
@@ -11,9 +10,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_fleet::artifact::Sha256Digest;
 
-use crate::support::binary;
 use crate::support::ports::{address_in_network, free_port};
 use crate::support::process::{Tidegate, run};
+use crate::support::{binary, web};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PROXIED: &str = "x-forwarded-for: 203.0.113.9\r\n";
@@ -59,18 +58,11 @@ impl Server {
 
     /// Returns the status and the body. The body is empty for a stream.
     fn ask(&self, ip: IpAddr, request: &str, headers: &str, body: &str) -> (u16, String) {
-        let address = SocketAddr::new(ip, self.port);
-        let mut stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        let length = format!("content-type: application/json\r\ncontent-length: {}", body.len());
-        let text = format!("{request} HTTP/1.1\r\nhost: {address}\r\n{length}\r\n{headers}\r\n{body}");
-        stream.write_all(text.as_bytes()).unwrap();
-        let mut reader = BufReader::new(stream);
-        let head: Vec<_> = (&mut reader).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
-        let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-        let mut body = String::new();
-        reader.take(length.unwrap_or(0)).read_to_string(&mut body).unwrap();
-        (head[0].split(' ').nth(1).unwrap().parse().unwrap(), body)
+        let (method, path) = request.split_once(' ').unwrap();
+        let headers = format!("content-type: application/json\r\n{headers}");
+        let (head, mut body) = web::send(SocketAddr::new(ip, self.port), method, path, &headers, body).into_parts();
+        let text = if body.content_length().is_some() { body.read_to_string().unwrap() } else { String::new() };
+        (head.status.as_u16(), text)
     }
 
     fn local(&self, request: &str, headers: &str, body: &str) -> (u16, String) {
