@@ -500,3 +500,36 @@ fn source_checks_find_impl_blocks_and_string_errors() {
     assert!(has_string_error("fn read() -> Result<Vec<(u8, u8)>, String> {"));
     assert!(!has_string_error("fn read() -> Result<BTreeMap<u8, String>, ReadError> {"));
 }
+
+/// Returns whether `line` builds or matches a path of an API. A sentence or an example for people may name one.
+fn spells_route(line: &str) -> bool {
+    const PATHS: [&str; 6] = ["/v1/", "/trigger/", "/healthz\"", "/readyz\"", "/metrics\"", "/openapi.json\""];
+    const BEFORE: [&str; 6] = ["\"", "}", "\"GET ", "\"POST ", "\"PUT ", "\"DELETE "];
+    let mut found = PATHS.iter().flat_map(|path| line.match_indices(path));
+    line.contains("\"v1\" /") || found.any(|(at, _)| BEFORE.iter().any(|before| line[..at].ends_with(before)))
+}
+
+#[test]
+fn only_the_route_tables_spell_paths() {
+    let tables =
+        ["src/api/routes.rs", "src/edge/ingest/http/paths.rs", "src/fleet/join/messages.rs"].map(PathBuf::from);
+    let mut wrong = Vec::new();
+    for path in product_sources("src").iter().filter(|path| !tables.contains(path)) {
+        // `code` would cut a URL at its `//`.
+        let text = fs::read_to_string(path).unwrap();
+        let lines = text.lines().take_while(|line| *line != "mod tests {").map(str::trim);
+        for line in lines.filter(|line| !line.starts_with("//") && spells_route(line)) {
+            wrong.push(format!("{}: {line}", path.display()));
+        }
+    }
+    assert!(wrong.is_empty(), "use an Operation of the server, or one of the gateway's paths:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn route_check_finds_paths_but_not_sentences() {
+    assert!(spells_route(r#"cloud.get("/v1/status")"#));
+    assert!(spells_route(r#"format!("http://{address}/healthz")"#));
+    assert!(spells_route(r#"route: "POST /v1/events","#));
+    assert!(spells_route(r#"path!("v1" / "events")"#));
+    assert!(!spells_route(r#""see /v1/status for the reason""#));
+}

@@ -1,4 +1,4 @@
-//! The requests and responses of the cloud's HTTP API, one module per subject.
+//! The cloud's HTTP API: the table of its `routes`, and its requests and responses, one module per subject.
 //!
 //! The server writes these types, the commands read them, and `openapi.json` is derived from them and their comments.
 //! Every type must read back what it writes: a field with `skip_serializing_if` also needs `default`. Times are text in
@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub mod alerts;
 pub mod audit;
+pub mod call;
 pub mod damage;
 pub mod descriptions;
 pub mod device_configs;
@@ -25,6 +26,7 @@ pub mod operators;
 pub mod replays;
 pub mod requests;
 pub mod rollouts;
+pub mod routes;
 pub mod rules;
 pub mod sites;
 pub mod status;

@@ -9,6 +9,9 @@ use tidegate_fleet::artifact::{ModelAssignment, Sha256Digest};
 use tidegate_fleet::plan::RolloutPlan;
 use tidegate_fleet::report::ModelOutcome;
 
+/// Valid values of `{action}` in `POST /v1/rollouts/{id}/{action}`.
+pub const ACTIONS: [&str; 7] = ["start", "pause", "resume", "abort", "approve", "pass", "retire"];
+
 /// Request body of `POST /v1/rollouts`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
@@ -27,7 +26,9 @@ use crate::terminal::args::http_url;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
 use crate::terminal::files;
 use crate::terminal::output::{confirm, print_error};
+use tidegate_api::call::Call;
 use tidegate_api::gateways::{GatewayView, Names};
+use tidegate_api::routes::{CONFIRM, Operation};
 use tidegate_api::{Page, ProblemDocument};
 use tidegate_common::security::tls;
 use tidegate_config::Mode;
@@ -319,92 +320,88 @@ impl CloudClient {
         Ok(CloudEndpoint { url: login.url, token: Ok(Some(login.token)), tls, is_local: false }.client())
     }
 
-    /// Fetches `path` as a type of `tidegate_api`, or as a [`serde_json::Value`] to print it unchanged.
-    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        decode(&self.call("GET", path, "")?)
-    }
-
-    pub fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        decode(&self.call("DELETE", path, "")?)
+    /// Fetches a type of `tidegate_api`, or a [`serde_json::Value`] to print it unchanged.
+    pub fn get<T: DeserializeOwned>(&self, call: impl Into<Call>) -> Result<T, CliError> {
+        decode(&self.call(&call.into(), "")?)
     }
 
     /// Like [`get`](Self::get), but returns `None` if the cloud responds with 404.
-    pub fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, CliError> {
-        let reply = self.send(self.request("GET", path).body(()), |request| self.agent.run(request))?;
-        if reply.status == 404 && problem_detail(&reply.body).is_some() {
-            return Ok(None);
+    pub fn find<T: DeserializeOwned>(&self, call: impl Into<Call>) -> Result<Option<T>, CliError> {
+        match self.call_if_found(&call.into())? {
+            Some(body) => Ok(Some(decode(&body)?)),
+            None => Ok(None),
         }
-        decode(&self.check_status(reply)?).map(Some)
     }
 
-    /// Sends a POST request and retries after temporary failures. The request must be idempotent.
-    pub fn post<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T, CliError> {
-        self.post_text(path, &to_json(request)?)
+    /// Sends `request` and retries after temporary failures. The operation must be idempotent.
+    pub fn post<T: DeserializeOwned>(&self, call: impl Into<Call>, request: &impl Serialize) -> Result<T, CliError> {
+        decode(&self.call_retrying(&call.into(), &to_json(request)?)?)
     }
 
     /// Like [`post`](Self::post), for a change that can end watches. Lists these, and asks first unless `yes` is set.
     pub fn post_asking<T: DeserializeOwned>(
         &self,
-        path: &str,
+        call: impl Into<Call>,
         request: &impl Serialize,
         yes: bool,
     ) -> Result<T, CliError> {
+        let call = call.into();
         let body = to_json(request)?;
-        decode(&self.with_retries(&|| self.call_asking("POST", path, &body, yes))?)
+        decode(&self.with_retries(&|| self.call_asking(&call, &body, yes))?)
     }
 
-    /// Like [`delete`](Self::delete), but asks like [`post_asking`](Self::post_asking).
-    pub fn delete_asking<T: DeserializeOwned>(&self, path: &str, yes: bool) -> Result<T, CliError> {
-        decode(&self.call_asking("DELETE", path, "", yes)?)
-    }
-
-    /// Like [`post`](Self::post), for a route that takes no body.
-    pub fn post_empty<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        self.post_text(path, "")
+    /// Like [`post`](Self::post), for an operation that takes no body.
+    pub fn post_empty<T: DeserializeOwned>(&self, call: impl Into<Call>) -> Result<T, CliError> {
+        decode(&self.call_retrying(&call.into(), "")?)
     }
 
     /// Like [`post`](Self::post), for a signed document or device list.
-    pub fn post_envelope<T: DeserializeOwned>(&self, path: &str, envelope: &Envelope) -> Result<T, CliError> {
-        self.post_text(path, &envelope.encode())
+    pub fn post_envelope<T: DeserializeOwned>(&self, operation: Operation, envelope: &Envelope) -> Result<T, CliError> {
+        decode(&self.call_retrying(&operation.into(), &envelope.encode())?)
     }
 
-    fn post_text<T: DeserializeOwned>(&self, path: &str, body: &str) -> Result<T, CliError> {
-        decode(&self.with_retries(&|| self.call("POST", path, body))?)
+    /// Sends `request` without retries, for operations that are not idempotent.
+    pub fn post_once<T: DeserializeOwned>(
+        &self,
+        call: impl Into<Call>,
+        request: &impl Serialize,
+    ) -> Result<T, CliError> {
+        decode(&self.call(&call.into(), &to_json(request)?)?)
     }
 
-    /// Sends a POST request without retries, for requests that are not idempotent.
-    pub fn post_once<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T, CliError> {
-        decode(&self.call("POST", path, &to_json(request)?)?)
+    /// Requests a change that takes no body, such as a removal, without retries.
+    pub fn change<T: DeserializeOwned>(&self, call: impl Into<Call>) -> Result<T, CliError> {
+        decode(&self.call(&call.into(), "")?)
     }
 
-    /// Like [`post_once`](Self::post_once), for a route that takes no body.
-    pub fn post_empty_once<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
-        decode(&self.call("POST", path, "")?)
+    /// Like [`change`](Self::change), but asks like [`post_asking`](Self::post_asking).
+    pub fn change_asking<T: DeserializeOwned>(&self, call: Call, yes: bool) -> Result<T, CliError> {
+        decode(&self.call_asking(&call, "", yes)?)
     }
 
     /// Fetches a signed document or device list, without verifying it.
-    pub fn envelope(&self, path: &str) -> Result<Envelope, CliError> {
-        Envelope::decode(&self.call("GET", path, "")?).map_err(CliError::usage)
+    pub fn envelope(&self, call: Call) -> Result<Envelope, CliError> {
+        Envelope::decode(&self.call(&call, "")?).map_err(CliError::usage)
     }
 
     /// Like [`envelope`](Self::envelope), but returns `None` if the cloud responds with 404.
-    pub fn find_envelope(&self, path: &str) -> Result<Option<Envelope>, CliError> {
-        let Some(json) = self.find::<Box<RawValue>>(path)? else { return Ok(None) };
+    pub fn find_envelope(&self, call: Call) -> Result<Option<Envelope>, CliError> {
+        let Some(json) = self.find::<Box<RawValue>>(call)? else { return Ok(None) };
         Envelope::decode(json.get().as_bytes()).map(Some).map_err(CliError::usage)
     }
 
     /// Sends a request and streams the response without a size or time limit.
     ///
     /// Returns the `Location` header, where the operation's status can be queried, and the body.
-    pub fn download(&self, method: &str, path: &str, body: &str) -> Result<(String, impl Read + use<>), CliError> {
-        let request = self.request(method, path).header("content-type", "application/json").body(body.to_owned());
+    pub fn download(&self, call: Call, body: &str) -> Result<(Call, impl Read + use<>), CliError> {
+        let request = self.request(&call).header("content-type", "application/json").body(body.to_owned());
         let request = request.map_err(|e| CliError::usage(format!("invalid --cloud URL {}: {e}", self.url)))?;
         let limits = self.agent.configure_request(request).timeout_global(None);
         let request = limits.timeout_recv_response(Some(RESPONSE_TIMEOUT)).build();
         let mut answer = self.agent.run(request).map_err(|e| self.unreachable(&e))?;
         if answer.status().as_u16() == 200 {
             let location =
-                answer.headers().get("location").and_then(|place| place.to_str().ok()).unwrap_or(path).to_owned();
+                answer.headers().get("location").and_then(|place| place.to_str().ok()).map_or(call, Call::of_location);
             return Ok((location, answer.into_body().into_reader()));
         }
         let status = answer.status().as_u16();
@@ -412,16 +409,16 @@ impl CloudClient {
         Err(self.status_error(&Reply { status, body }))
     }
 
-    /// Streams an upload to `path`, and retries after temporary failures, so the request must be idempotent. Each
+    /// Streams an upload, and retries after temporary failures, so the request must be idempotent. Each
     /// attempt calls `open` to get the body and its length.
     pub fn upload<T: DeserializeOwned, R: Read + 'static>(
         &self,
-        path: &str,
+        call: Call,
         open: impl Fn() -> Result<(R, u64), CliError>,
     ) -> Result<T, CliError> {
         let body = self.with_retries(&|| {
             let (body, bytes) = open()?;
-            let request = self.request("POST", path).header("content-type", "application/octet-stream");
+            let request = self.request(&call).header("content-type", "application/octet-stream");
             let request = request.header("content-length", bytes).body(SendBody::from_owned_reader(body));
             let run = |request| {
                 let limits = self.agent.configure_request(request).timeout_global(None);
@@ -449,15 +446,16 @@ impl CloudClient {
         }
     }
 
-    /// Fetches all items of a paginated list. `query` is empty, or starts with `&`.
-    pub fn get_all<T: DeserializeOwned>(&self, path: &str, query: &str) -> Result<Vec<T>, CliError> {
+    /// Fetches all items of a paginated list.
+    pub fn get_all<T: DeserializeOwned>(&self, call: impl Into<Call>) -> Result<Vec<T>, CliError> {
         let mut items = Vec::new();
-        let mut after = String::new();
+        let first = call.into().with("limit", "1000");
+        let mut call = first.clone();
         loop {
-            let page: Page<T> = self.get(&format!("{path}?limit=1000{query}{after}"))?;
+            let page: Page<T> = self.get(call)?;
             items.extend(page.items);
             match page.next {
-                Some(next) => after = format!("&after={}", encode(&next)),
+                Some(next) => call = first.with("after", &next),
                 None => return Ok(items),
             }
         }
@@ -465,20 +463,20 @@ impl CloudClient {
 
     /// Returns all gateways, ordered by ID.
     pub fn all_gateways(&self) -> Result<Vec<GatewayView>, CliError> {
-        self.get_all("/v1/gateways", "")
+        self.get_all(Operation::ListGateways)
     }
 
     /// Returns the gateway with this name or ID.
     pub fn gateway(&self, name: &str) -> Result<GatewayView, CliError> {
-        self.get(&format!("/v1/gateways/{}", encode(name)))
+        self.get(Operation::GetGateway.at(&[name]))
     }
 
     pub fn names(&self) -> Result<Names, CliError> {
-        self.get("/v1/names")
+        self.get(Operation::GetNames)
     }
 
     pub fn gateways_in_group(&self, group: &str) -> Result<Vec<GatewayView>, CliError> {
-        self.get_all("/v1/gateways", &format!("&group={}", encode(group)))
+        self.get_all(Operation::ListGateways.with("group", group))
     }
 
     /// Returns the gateways that are named, or in one of `groups`. A name or group without a gateway is an error.
@@ -502,12 +500,24 @@ impl CloudClient {
     }
 
     /// Sends one request, and returns the body of a successful response.
-    fn call(&self, method: &str, path: &str, body: &str) -> Result<Vec<u8>, CliError> {
-        self.check_status(self.exchange(method, path, body)?)
+    fn call(&self, call: &Call, body: &str) -> Result<Vec<u8>, CliError> {
+        self.check_status(self.exchange(call, body)?)
     }
 
-    fn call_asking(&self, method: &str, path: &str, body: &str, yes: bool) -> Result<Vec<u8>, CliError> {
-        let reply = self.exchange(method, path, body)?;
+    fn call_retrying(&self, call: &Call, body: &str) -> Result<Vec<u8>, CliError> {
+        self.with_retries(&|| self.call(call, body))
+    }
+
+    fn call_if_found(&self, call: &Call) -> Result<Option<Vec<u8>>, CliError> {
+        let reply = self.exchange(call, "")?;
+        if reply.status == 404 && problem_detail(&reply.body).is_some() {
+            return Ok(None);
+        }
+        self.check_status(reply).map(Some)
+    }
+
+    fn call_asking(&self, call: &Call, body: &str, yes: bool) -> Result<Vec<u8>, CliError> {
+        let reply = self.exchange(call, body)?;
         if reply.status != UNCONFIRMED {
             return self.check_status(reply);
         }
@@ -516,13 +526,12 @@ impl CloudClient {
         if !yes && !confirm("Make the change?")? {
             return Err(CliError::usage("this change was not made; confirm it, or pass --yes"));
         }
-        let separator = if path.contains('?') { '&' } else { '?' };
-        self.call(method, &format!("{path}{separator}confirm=true"), body)
+        self.call(&call.with(CONFIRM, "true"), body)
     }
 
-    fn exchange(&self, method: &str, path: &str, body: &str) -> Result<Reply, CliError> {
-        let request = self.request(method, path);
-        if method == "GET" {
+    fn exchange(&self, call: &Call, body: &str) -> Result<Reply, CliError> {
+        let request = self.request(call);
+        if call.method == "GET" {
             self.send(request.body(()), |request| self.agent.run(request))
         } else {
             let request = request.header("content-type", "application/json").body(body.to_owned());
@@ -530,8 +539,8 @@ impl CloudClient {
         }
     }
 
-    fn request(&self, method: &str, path: &str) -> Builder {
-        let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
+    fn request(&self, call: &Call) -> Builder {
+        let mut request = Request::builder().method(call.method).uri(format!("{}{}", self.url, call.target));
         if let Ok(Some(token)) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
@@ -589,22 +598,18 @@ pub fn to_json(request: &impl Serialize) -> Result<String, CliError> {
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, CliError> {
-    serde_json::from_slice(body).map_err(|error| {
-        CliError::internal(format!(
-            "unexpected response: the server is not a Tidegate cloud, or runs another version ({error})"
-        ))
-    })
+    serde_json::from_slice(body).map_err(unexpected_response)
+}
+
+fn unexpected_response(error: serde_json::Error) -> CliError {
+    CliError::internal(format!(
+        "unexpected response: the server is not a Tidegate cloud, or runs another version ({error})"
+    ))
 }
 
 /// Returns the cause and the remedy in an error response, or `None` if `body` is not a problem document.
 pub fn problem_detail(body: &[u8]) -> Option<String> {
     serde_json::from_slice::<ProblemDocument>(body).ok().map(|problem| problem.detail)
-}
-
-/// Percent-encodes a path segment or query value.
-pub fn encode(text: &str) -> String {
-    const KEEP: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-    utf8_percent_encode(text, KEEP).to_string()
 }
 
 /// Prints the `warnings` of a response.
@@ -617,11 +622,6 @@ pub fn print_cloud_warnings(warnings: &[String]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn slash_and_space_are_percent_encoded_in_url_paths() {
-        assert_eq!(encode("a/b c"), "a%2Fb%20c");
-    }
 
     #[test]
     fn plain_http_to_tls_port_suggests_https_url() {

@@ -5,7 +5,6 @@ use std::path::Path;
 use crate::terminal::error::CliError;
 use crate::terminal::files;
 
-pub const PATH: &str = "/v1/descriptions";
 /// Maximum size of a file. It fits the most that the cloud takes, with comments.
 const FILE_BYTES_MAX: usize = 4 << 20;
 

@@ -1,15 +1,17 @@
 //! Finds a device in the cloud's history.
 
-use super::cloud::{CloudClient, encode};
+use super::cloud::CloudClient;
 use crate::terminal::error::CliError;
 use tidegate_api::history::DevicePage;
+use tidegate_api::routes::Operation;
 
 /// Returns the gateway of the only device with this name.
 pub fn gateway_of(cloud: &CloudClient, device: &str) -> Result<String, CliError> {
     let mut gateways = Vec::new();
     let mut offset = 0;
     loop {
-        let page: DevicePage = cloud.get(&format!("/v1/devices?name={}&offset={offset}", encode(device)))?;
+        let page: DevicePage =
+            cloud.get(Operation::ListDevices.with("name", device).with("offset", &offset.to_string()))?;
         // The list is ordered by name.
         let is_past_name = page.items.last().is_none_or(|last| last.device.as_str() > device);
         gateways.extend(page.items.into_iter().filter(|found| found.device == device).map(|found| found.gateway));

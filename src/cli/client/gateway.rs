@@ -15,6 +15,7 @@ use crate::installation::endpoint::TokenError;
 use crate::terminal::args::http_url;
 use crate::terminal::error::CliError;
 use tidegate_config::Mode;
+use tidegate_ingest::http::paths;
 
 /// Timeout of one request to the gateway, including the connection. Longer than a long poll of `tidegate devices
 /// command`.
@@ -41,7 +42,7 @@ pub struct GatewayArgs {
 
 /// Fetches `/v1/status` from the gateway at `url`, with the same credentials as `tidegate devices command`.
 pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Result<Value, CliError> {
-    GatewayClient::new(&GatewayArgs { url: Some(url), config, token_file })?.call("GET", "/v1/status", None)
+    GatewayClient::new(&GatewayArgs { url: Some(url), config, token_file })?.call("GET", paths::STATUS, None)
 }
 
 pub struct GatewayClient {

@@ -10,9 +10,11 @@ use super::gateway_status::GatewayStatus;
 use super::http_agent;
 use crate::credentials::server_files;
 use crate::installation::endpoint;
+use tidegate_api::call::Call;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::security::local_token;
 use tidegate_config::local_url;
+use tidegate_ingest::http::paths;
 use tidegate_storage::service_user;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +36,7 @@ pub fn get(listen: SocketAddr, path: &str) -> Result<String, NoResponseError> {
 
 /// Returns the status of the gateway at `listen`, or `None` if no JSON object comes from there.
 pub fn gateway_status(listen: SocketAddr) -> Option<GatewayStatus> {
-    serde_json::from_str(&get(listen, "/v1/status").ok()?).ok()
+    serde_json::from_str(&get(listen, paths::STATUS).ok()?).ok()
 }
 
 /// Returns whether a process listens at `http.listen`.
@@ -79,8 +81,8 @@ impl LocalCloud {
     }
 
     /// Like [`get`].
-    pub fn get(&self, path: &str) -> Result<String, NoResponseError> {
-        read(&self.agent, &format!("{}{path}", self.url), self.token.as_deref())
+    pub fn get(&self, call: impl Into<Call>) -> Result<String, NoResponseError> {
+        read(&self.agent, &format!("{}{}", self.url, call.into().target), self.token.as_deref())
     }
 }
 

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::cloud::{CloudAddressArgs, CloudClient, encode};
+use super::cloud::{CloudAddressArgs, CloudClient};
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
 use crate::terminal::text::{ago, shell_word};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::requests::{Answer, GatewayActionRequest, SentCommand};
+use tidegate_api::routes::Operation;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::Action;
 use tidegate_fleet::artifact::request::ANSWER_BYTES_MAX;
@@ -106,7 +107,7 @@ impl Request {
 
     pub fn send(cloud: &CloudClient, gateway: &str, action: &Action) -> Result<Self, CliError> {
         let request = GatewayActionRequest { action: action.clone(), expires_in: None };
-        let sent: SentCommand = cloud.post(&format!("/v1/gateways/{}/requests", encode(gateway)), &request)?;
+        let sent: SentCommand = cloud.post(Operation::SendRequest.at(&[gateway]), &request)?;
         Ok(Self { expires: Some(sent.expires), ..Self::new(gateway, &sent.id) })
     }
 
@@ -118,9 +119,8 @@ impl Request {
     /// Fetches the parts that have arrived, and returns whether the answer is complete.
     pub fn poll(&mut self, cloud: &CloudClient) -> Result<bool, CliError> {
         std::thread::sleep(POLL_PAUSE);
-        let path =
-            format!("/v1/gateways/{}/requests/{}?offset={}", encode(&self.gateway), encode(&self.id), self.next_part);
-        let answer: Answer = match cloud.get(&path) {
+        let call = Operation::GetAnswer.at(&[&self.gateway, &self.id]).with("offset", &self.next_part.to_string());
+        let answer: Answer = match cloud.get(&call) {
             Err(e) if e.code == EXIT_TEMPORARY => return Ok(false),
             answer => answer?,
         };

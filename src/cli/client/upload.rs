@@ -3,15 +3,16 @@
 use std::io::{self, Cursor, Read};
 use std::rc::Rc;
 
-use super::cloud::{CloudClient, encode};
+use super::cloud::CloudClient;
 use crate::terminal::error::CliError;
 use crate::terminal::progress::ProgressGuard;
 use tidegate_api::models::{ModelView, VersionView};
+use tidegate_api::routes::Operation;
 use tidegate_fleet::manifest::Manifest;
 
 /// Fetches a model's catalog entry, or `None` if it has never been published.
 pub fn catalog_entry(cloud: &CloudClient, name: &str) -> Result<Option<ModelView>, CliError> {
-    cloud.find(&format!("/v1/models/{}", encode(name)))
+    cloud.find(Operation::GetModel.at(&[name]))
 }
 
 /// Publishes the content from `open`. `envelope` is `manifest` with its signature, in one line.
@@ -22,7 +23,7 @@ pub fn version<R: Read + 'static>(
     open: impl Fn() -> Result<R, CliError>,
 ) -> Result<VersionView, CliError> {
     let progress = Rc::new(ProgressGuard::start("connecting to the cloud"));
-    cloud.upload(&format!("/v1/models/{}/versions", encode(manifest.name.as_str())), || {
+    cloud.upload(Operation::PublishModel.at(&[manifest.name.as_str()]), || {
         let line = Cursor::new(format!("{envelope}\n").into_bytes());
         let size = line.get_ref().len() as u64 + manifest.size;
         Ok((ProgressReader { inner: line.chain(open()?), read: 0, total: size, progress: progress.clone() }, size))

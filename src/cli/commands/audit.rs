@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
 
-use crate::client::cloud::{CloudArgs, CloudClient, encode};
+use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::table::table;
@@ -12,7 +12,9 @@ use crate::terminal::text::{json_line, pluralize};
 use tidegate_api::audit::{
     ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, RunSummary, StreamView, Totals, UnheardGateway,
 };
+use tidegate_api::call::Call;
 use tidegate_api::damage::REPAIR;
+use tidegate_api::routes::Operation;
 
 pub const AFTER: &str = "\
   tidegate audit
@@ -85,11 +87,9 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         return request_action(args);
     }
     let filters = [("gateway", &args.gateway), ("lane", &args.lane), ("sink", &args.sink)];
-    let query: String =
-        filters.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
     // With a limit, the cloud returns the streams with the most missing events first.
     let cloud = args.at.client()?;
-    let mut audit = fetch(&cloud, &format!("/v1/audit?limit=1000{query}"))?;
+    let mut audit = fetch(&cloud, &Operation::GetAudit.with("limit", "1000").with_given(&filters))?;
     if args.json {
         print(&json_line(&audit));
     } else {
@@ -125,10 +125,10 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
 }
 
 /// Returns the audit once it is current, or else as it is after [`RECONNECT_WAIT`].
-fn fetch(cloud: &CloudClient, path: &str) -> Result<AuditResponse, CliError> {
+fn fetch(cloud: &CloudClient, call: &Call) -> Result<AuditResponse, CliError> {
     let started = Instant::now();
     loop {
-        let audit: AuditResponse = cloud.get(path)?;
+        let audit: AuditResponse = cloud.get(call)?;
         if audit.problems.is_empty() || started.elapsed() >= RECONNECT_WAIT {
             return Ok(audit);
         }
@@ -144,8 +144,8 @@ fn request_action(args: &AuditArgs) -> Result<(), CliError> {
         sink: args.sink.clone(),
         reason: args.reason.clone().unwrap_or_default(),
     };
-    let path = if args.close { "/v1/audit/close" } else { "/v1/audit/accept" };
-    let result: ActionResult = args.at.client()?.post_once(path, &request)?;
+    let operation = if args.close { Operation::CloseStreams } else { Operation::AcceptGaps };
+    let result: ActionResult = args.at.client()?.post_once(operation, &request)?;
     if args.json {
         print(&json_line(&result));
     } else {

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use crate::client::cloud::{CloudArgs, encode};
+use crate::client::cloud::CloudArgs;
 use crate::client::rollout::status::{Phase, describe, target_label};
 use crate::client::rollout::wait::{WaitArgs, wait};
 use crate::terminal::error::CliError;
@@ -12,6 +12,7 @@ use crate::terminal::table::table;
 use crate::terminal::text::json_line;
 use tidegate_api::List;
 use tidegate_api::rollouts::{RolloutActionRequest, RolloutActionResult, RolloutView};
+use tidegate_api::routes::Operation;
 
 const AFTER: &str = "\
 A rollout delivers a document or a model version to gateways in waves. The next wave starts once enough gateways of the
@@ -115,9 +116,9 @@ pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
 fn list(args: &ListArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     if args.json {
-        return Ok(json_line(&cloud.get::<Value>("/v1/rollouts")?));
+        return Ok(json_line(&cloud.get::<Value>(Operation::ListRollouts)?));
     }
-    let items = cloud.get::<List<RolloutView>>("/v1/rollouts")?.items;
+    let items = cloud.get::<List<RolloutView>>(Operation::ListRollouts)?.items;
     if items.is_empty() {
         return Ok("no rollouts yet; start one with `tidegate config push` or `tidegate model rollout`\n".to_owned());
     }
@@ -145,12 +146,12 @@ fn show(args: &ShowArgs) -> Result<String, CliError> {
     if args.wait.wait {
         return wait(&cloud, std::slice::from_ref(&args.id), &[], args.wait.timeout);
     }
-    let path = format!("/v1/rollouts/{}", encode(&args.id));
-    Ok(if args.json { json_line(&cloud.get::<Value>(&path)?) } else { describe(&cloud.get(&path)?) })
+    let call = Operation::GetRollout.at(&[&args.id]);
+    Ok(if args.json { json_line(&cloud.get::<Value>(&call)?) } else { describe(&cloud.get(&call)?) })
 }
 
 fn abort(args: &AbortArgs) -> Result<String, CliError> {
-    let rollout: RolloutView = args.action.at.client()?.get(&format!("/v1/rollouts/{}", encode(&args.action.id)))?;
+    let rollout: RolloutView = args.action.at.client()?.get(Operation::GetRollout.at(&[&args.action.id]))?;
     for warning in &rollout.abort_warnings {
         print_error(&format!("{warning}\n"));
     }
@@ -163,7 +164,7 @@ fn abort(args: &AbortArgs) -> Result<String, CliError> {
 fn act(args: &ActionArgs, action: &str) -> Result<String, CliError> {
     let wave = args.wave.map(|wave| wave as usize - 1);
     let request = RolloutActionRequest { reason: args.reason.clone(), wave, groups: Vec::new() };
-    let path = format!("/v1/rollouts/{}/{action}", encode(&args.id));
-    let result: RolloutActionResult = args.at.client()?.post(&path, &request)?;
+    let call = Operation::ActOnRollout.at(&[&args.id, action]);
+    let result: RolloutActionResult = args.at.client()?.post(&call, &request)?;
     Ok(result.rollout.as_ref().map(describe).unwrap_or_default())
 }

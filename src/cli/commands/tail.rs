@@ -15,6 +15,7 @@ use crate::terminal::args::condition;
 use crate::terminal::error::CliError;
 use crate::terminal::interrupt::{self, Outcome};
 use crate::terminal::text::escape_control;
+use tidegate_api::routes::Operation;
 use tidegate_common::sys::text::{escape, escape_lines};
 
 /// Timeout for connecting and for receiving the response headers.
@@ -232,7 +233,7 @@ fn url_of(cloud: &str, args: &TailArgs) -> String {
     let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
     let query: Vec<String> =
         filters.chain(conditions).map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
-    format!("{cloud}/v1/stream?{}", query.join("&"))
+    format!("{cloud}{}?{}", Operation::StreamEvents.route().path, query.join("&"))
 }
 
 fn note(notes: &mut dyn Write, text: &str) {

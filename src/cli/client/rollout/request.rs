@@ -4,10 +4,11 @@ use clap::{ArgGroup, ValueEnum};
 
 use super::status::describe;
 use super::wait::{WaitArgs, wait};
-use crate::client::cloud::{CloudClient, encode};
+use crate::client::cloud::CloudClient;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
 use tidegate_api::models::ModelRolloutRequest;
 use tidegate_api::rollouts::{CreatedRollout, RolloutRequest, RolloutView};
+use tidegate_api::routes::Operation;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_config::layers::Layer;
@@ -166,15 +167,15 @@ impl NewRollout<'_> {
     pub fn start(&self, cloud: &CloudClient, change: Change<'_>) -> Result<Option<RolloutView>, CliError> {
         let created: Result<CreatedRollout, CliError> = match change {
             Change::Document(sha256) => cloud.post_asking(
-                "/v1/rollouts",
+                Operation::CreateRollout,
                 &RolloutRequest { document: Some(sha256), ..self.request() },
                 self.yes,
             ),
             Change::Removal(layer) => {
-                cloud.post_asking("/v1/rollouts", &RolloutRequest { layer, ..self.request() }, self.yes)
+                cloud.post_asking(Operation::CreateRollout, &RolloutRequest { layer, ..self.request() }, self.yes)
             }
             Change::Model { name, version, mode } => {
-                cloud.post(&format!("/v1/models/{}/rollouts", encode(name)), &self.model_request(version, mode))
+                cloud.post(Operation::CreateModelRollout.at(&[name]), &self.model_request(version, mode))
             }
         };
         let created = created.map_err(|mut error| {

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::status::{Phase, describe, describe_pending, incomplete_count, progress_line};
-use crate::client::cloud::{CloudClient, encode};
+use crate::client::cloud::CloudClient;
 use crate::client::gateway_state::state as gateway_state;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
 use crate::terminal::interrupt::{self, Outcome};
 use crate::terminal::text::{pluralize, rough_duration};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::rollouts::{Progress, RolloutView};
+use tidegate_api::routes::Operation;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::Mode;
@@ -136,7 +137,7 @@ impl RolloutWatcher {
         loop {
             let open_ids: Vec<String> = self.open.keys().cloned().collect();
             for id in open_ids {
-                let rollout: RolloutView = match self.cloud.get(&format!("/v1/rollouts/{}", encode(&id))) {
+                let rollout: RolloutView = match self.cloud.get(Operation::GetRollout.at(&[&id])) {
                     Ok(rollout) => rollout,
                     Err(e) if e.code == EXIT_TEMPORARY && last_answer.elapsed() < OUTAGE_MAX => continue,
                     Err(e) => return Err(e),

@@ -5,12 +5,13 @@ use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::table::table;
 use tidegate_api::gateways::Names;
+use tidegate_api::routes::Operation;
 use tidegate_api::rules::{DryRun, DryRunRequest, PastEpisode, RuleOutcome};
 use tidegate_common::event::Timestamp;
 use tidegate_readings::rules::Rule;
 
 pub fn run(cloud: &CloudClient, rules: Vec<Rule>) -> Result<(), CliError> {
-    let result: DryRun = cloud.post_once("/v1/alerts/dry-run", &DryRunRequest { rules })?;
+    let result: DryRun = cloud.post_once(Operation::DryRunRules, &DryRunRequest { rules })?;
     let DryRun { from_ms, to_ms, events, items, warnings, .. } = result;
     print(&format!("nothing was changed; stored events from {} to {}: {events}\n\n", time(from_ms), time(to_ms)));
     print(&table(&["RULE", "EPISODES", "DEVICES", "TOTAL TIME"], &items.iter().map(outcome_row).collect::<Vec<_>>()));

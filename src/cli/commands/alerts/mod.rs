@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use serde_json::Value;
 
-use crate::client::cloud::{CloudArgs, CloudClient, encode, print_cloud_warnings};
+use crate::client::cloud::{CloudArgs, CloudClient, print_cloud_warnings};
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::table::table;
@@ -17,6 +17,7 @@ use tidegate_api::List;
 use tidegate_api::alerts::{
     AckRequest, AckResult, AddedSilence, AlertsView, OpenAlert, ReceiverView, Silence, SilenceRequest,
 };
+use tidegate_api::routes::Operation;
 use tidegate_api::rules::{CoverageView, Flaw};
 use tidegate_cloud_config::time_zone::with_local_times;
 use tidegate_common::event::Timestamp;
@@ -97,10 +98,10 @@ enum AlertsCommand {
 
 pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
     let out = match &args.command {
-        None if args.json => json_line(&args.at.client()?.get::<Value>("/v1/alerts")?),
+        None if args.json => json_line(&args.at.client()?.get::<Value>(Operation::ListAlerts)?),
         None => {
             let cloud = args.at.client()?;
-            let mut alerts: AlertsView = cloud.get("/v1/alerts")?;
+            let mut alerts: AlertsView = cloud.get(Operation::ListAlerts)?;
             // A cloud that has started without its broker knows only the IDs.
             let names = cloud.names().ok();
             if names.is_some() && !alerts.receivers.is_empty() {
@@ -126,7 +127,7 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
                 device: device.clone(),
                 series: series.clone(),
             };
-            describe_ack(&at.client()?.post_once("/v1/alerts/ack", &request)?)
+            describe_ack(&at.client()?.post_once(Operation::AcknowledgeAlerts, &request)?)
         }
         Some(AlertsCommand::Silence { rule, gateway, device, duration, reason, at }) => {
             let request = SilenceRequest {
@@ -136,13 +137,13 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
                 duration: duration.clone(),
                 reason: reason.clone(),
             };
-            let AddedSilence { silence, warnings } = at.client()?.post_once("/v1/alerts/silences", &request)?;
+            let AddedSilence { silence, warnings } = at.client()?.post_once(Operation::AddSilence, &request)?;
             print_cloud_warnings(&warnings);
             let Silence { id, until_ms, .. } = silence;
             format!("silenced until {}; to end that: tidegate alerts unsilence {id}\n", local(&time(until_ms)))
         }
         Some(AlertsCommand::Unsilence { id, at }) => {
-            at.client()?.delete::<Silence>(&format!("/v1/alerts/silences/{}", encode(id)))?;
+            at.client()?.change::<Silence>(Operation::RemoveSilence.at(&[id]))?;
             "the silence has ended\n".to_owned()
         }
         Some(AlertsCommand::Rules(command)) => return rules::run(command),
@@ -165,7 +166,7 @@ fn describe_ack(AckResult { acknowledged, items }: &AckResult) -> String {
 
 /// Only warns if the cloud cannot tell, so that the lists work during an outage.
 fn flaws_of_receivers(cloud: &CloudClient) -> Vec<Flaw> {
-    match cloud.get::<CoverageView>("/v1/alerts/coverage?brief=true") {
+    match cloud.get::<CoverageView>(Operation::GetCoverage.with("brief", "true")) {
         Ok(coverage) => coverage.flaws.into_iter().filter(|flaw| flaw.receiver.is_some()).collect(),
         Err(error) => {
             print_cloud_warnings(&[format!("cannot check the coverage: {error}")]);
@@ -227,7 +228,7 @@ fn receiver_row(receiver: &ReceiverView) -> Vec<String> {
 }
 
 fn test(at: &CloudArgs) -> Result<(), CliError> {
-    let receivers = at.client()?.post_empty_once::<List<ReceiverView>>("/v1/alerts/test")?.items;
+    let receivers = at.client()?.change::<List<ReceiverView>>(Operation::TestReceivers)?.items;
     if receivers.is_empty() {
         return Err(CliError::usage("the cloud has no receiver; see \"tidegate alerts --help\""));
     }

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::rules::print_outcome;
 use crate::client::cloud::{CloudArgs, CloudClient, ConfirmArgs, print_cloud_warnings};
-use crate::client::descriptions::{PATH, differences};
+use crate::client::descriptions::differences;
 use crate::terminal::args::{label, one_of};
 use crate::terminal::error::{CliError, EXIT_USAGE};
 use crate::terminal::files;
@@ -15,14 +15,13 @@ use crate::terminal::output::print;
 use crate::terminal::table::table;
 use crate::terminal::text::or_dash;
 use tidegate_api::descriptions::DescriptionsChange;
+use tidegate_api::routes::Operation;
 use tidegate_api::rules::{FleetReceivers, ReceiverSettings};
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_config::labels;
 use tidegate_config::receivers::{CA_BYTES_MAX, NotifyFormat, Receiver, ReceiverEntry, TOKEN_BYTES_MAX};
 use tidegate_config::units::{format_duration, parse_duration};
 use tidegate_readings::rules::Severity;
-
-const RECEIVERS_PATH: &str = "/v1/alerts/receivers";
 
 pub const AFTER: &str = "\
 These commands need the role admin. The cloud never shows a token, or more of a URL than its server.
@@ -124,7 +123,7 @@ pub fn run(args: &ReceiversArgs) -> Result<(), CliError> {
 
 /// Returns the receivers without their secrets.
 pub fn fetch(cloud: &CloudClient) -> Result<Vec<Receiver>, CliError> {
-    Ok(receivers_of(cloud.get(RECEIVERS_PATH)?))
+    Ok(receivers_of(cloud.get(Operation::ListReceivers)?))
 }
 
 /// Like [`fetch`], but only warns if the cloud refuses, as it does for all but an admin.
@@ -160,7 +159,7 @@ fn receivers_of(all: FleetReceivers) -> Vec<Receiver> {
 }
 
 fn list(cloud: &CloudClient) -> Result<(), CliError> {
-    let rows: Vec<_> = cloud.get::<FleetReceivers>(RECEIVERS_PATH)?.items.iter().map(row).collect();
+    let rows: Vec<_> = cloud.get::<FleetReceivers>(Operation::ListReceivers)?.items.iter().map(row).collect();
     if rows.is_empty() {
         print("nobody is notified; see \"tidegate alerts receivers --help\"\n");
     } else {
@@ -194,14 +193,14 @@ fn edit(
     change: impl FnOnce(&mut Vec<Receiver>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let cloud = at.client()?;
-    let stored: FleetReceivers = cloud.get(RECEIVERS_PATH)?;
+    let stored: FleetReceivers = cloud.get(Operation::ListReceivers)?;
     let version = stored.version;
     let old = receivers_of(stored);
     let mut new = old.clone();
     change(&mut new)?;
     let lines = shown_differences(&old, &new);
     let change = DescriptionsChange { version: Some(version), receivers: Some(new), ..DescriptionsChange::default() };
-    let changed = cloud.post_asking(PATH, &change, yes)?;
+    let changed = cloud.post_asking(Operation::ChangeDescriptions, &change, yes)?;
     print(&lines.concat());
     print_outcome(version, &changed);
     Ok(())

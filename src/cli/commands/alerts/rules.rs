@@ -7,13 +7,14 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::{dry_run, receivers};
 use crate::client::cloud::{CloudArgs, CloudClient, ConfirmArgs, print_cloud_warnings};
-use crate::client::descriptions::{PATH, differences, read_file, refuse_unasked_removal};
+use crate::client::descriptions::{differences, read_file, refuse_unasked_removal};
 use crate::terminal::args::{label, one_of};
 use crate::terminal::error::{CliError, config_error};
 use crate::terminal::output::print;
 use crate::terminal::table::table;
 use crate::terminal::text::{json_line, pluralize};
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
+use tidegate_api::routes::Operation;
 use tidegate_api::rules::{FleetRules, RuleStatus};
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_config::descriptions::AlertsFile;
@@ -188,11 +189,11 @@ pub fn run(command: &RulesCommand) -> Result<(), CliError> {
 fn list(args: &ListArgs) -> Result<(), CliError> {
     let cloud = args.at.client()?;
     if args.toml {
-        let rules = cloud.get::<DescriptionsView>(PATH)?.rules;
+        let rules = cloud.get::<DescriptionsView>(Operation::GetDescriptions)?.rules;
         print(&AlertsFile::text_of(&rules, &receivers::fetch_if_permitted(&cloud)?));
         return Ok(());
     }
-    let mut rules: FleetRules = cloud.get("/v1/alerts/rules")?;
+    let mut rules: FleetRules = cloud.get(Operation::ListRules)?;
     if args.json {
         print(&json_line(&rules));
         return Ok(());
@@ -246,7 +247,7 @@ fn set(args: &SetArgs) -> Result<(), CliError> {
         return Err(CliError::usage(format!("a topic or payload {NO_SWITCH}")));
     }
     let cloud = args.at.client()?;
-    let old: DescriptionsView = cloud.get(PATH)?;
+    let old: DescriptionsView = cloud.get(Operation::GetDescriptions)?;
     let mut rules = old.rules.clone();
     let position = rules.iter().position(|rule| rule.name == args.name).unwrap_or(rules.len());
     if position == rules.len() {
@@ -294,7 +295,7 @@ fn change_keys(rule: &mut Rule, args: &SetArgs) {
 }
 
 fn remove(name: &str, cloud: &CloudClient, yes: bool) -> Result<(), CliError> {
-    let old: DescriptionsView = cloud.get(PATH)?;
+    let old: DescriptionsView = cloud.get(Operation::GetDescriptions)?;
     let is_default = default_rules().any(|rule| rule.name == name);
     let mut rules = old.rules.clone();
     rules.retain(|rule| rule.name != name);
@@ -321,7 +322,7 @@ fn apply(ApplyArgs { file, yes, dry_run, at }: &ApplyArgs) -> Result<(), CliErro
     let AlertsFile { mut rules, receivers: entries } =
         AlertsFile::parse(&name, read_file(file)?).map_err(config_error)?;
     let cloud = at.client()?;
-    let old: DescriptionsView = cloud.get(PATH)?;
+    let old: DescriptionsView = cloud.get(Operation::GetDescriptions)?;
     let names = cloud.names()?;
     for rule in &mut rules {
         rule.gateway = names.id_of(&rule.gateway);
@@ -349,7 +350,7 @@ fn apply(ApplyArgs { file, yes, dry_run, at }: &ApplyArgs) -> Result<(), CliErro
 /// Fails if another operator has changed something since `old` was read.
 fn store(cloud: &CloudClient, old: &DescriptionsView, change: DescriptionsChange, yes: bool) -> Result<(), CliError> {
     let change = DescriptionsChange { version: Some(old.version), ..change };
-    let changed: ChangedDescriptions = cloud.post_asking(PATH, &change, yes)?;
+    let changed: ChangedDescriptions = cloud.post_asking(Operation::ChangeDescriptions, &change, yes)?;
     print_outcome(old.version, &changed);
     if change.rules.iter().flatten().any(|rule| rule.when.is_about_readings() && !old.rules.contains(rule)) {
         print(WHERE_RULES_RUN);

@@ -20,6 +20,7 @@ use crate::terminal::output::print;
 use crate::terminal::text::{escape_control, pluralize};
 use tidegate_api::audit::AuditResponse;
 use tidegate_api::history::DevicePage;
+use tidegate_api::routes::Operation;
 use tidegate_api::rules::{FleetReceivers, FleetRules};
 use tidegate_api::status::Status;
 use tidegate_api::{ProblemDocument, damage};
@@ -185,15 +186,16 @@ fn wait_for_content(config: &CloudConfig, progress: &ReadProgress) -> Result<Str
 
 fn describe_content(config: &CloudConfig) -> Result<String, NotReadyError> {
     let api = LocalCloud::of(config);
-    get::<serde_json::Value>(&api, "/readyz")?;
-    let control = get::<Status>(&api, "/v1/status")?.control;
+    get::<serde_json::Value>(&api, Operation::CheckReadiness)?;
+    let control = get::<Status>(&api, Operation::GetStatus)?.control;
     if control.reading {
         return Err(NotReadyError("reading the fleet's state".to_owned()));
     }
-    let history = if config.history.enabled { describe_history(&get(&api, "/v1/devices")?)? } else { "off".to_owned() };
-    let rules = get::<FleetRules>(&api, "/v1/alerts/rules")?.items;
-    let receivers = get::<FleetReceivers>(&api, "/v1/alerts/receivers")?.items;
-    let totals = get::<AuditResponse>(&api, "/v1/audit")?.totals;
+    let history =
+        if config.history.enabled { describe_history(&get(&api, Operation::ListDevices)?)? } else { "off".to_owned() };
+    let rules = get::<FleetRules>(&api, Operation::ListRules)?.items;
+    let receivers = get::<FleetReceivers>(&api, Operation::ListReceivers)?.items;
+    let totals = get::<AuditResponse>(&api, Operation::GetAudit)?.totals;
     Ok(format!(
         "  gateways: {}\n  rules: {}\n  receivers: {}\n  events: {} in the audit\n  history: {history}\n",
         control.gateways + control.unreported,
@@ -223,10 +225,11 @@ fn describe_names(mut names: Vec<String>) -> String {
     if count == 0 { "0".to_owned() } else { format!("{count} ({})", escape_control(&names.join(", "))) }
 }
 
-fn get<T: DeserializeOwned>(api: &LocalCloud, path: &str) -> Result<T, NotReadyError> {
-    let page = api.get(path).map_err(|error| NotReadyError(error.to_string()))?;
+fn get<T: DeserializeOwned>(api: &LocalCloud, operation: Operation) -> Result<T, NotReadyError> {
+    let page = api.get(operation).map_err(|error| NotReadyError(error.to_string()))?;
     if let Ok(problem) = serde_json::from_str::<ProblemDocument>(&page) {
         return Err(NotReadyError(problem.detail));
     }
-    serde_json::from_str(&page).map_err(|_| NotReadyError(format!("{path} gives an unknown answer")))
+    serde_json::from_str(&page)
+        .map_err(|_| NotReadyError(format!("{} gives an unknown answer", operation.route().path)))
 }

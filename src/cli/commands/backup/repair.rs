@@ -15,6 +15,7 @@ use crate::server::process;
 use crate::terminal::error::CliError;
 use crate::terminal::output::{confirm, print};
 use tidegate_api::damage::{self, Damage, RepairRequest, ScrubStatus};
+use tidegate_api::routes::Operation;
 use tidegate_api::status::Status;
 use tidegate_cloud::scrub::Scrubber;
 use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault, FaultyFile};
@@ -158,10 +159,10 @@ fn repair_stopped(config: &CloudConfig, request: RepairRequest) -> Result<Option
 
 fn repair_running(config_file: PathBuf, request: RepairRequest) -> Result<Outcome, CliError> {
     let cloud = CloudArgs::new(None, Some(config_file), None).client()?;
-    let number = cloud.post::<ScrubStatus>("/v1/repair", &request)?.repairs_requested;
+    let number = cloud.post::<ScrubStatus>(Operation::StartRepair, &request)?.repairs_requested;
     let mut shown_at = Instant::now();
     loop {
-        let Status { damage, scrub, .. } = cloud.get("/v1/status")?;
+        let Status { damage, scrub, .. } = cloud.get(Operation::GetStatus)?;
         let Some(scrub) = scrub.filter(|scrub| scrub.repairs_requested >= number) else {
             return Err(CliError::temporary("the server has restarted; run this command again"));
         };

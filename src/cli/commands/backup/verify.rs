@@ -11,6 +11,7 @@ use crate::installation::embedded;
 use crate::terminal::error::CliError;
 use crate::terminal::output::{print, print_error};
 use crate::terminal::text::pluralize;
+use tidegate_api::routes::Operation;
 use tidegate_api::status::{BackupStatus, Status};
 use tidegate_backup::restore::{OpenBackup, short_id};
 use tidegate_backup::snapshot::Description;
@@ -159,7 +160,7 @@ impl Writer {
         if !is_cloud_running(config) {
             return Self::Stopped("its server does not run; start it".to_owned());
         }
-        let page = LocalCloud::of(config).get("/v1/status").unwrap_or_default();
+        let page = LocalCloud::of(config).get(Operation::GetStatus).unwrap_or_default();
         let Ok(status) = serde_json::from_str::<Status>(&page) else {
             eprintln!("tidegate: warning: the server's status cannot be read, so the backup is judged by its age");
             return Self::Unknown;

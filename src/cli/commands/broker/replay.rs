@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use crate::client::cloud::{CloudArgs, CloudClient, encode, to_json};
+use crate::client::cloud::{CloudArgs, CloudClient, to_json};
 use crate::terminal::args::{condition, range_end, range_start};
 use crate::terminal::error::CliError;
 use crate::terminal::output::{data_output, print};
 use tidegate_api::replays::{ReplayRequest, ReplayState, ReplayView};
+use tidegate_api::routes::Operation;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -135,7 +136,7 @@ fn copy(args: &ReadArgs, topic: &str) -> Result<(), CliError> {
 
 fn stop(StopArgs { id, at }: &StopArgs) -> Result<(), CliError> {
     let cloud = at.client()?;
-    let replay = cloud.delete(&format!("/v1/replays/{}", encode(id)))?;
+    let replay = cloud.change(Operation::StopReplay.at(&[id]))?;
     print(&format!("{}\n", describe_end(&wait(&cloud, replay)?)));
     Ok(())
 }
@@ -161,12 +162,13 @@ impl SelectionArgs {
 
 /// Starts a replay. Never retries, because a repeated request would start a second replay.
 fn start(cloud: &CloudClient, selection: &SelectionArgs, target: &str) -> Result<ReplayView, CliError> {
-    cloud.post_once("/v1/replays", &selection.request(target))
+    cloud.post_once(Operation::CreateReplay, &selection.request(target))
 }
 
 fn read(selection: &SelectionArgs) -> Result<(), CliError> {
     let cloud = selection.at.client()?;
-    let (location, events) = cloud.download("POST", "/v1/replays", &to_json(&selection.request("download"))?)?;
+    let (location, events) =
+        cloud.download(Operation::CreateReplay.into(), &to_json(&selection.request("download"))?)?;
     let mut events = BufReader::with_capacity(64 << 10, events);
     let mut out = data_output();
     let broken = |error: io::Error| {
@@ -194,7 +196,7 @@ fn read(selection: &SelectionArgs) -> Result<(), CliError> {
 fn wait(cloud: &CloudClient, mut replay: ReplayView) -> Result<ReplayView, CliError> {
     while replay.state == ReplayState::Running {
         std::thread::sleep(POLL_INTERVAL);
-        replay = cloud.get(&format!("/v1/replays/{}", replay.id))?;
+        replay = cloud.get(Operation::GetReplay.at(&[&replay.id]))?;
     }
     Ok(replay)
 }

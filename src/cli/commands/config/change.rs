@@ -13,6 +13,7 @@ use super::{DocumentFile, document_in};
 use crate::client::cloud::CloudClient;
 use crate::terminal::error::CliError;
 use tidegate_api::gateways::GatewayView;
+use tidegate_api::routes::Operation;
 use tidegate_common::sys::random;
 use tidegate_config::layers::{Layer, LayerDocument};
 use tidegate_fleet::artifact::{PayloadKind, PublicKey, SecretKey, Sha256Digest, TrustStore};
@@ -172,7 +173,7 @@ fn verified_text(
     sha256: Sha256Digest,
     trust: &TrustStore,
 ) -> Result<String, CliError> {
-    let envelope = cloud.envelope(&format!("/v1/documents/{sha256}"))?;
+    let envelope = cloud.envelope(Operation::GetDocument.at(&[&sha256.to_string()]))?;
     let Ok(verified) = trust.verify(envelope, PayloadKind::Config) else {
         return Err(CliError::usage(format!(
             "the {layer} layer is not signed by your key; if a colleague has changed it, pass their public key with \

@@ -4,13 +4,14 @@ use serde_json::Value;
 
 use super::difference::Difference;
 use super::preview::Documents;
-use crate::client::cloud::{CloudArgs, CloudClient, encode};
+use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::terminal::error::CliError;
 use crate::terminal::table::table;
 use crate::terminal::text::{document_label, json_line, pluralize};
 use tidegate_api::List;
 use tidegate_api::documents::DocumentView;
 use tidegate_api::rollouts::{ChangeView, RolloutLogEntryView, RolloutLogView, RolloutView, Stage, Verdict};
+use tidegate_api::routes::Operation;
 use tidegate_config::layers::Layer;
 
 pub(super) const AFTER: &str = "\
@@ -39,13 +40,13 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let gateway = args.gateway.as_ref().map(|gateway| format!("&gateway={}", encode(gateway))).unwrap_or_default();
-    let path = format!("/v1/rollout-log?limit={}{gateway}", args.limit);
+    let call =
+        Operation::GetRolloutLog.with("limit", &args.limit.to_string()).with_given(&[("gateway", &args.gateway)]);
     let cloud = args.at.client()?;
     if args.json {
-        return Ok(json_line(&cloud.get::<Value>(&path)?));
+        return Ok(json_line(&cloud.get::<Value>(&call)?));
     }
-    let log: RolloutLogView = cloud.get(&path)?;
+    let log: RolloutLogView = cloud.get(&call)?;
     if log.lines.is_empty() {
         return Ok(match &args.gateway {
             Some(name) => format!("the rollout log has nothing about the gateway {name}\n"),
@@ -81,13 +82,13 @@ struct KeyChanges<'c> {
 
 impl<'c> KeyChanges<'c> {
     fn load(cloud: &'c CloudClient, gateway: Option<&'c str>, log: &RolloutLogView) -> Result<Self, CliError> {
-        let mut rollouts = cloud.get::<List<RolloutView>>("/v1/rollouts")?.items;
+        let mut rollouts = cloud.get::<List<RolloutView>>(Operation::ListRollouts)?.items;
         rollouts.retain(|rollout| rollout.progress.model.is_none());
         if gateway.is_some() {
             rollouts
                 .retain(|rollout| log.assignments.iter().any(|change| change.rollout.as_ref() == Some(&rollout.id)));
         }
-        let stored = cloud.get_all("/v1/documents", "")?;
+        let stored = cloud.get_all(Operation::ListDocuments)?;
         Ok(Self { rollouts, stored, documents: Documents::new(cloud), gateway })
     }
 

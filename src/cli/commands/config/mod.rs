@@ -25,6 +25,7 @@ use crate::terminal::error::CliError;
 use crate::terminal::files::read;
 use crate::terminal::output::print;
 use tidegate_api::gateways::GatewayView;
+use tidegate_api::routes::Operation;
 use tidegate_config::layers::{Layer, LayerDocument};
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, Sha256Digest};
@@ -119,7 +120,7 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
 
 /// Fetches a stored document from the cloud, without verifying its signature.
 fn fetch(cloud: &CloudClient, sha256: Sha256Digest) -> Result<LayerDocument, CliError> {
-    let envelope = cloud.envelope(&format!("/v1/documents/{sha256}"))?;
+    let envelope = cloud.envelope(Operation::GetDocument.at(&[&sha256.to_string()]))?;
     let text = String::from_utf8_lossy(envelope.unverified_payload());
     LayerDocument::parse(&sha256.to_string(), &text).map_err(CliError::usage)
 }

@@ -18,6 +18,7 @@ use crate::terminal::output::print_error;
 use tidegate_api::documents::{DocumentPage, StoredDocument};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::members::Standing;
+use tidegate_api::routes::Operation;
 use tidegate_config::layers::{Layer, LayerDocument};
 use tidegate_config::overlay::{Header, VERSION_MAX};
 use tidegate_config::syntax::suggest::closest;
@@ -217,7 +218,7 @@ impl<'o> Push<'o> {
 
 /// Uploads a signed document.
 pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<StoredDocument, CliError> {
-    let stored: StoredDocument = cloud.post_envelope("/v1/documents", envelope)?;
+    let stored: StoredDocument = cloud.post_envelope(Operation::StoreDocument, envelope)?;
     print_cloud_warnings(&stored.warnings);
     eprintln!("stored as version {}, sha256 {}", stored.version, stored.sha256);
     Ok(stored)
@@ -274,7 +275,7 @@ pub(super) fn complete(cloud: &CloudClient, header: Header, name: &str, text: &s
     let text = match header.version.or(in_text.version) {
         Some(_) => draft,
         None => {
-            let known: DocumentPage = cloud.get("/v1/documents?limit=1")?;
+            let known: DocumentPage = cloud.get(Operation::ListDocuments.with("limit", "1"))?;
             let highest = known.version_max;
             let again = with_version(highest.max(1))?;
             let is_same = known.items.first().is_some_and(|newest| newest.sha256 == Sha256Digest::of(again.as_bytes()));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::document_in;
-use crate::client::cloud::{CloudArgs, CloudClient, ConfirmArgs, encode};
+use crate::client::cloud::{CloudArgs, CloudClient, ConfirmArgs};
 use crate::client::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs};
 use crate::client::rollout::status::describe;
 use crate::client::rollout::wait::wait;
@@ -13,6 +13,7 @@ use tidegate_api::List;
 use tidegate_api::documents::{DocumentView, LayerView, NamedDocument};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::rollouts::{RolloutActionRequest, RolloutActionResult, RolloutView, Stage};
+use tidegate_api::routes::Operation;
 use tidegate_config::layers::Layer;
 use tidegate_fleet::artifact::Sha256Digest;
 
@@ -83,7 +84,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     if !started.is_empty() {
         let request = RolloutActionRequest { groups: args.to_whom.group.clone(), ..RolloutActionRequest::default() };
         for id in &to_close {
-            match cloud.post::<RolloutActionResult>(&format!("/v1/rollouts/{}/retire", encode(id)), &request) {
+            match cloud.post::<RolloutActionResult>(Operation::ActOnRollout.at(&[id, "retire"]), &request) {
                 Ok(_) => eprintln!("closed rollout {id}: gateways that join later receive the earlier document"),
                 Err(e) => failed = Some(merge_errors(failed, e)),
             }
@@ -128,7 +129,7 @@ fn plan_rollback(cloud: &CloudClient, args: &Args) -> Result<Rollback, CliError>
 
 /// Resolves `--to`, which is a version or a SHA-256.
 fn find_document(cloud: &CloudClient, to: &str) -> Result<Sha256Digest, CliError> {
-    let mut found: Vec<DocumentView> = cloud.get_all("/v1/documents", "")?;
+    let mut found: Vec<DocumentView> = cloud.get_all(Operation::ListDocuments)?;
     found.retain(|document| document.sha256.to_string() == to || to.parse() == Ok(document.version));
     match found.as_slice() {
         [only] => Ok(only.sha256),
@@ -148,7 +149,7 @@ fn find_document(cloud: &CloudClient, to: &str) -> Result<Sha256Digest, CliError
 /// Plans a rollback by grouping the selected gateways by their previous configuration.
 fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<Rollback, CliError> {
     let gateways = idle_gateways(cloud, to)?;
-    let mut completed = cloud.get::<List<RolloutView>>("/v1/rollouts")?.items;
+    let mut completed = cloud.get::<List<RolloutView>>(Operation::ListRollouts)?.items;
     completed.retain(|rollout| rollout.progress.stage == Stage::Completed);
     let selected_layer = to.layer().ok();
     let mut by_document = BTreeMap::<(Layer, Option<Sha256Digest>), Vec<String>>::new();

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::print_note;
-use crate::client::cloud::{CloudAddressArgs, CloudArgs, CloudClient, encode};
+use crate::client::cloud::{CloudAddressArgs, CloudArgs, CloudClient};
 use crate::credentials::server_files::ARTIFACT_KEY;
 use crate::terminal::error::CliError;
 use tidegate_api::documents::StoredDeviceList;
 use tidegate_api::gateways::{GatewayView, PartState};
 use tidegate_api::members::Standing;
 use tidegate_api::requests::{GatewayActionRequest, SentCommand};
+use tidegate_api::routes::Operation;
 use tidegate_api::status::Status;
 use tidegate_config::gateway_name;
 use tidegate_fleet::artifact::device_list::ListOwner;
@@ -120,13 +121,14 @@ impl CentralList {
             })
         };
         let old = self.fetch()?.map(verify).transpose()?.unwrap_or_else(|| DeviceList::empty(self.owner.clone()));
-        let epoch = self.cloud.get::<Status>("/v1/status")?.control.bundle_epoch;
+        let epoch = self.cloud.get::<Status>(Operation::GetStatus)?.control.bundle_epoch;
         let is_replaced = |gateway: &GatewayView| {
             self.is_unknown_on(gateway) && self.epoch_on(gateway).is_some_and(|has| has < epoch)
         };
         let replaced = names(&self.gateways()?, is_replaced);
         let list = DeviceList { devices: change(&old.devices)?, ..old.next(epoch) };
-        self.cloud.post_envelope::<StoredDeviceList>("/v1/device-lists", &list.to_envelope().signed_by(&key))?;
+        self.cloud
+            .post_envelope::<StoredDeviceList>(Operation::StoreDeviceList, &list.to_envelope().signed_by(&key))?;
         if !replaced.is_empty() {
             print_note(&format!(
                 "this replaces a list on {replaced} that the cloud does not know; check `tidegate devices credentials`, \
@@ -141,7 +143,7 @@ impl CentralList {
         let action = Action::ForgetDevice { device: device.to_owned() };
         let request = GatewayActionRequest { action, expires_in: Some(FORGET_EXPIRES_IN.to_owned()) };
         for gateway in self.gateways()?.iter().filter(|gateway| gateway.standing == Standing::Joined) {
-            self.cloud.post::<SentCommand>(&format!("/v1/gateways/{}/requests", encode(&gateway.gateway)), &request)?;
+            self.cloud.post::<SentCommand>(Operation::SendRequest.at(&[&gateway.gateway]), &request)?;
         }
         Ok(())
     }
@@ -200,7 +202,7 @@ impl CentralList {
     }
 
     fn fetch(&self) -> Result<Option<Envelope>, CliError> {
-        self.cloud.find_envelope(&format!("/v1/device-lists/{}", encode(&self.owner.to_string())))
+        self.cloud.find_envelope(Operation::GetDeviceList.at(&[&self.owner.to_string()]))
     }
 
     fn gateways(&self) -> Result<Vec<GatewayView>, CliError> {

@@ -13,18 +13,21 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::client::cloud::{CloudArgs, CloudClient, encode, to_json};
+use crate::client::cloud::{CloudArgs, CloudClient, to_json};
 use crate::client::gateway::{GatewayArgs, GatewayClient};
 use crate::client::remote::{self, Request};
 use crate::terminal::args::http_url;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
 use crate::terminal::output::print;
 use crate::terminal::text::{escape_control, shell_word};
+use tidegate_api::call::encode;
 use tidegate_api::requests::{CommandRequest, SentCommand};
+use tidegate_api::routes::Operation;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::Action as Remote;
 use tidegate_fleet::artifact::request::WAIT_S_MAX;
+use tidegate_ingest::http::paths;
 
 /// Exit code for a command that failed, was rejected by the device, expired or was canceled.
 const EXIT_NOT_DONE: u8 = 1;
@@ -177,8 +180,8 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
     if let Some((cloud, name)) = args.at.clone().through_cloud()? {
         // A fixed ID makes the request idempotent if the response is lost.
         let id = args.id.get_or_insert_with(random::uuid_v7).clone();
-        let path = format!("/v1/gateways/{}/devices/{}/commands", encode(name), encode(device));
-        cloud.post::<SentCommand>(&path, &request_of(&args)?)?;
+        let call = Operation::SendCommand.at(&[name, device]);
+        cloud.post::<SentCommand>(call, &request_of(&args)?)?;
         if wait.is_some() {
             remote::note_if_offline(&cloud.gateway(name)?);
         }
@@ -312,8 +315,11 @@ fn cancel(CancelArgs { device, id, at }: &CancelArgs) -> Result<(), CliError> {
 
 fn path(device: &str, id: Option<&str>) -> String {
     let segment = |s| utf8_percent_encode(s, NON_ALPHANUMERIC).to_string();
-    let id = id.map(|id| format!("/{}", segment(id))).unwrap_or_default();
-    format!("/v1/devices/{}/commands{id}", segment(device))
+    let template = match id {
+        Some(id) => paths::COMMAND.replace("{id}", &segment(id)),
+        None => paths::COMMANDS.to_owned(),
+    };
+    template.replace("{device}", &segment(device))
 }
 
 #[cfg(test)]

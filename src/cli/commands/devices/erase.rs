@@ -4,16 +4,18 @@ use std::time::{Duration, Instant};
 
 use clap::ArgGroup;
 
-use crate::client::cloud::{CloudArgs, CloudClient, encode};
+use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::terminal::args::Bound;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
 use crate::terminal::output::{confirm, print, print_error};
 use crate::terminal::table::table;
 use crate::terminal::text::{escape_control, json_line, pluralize};
 use tidegate_api::audit::AuditResponse;
+use tidegate_api::call::Call;
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureProgress, ErasureRequest, ErasureView};
 use tidegate_api::gateways::Names;
 use tidegate_api::history::DevicePage;
+use tidegate_api::routes::Operation;
 use tidegate_api::status::Status;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
@@ -85,12 +87,12 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
         return list(&cloud, args.json);
     }
     // No erasure has this ID, so the response only names the places.
-    let reach: ErasureList = cloud.get("/v1/erasures?id=none")?;
+    let reach: ErasureList = cloud.get(Operation::ListErasures.with("id", "none"))?;
     let names = cloud.names()?;
     let mut request = request_of(args, &names)?;
     // The cloud would refuse an unknown gateway only after the question.
     if let Some(gateway) = &request.gateway
-        && let Err(error) = cloud.get::<AuditResponse>(&format!("/v1/audit?limit=1&gateway={}", encode(gateway)))
+        && let Err(error) = cloud.get::<AuditResponse>(Operation::GetAudit.with("limit", "1").with("gateway", gateway))
         && error.code != EXIT_TEMPORARY
     {
         return Err(error);
@@ -106,7 +108,7 @@ pub fn run(args: &EraseArgs) -> Result<(), CliError> {
         std::thread::sleep(lead);
         request = request_of(args, &names)?;
     }
-    let (erasure, stored_ms) = order(|| cloud.post_once("/v1/erasures", &request))?;
+    let (erasure, stored_ms) = order(|| cloud.post_once(Operation::CreateErasure, &request))?;
     print_error(&format!("ordered erasure {}; it goes on if you stop this command\n", erasure.id));
     let progress = wait(&cloud, &erasure.id, stored_ms, args.timeout)?;
     print(&describe_result(&erasure.id, &progress, is_in_history));
@@ -164,9 +166,7 @@ fn describe(request: &ErasureRequest, names: &Names, reach: &ErasureList, device
 /// Returns the devices in history that `request` selects.
 fn find_devices(cloud: &CloudClient, request: &ErasureRequest) -> Result<DevicePage, CliError> {
     let filters = [("gateway", &request.gateway), ("name", &request.device)];
-    let query: Vec<String> =
-        filters.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", encode(value.as_ref()?)))).collect();
-    let mut page: DevicePage = cloud.get(&format!("/v1/devices?{}", query.join("&")))?;
+    let mut page: DevicePage = cloud.get(Call::from(Operation::ListDevices).with_given(&filters))?;
     page.items.retain(|found| request.device.as_ref().is_none_or(|name| *name == found.device));
     Ok(page)
 }
@@ -202,9 +202,9 @@ fn wait(cloud: &CloudClient, id: &str, stored_ms: i64, timeout: Duration) -> Res
     let mut shown = Vec::new();
     loop {
         // The cloud may be restarting.
-        let list = cloud.get::<ErasureList>(&format!("/v1/erasures?id={id}"));
+        let list = cloud.get::<ErasureList>(Operation::ListErasures.with("id", id));
         if let Some(ErasureView { mut progress, .. }) = list.ok().and_then(|mut list| list.items.pop()) {
-            progress.extend(progress_of_backup(&cloud.get("/v1/status"), stored_ms));
+            progress.extend(progress_of_backup(&cloud.get(Operation::GetStatus), stored_ms));
             for changed in progress.iter().filter(|place| !shown.contains(*place)) {
                 print_error(&format!("  {}\n", describe_progress(changed)));
             }
@@ -261,8 +261,8 @@ fn describe_progress(ErasureProgress { place, is_done, events, problem }: &Erasu
 }
 
 fn list(cloud: &CloudClient, is_json: bool) -> Result<(), CliError> {
-    let mut list: ErasureList = cloud.get("/v1/erasures")?;
-    let status = cloud.get("/v1/status");
+    let mut list: ErasureList = cloud.get(Operation::ListErasures)?;
+    let status = cloud.get(Operation::GetStatus);
     let latest_ms = Clock::system().unix_ms() + CLOCK_SKEW_MAX_MS;
     for view in list.items.iter_mut().filter(|view| view.erasure.at_ms <= latest_ms) {
         view.progress.extend(progress_of_backup(&status, view.erasure.at_ms));

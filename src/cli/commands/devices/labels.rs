@@ -1,12 +1,13 @@
 //! `tidegate devices set`: changes the labels of a device in the cloud.
 
-use crate::client::cloud::{CloudArgs, CloudClient, ConfirmArgs, encode, print_cloud_warnings};
+use crate::client::cloud::{CloudArgs, CloudClient, ConfirmArgs, print_cloud_warnings};
 use crate::client::devices::gateway_of;
 use crate::terminal::args::label;
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange};
 use tidegate_api::history::DevicePage;
+use tidegate_api::routes::Operation;
 
 pub const AFTER: &str = "\
 The console shows a device's labels, and its search finds them. The label `name` is the name that people see.
@@ -40,7 +41,7 @@ pub fn set(args: &SetArgs) -> Result<(), CliError> {
     };
     let mut change = DescriptionsChange::default();
     change.labels.entry(gateway.clone()).or_default().insert(args.device.clone(), args.label.iter().cloned().collect());
-    let _: ChangedDescriptions = cloud.post_asking("/v1/descriptions", &change, args.confirm.yes)?;
+    let _: ChangedDescriptions = cloud.post_asking(Operation::ChangeDescriptions, &change, args.confirm.yes)?;
     print(&format!("changed {} of gateway {gateway}\n", args.device));
     if is_unknown(&cloud, &gateway, &args.device) {
         let warning = "history has no such device yet, so the labels wait for its first event; check both names";
@@ -51,6 +52,6 @@ pub fn set(args: &SetArgs) -> Result<(), CliError> {
 
 /// Returns `false` if history has the device, or cannot tell.
 fn is_unknown(cloud: &CloudClient, gateway: &str, device: &str) -> bool {
-    let page = cloud.get::<DevicePage>(&format!("/v1/devices?gateway={}&name={}", encode(gateway), encode(device)));
+    let page = cloud.get::<DevicePage>(Operation::ListDevices.with("gateway", gateway).with("name", device));
     page.is_ok_and(|page| page.total <= page.page && page.items.iter().all(|found| found.device != device))
 }

@@ -1,12 +1,13 @@
 //! `tidegate devices list`: shows the devices in the cloud's history, with their states and last values.
 
-use crate::client::cloud::{CloudArgs, encode, print_cloud_warnings};
+use crate::client::cloud::{CloudArgs, print_cloud_warnings};
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::table::table;
 use crate::terminal::text::{ago, json_line};
 use tidegate_api::gateways::Names;
 use tidegate_api::history::{DevicePage, DeviceState, DeviceView, SeriesView};
+use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::rules::quantity;
 
@@ -32,17 +33,13 @@ pub struct ListArgs {
 
 pub fn run(args: &ListArgs) -> Result<(), CliError> {
     let cloud = args.at.client()?;
-    let mut filters = String::new();
-    for (name, value) in [("name", &args.text), ("gateway", &args.gateway), ("group", &args.group)] {
-        if let Some(value) = value {
-            filters += &format!("&{name}={}", encode(value));
-        }
-    }
+    let filters = [("name", &args.text), ("gateway", &args.gateway), ("group", &args.group)];
     let mut devices: Vec<DeviceView> = Vec::new();
     let mut offset = 0;
     // The pages are in the order of names, so that a change of state meanwhile skips no device.
     let progress = loop {
-        let page: DevicePage = cloud.get(&format!("/v1/devices?offset={offset}{filters}"))?;
+        let page: DevicePage =
+            cloud.get(Operation::ListDevices.with("offset", &offset.to_string()).with_given(&filters))?;
         let is_last = page.items.is_empty() || offset + page.page >= page.total;
         offset += page.page;
         devices.extend(page.items);

@@ -8,11 +8,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::client::cloud::{CloudArgs, CloudClient, ConfirmArgs, print_cloud_warnings};
-use crate::client::descriptions::{PATH, differences, read_file, refuse_unasked_removal};
+use crate::client::descriptions::{differences, read_file, refuse_unasked_removal};
 use crate::terminal::error::{CliError, config_error};
 use crate::terminal::output::print;
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
 use tidegate_api::gateways::Names;
+use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_config::descriptions::{DescriptionsFile, device_line};
@@ -122,7 +123,7 @@ enum Key {
 pub fn run(command: &SeriesCommand) -> Result<(), CliError> {
     match command {
         SeriesCommand::List(at) => {
-            let DescriptionsView { series, labels, .. } = at.client()?.get(PATH)?;
+            let DescriptionsView { series, labels, .. } = at.client()?.get(Operation::GetDescriptions)?;
             print(&DescriptionsFile { tables: series, labels: Some(labels) }.to_toml());
             Ok(())
         }
@@ -139,7 +140,7 @@ fn edit(
 ) -> Result<(), CliError> {
     let Target { series, device, gateway, confirm, at } = target.clone();
     let cloud = at.client()?;
-    let old: DescriptionsView = cloud.get(PATH)?;
+    let old: DescriptionsView = cloud.get(Operation::GetDescriptions)?;
     let gateway = cloud.names()?.id_of(&gateway);
     let mut tables = old.series.clone();
     change(&mut tables.0, SeriesTable { gateway, device, series, ..SeriesTable::default() })?;
@@ -194,7 +195,7 @@ fn apply(path: &Path, yes: bool, at: &CloudArgs) -> Result<(), CliError> {
     let name = path.display().to_string();
     let mut file = DescriptionsFile::parse(&name, read_file(path)?).map_err(config_error)?;
     let cloud = at.client()?;
-    let old: DescriptionsView = cloud.get(PATH)?;
+    let old: DescriptionsView = cloud.get(Operation::GetDescriptions)?;
     let names = cloud.names()?;
     for table in &mut file.tables.0 {
         table.gateway = names.id_of(&table.gateway);
@@ -226,7 +227,7 @@ fn store(
         labels,
         ..DescriptionsChange::default()
     };
-    let changed: ChangedDescriptions = cloud.post_asking(PATH, &change, yes)?;
+    let changed: ChangedDescriptions = cloud.post_asking(Operation::ChangeDescriptions, &change, yes)?;
     print_cloud_warnings(&changed.warnings);
     if !has_new_tables && change.labels.is_empty() {
         print("nothing has changed\n");

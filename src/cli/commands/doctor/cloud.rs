@@ -18,6 +18,7 @@ use crate::installation::target::Target;
 use crate::terminal::text::rough_duration;
 use tidegate_api::alerts::{AlertsView, ReceiverView};
 use tidegate_api::history::DevicePage;
+use tidegate_api::routes::Operation;
 use tidegate_api::rules::CoverageView;
 use tidegate_api::status::{BackupStatus, Health, HealthStatus, Prediction, PredictionSubject, Status};
 use tidegate_api::{List, ProblemDocument};
@@ -112,10 +113,12 @@ fn clock_check(config: &CloudConfig, target: &Target, clock: Clock) -> Check {
 
 /// Asks the running process about itself. `dir` has its copy of the refusals.
 fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standby: bool) -> Vec<Finding> {
-    let page = api.token.as_ref().and_then(|_| api.get("/v1/status").ok());
+    let page = api.token.as_ref().and_then(|_| api.get(Operation::GetStatus).ok());
     let status: Option<Status> = page.as_ref().and_then(|page| serde_json::from_str(page).ok());
     let mut findings = vec![process(listen, api)];
-    if status.is_none() && api.get("/healthz").is_ok_and(|health| serde_json::from_str::<Health>(&health).is_ok()) {
+    if status.is_none()
+        && api.get(Operation::CheckLiveness).is_ok_and(|health| serde_json::from_str::<Health>(&health).is_ok())
+    {
         findings.push(unchecked(page.as_deref()));
     }
     if let Some(status) = &status {
@@ -135,7 +138,7 @@ pub fn examine_through_api(endpoint: CloudEndpoint) -> Report {
     let url = &endpoint.url;
     let heading = format!("cloud at {url} (for its keys, certificates and clock, run this command on the server)");
     let api = LocalCloud::at(&endpoint);
-    let check = Check::blocking("process", move || match endpoint.client().get::<Status>("/v1/status") {
+    let check = Check::blocking("process", move || match endpoint.client().get::<Status>(Operation::GetStatus) {
         Ok(status) => remote_findings(&status, &api),
         Err(error) => {
             let remedy = "run this command on the server, or pass --config to check this machine";
@@ -150,7 +153,7 @@ fn remote_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
     let mut findings = vec![if status.ready {
         Finding::ok("process", running)
     } else {
-        let reason = unavailable_reason(&api.get("/readyz").unwrap_or_default());
+        let reason = unavailable_reason(&api.get(Operation::CheckReadiness).unwrap_or_default());
         not_ready(&running, reason.as_deref().unwrap_or("not every lane is being stored"))
     }];
     for problem in &status.problems {
@@ -233,7 +236,7 @@ fn unavailable_reason(page: &str) -> Option<String> {
 
 /// Queries the readiness of the running process, or checks that its address is free if it is not running.
 fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
-    let page = api.get("/readyz").unwrap_or_default();
+    let page = api.get(Operation::CheckReadiness).unwrap_or_default();
     if let Ok(Health { status: HealthStatus::Ready }) = serde_json::from_str(&page) {
         return Finding::ok("process", format!("running at {listen}: {}", page.trim()));
     }
@@ -270,7 +273,7 @@ fn fleet_problems(status: &Status) -> impl Iterator<Item = Finding> {
 
 /// Reports why history does not answer, or what its size limit has cut.
 fn history_problems(api: &LocalCloud) -> Vec<Finding> {
-    let page = api.get("/v1/devices").unwrap_or_default();
+    let page = api.get(Operation::ListDevices).unwrap_or_default();
     if let Some(reason) = unavailable_reason(&page) {
         let why = "charts and exports do not work";
         return vec![
@@ -283,7 +286,7 @@ fn history_problems(api: &LocalCloud) -> Vec<Finding> {
 
 /// Reports each receiver of alerts that is failing.
 fn receiver_problems(api: &LocalCloud) -> Vec<Finding> {
-    let alerts = api.get("/v1/alerts").ok().and_then(|page| serde_json::from_str::<AlertsView>(&page).ok());
+    let alerts = api.get(Operation::ListAlerts).ok().and_then(|page| serde_json::from_str::<AlertsView>(&page).ok());
     let finding = |receiver: ReceiverView| {
         let what = format!("the receiver {} is failing: {}", receiver.name, receiver.error?);
         Some(Finding::warning("alerts", what, "it gets no notifications", "tidegate alerts test"))
@@ -294,7 +297,7 @@ fn receiver_problems(api: &LocalCloud) -> Vec<Finding> {
 /// Reports the rules that cannot fire or tell nobody, and the receivers that get nothing.
 fn coverage_flaws(api: &LocalCloud) -> Vec<Finding> {
     let warning = |what: &str| Finding::warning("coverage", what, "an alarm may go unnoticed", "tidegate alerts rules");
-    let Ok(page) = api.get("/v1/alerts/coverage?brief=true") else {
+    let Ok(page) = api.get(Operation::GetCoverage.with("brief", "true")) else {
         return vec![warning("the rules were not checked, because the cloud did not answer in time")];
     };
     // A worker has no coverage, and other checks say why the fleet is not known.
@@ -312,7 +315,7 @@ fn forecast(config: &CloudConfig, api: &LocalCloud, now_ms: i64) -> Vec<Finding>
 }
 
 fn predictions(api: &LocalCloud) -> Option<Vec<Prediction>> {
-    let list: List<Prediction> = serde_json::from_str(&api.get("/v1/forecast").ok()?).ok()?;
+    let list: List<Prediction> = serde_json::from_str(&api.get(Operation::GetForecast).ok()?).ok()?;
     Some(list.items)
 }
 

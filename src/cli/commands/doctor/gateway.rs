@@ -13,6 +13,7 @@ use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Listener;
 use tidegate_fleet::health::Severity;
 use tidegate_fleet::release::Version;
+use tidegate_ingest::http::paths;
 
 const NAME: &str = "gateway";
 
@@ -46,7 +47,7 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
     if run_state == RunState::Stopped {
         return ports(config);
     }
-    let page = local_process::get(config.http.listen, "/v1/status");
+    let page = local_process::get(config.http.listen, paths::STATUS);
     let status = page.map_err(StatusError::from).and_then(|page| read(&page));
     let refusals = status.as_ref().ok().and_then(|status| status.refused.clone());
     let limits = limits::check(refusals, &config.gateway.data_dir);

@@ -11,15 +11,17 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 
 use self::output::{Draft, save, write_draft};
-use crate::client::cloud::{CloudArgs, CloudClient, encode};
+use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::terminal::args::{Bound, condition};
 use crate::terminal::error::CliError;
 use crate::terminal::output::print_error;
 use crate::terminal::progress;
 use crate::terminal::text::pluralize;
+use tidegate_api::call::Call;
 use tidegate_api::damage::REPAIR;
 use tidegate_api::exports::Progress;
 use tidegate_api::history::StepLength;
+use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
 
 /// The most that one system call writes to the file.
@@ -192,12 +194,12 @@ fn download(
         ("gateway", &args.gateway),
         ("type", &args.ty),
     ];
-    let named = named.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)));
-    let all =
-        named.chain(args.conditions.iter().map(|(before, after)| (&**before, &**after))).chain([("format", format)]);
-    let query: Vec<String> = all.map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
+    let mut call = Operation::ExportEvents.with("partial", "true").with("format", format).with_given(&named);
+    for (before, after) in &args.conditions {
+        call = call.with(before, after);
+    }
     let cloud = args.at.client()?;
-    let (location, bytes) = cloud.download("GET", &format!("/v1/export?partial=true&{}", query.join("&")), "")?;
+    let (location, bytes) = cloud.download(call, "")?;
     let mut bytes = BufReader::with_capacity(BUFFER_BYTES, bytes);
     let copied = std::thread::scope(|scope| {
         let (running, ended) = mpsc::channel::<()>();
@@ -253,7 +255,7 @@ fn is_local(error: &io::Error) -> bool {
 }
 
 /// Returns `None` if the cloud no longer knows the export.
-fn progress(cloud: &CloudClient, location: &str) -> Option<Progress> {
+fn progress(cloud: &CloudClient, location: &Call) -> Option<Progress> {
     cloud.find(location).ok().flatten()
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::zone::Zone;
 use super::{ExportArgs, TimeRange, finish, save};
-use crate::client::cloud::{CloudClient, encode};
+use crate::client::cloud::CloudClient;
 use crate::terminal::error::CliError;
 use crate::terminal::output::print_error;
 use crate::terminal::progress::ProgressGuard;
@@ -16,6 +16,7 @@ use tidegate_api::alerts::EpisodeList;
 use tidegate_api::exports::spreadsheet_text;
 use tidegate_api::gateways::Names;
 use tidegate_api::history::{Chart, DevicePage, DeviceView, SeriesView, StepLength};
+use tidegate_api::routes::Operation;
 use tidegate_cloud::record::{
     DeviceQuery, Limits, Record, Scope, Selection, Source, Step, StepReader, missing_in, steps_of,
 };
@@ -183,7 +184,7 @@ fn csv_row(
 /// Waits until history has caught up once.
 fn wait_for_history(cloud: &CloudClient) -> Result<(), CliError> {
     let started = Instant::now();
-    while cloud.get::<DevicePage>("/v1/devices")?.progress.complete_ms.is_none() {
+    while cloud.get::<DevicePage>(Operation::ListDevices)?.progress.complete_ms.is_none() {
         if started.elapsed() > CATCH_UP_TIMEOUT {
             return Err(CliError::temporary("history is still reading the stored events; try again later"));
         }
@@ -196,27 +197,36 @@ impl Source for RemoteHistory {
     type Error = CliError;
 
     fn names(&self) -> Result<Names, CliError> {
-        self.cloud.get("/v1/names")
+        self.cloud.get(Operation::GetNames)
     }
 
     fn devices(&self, query: &DeviceQuery) -> Result<DevicePage, CliError> {
-        let filters = parameters(&[("gateway", &query.gateway), ("group", &query.group)]);
-        self.cloud.get(&format!("/v1/devices?name={}&offset={}{filters}", encode(&query.name), query.offset))
+        let filters = [("gateway", &query.gateway), ("group", &query.group)];
+        self.cloud.get(
+            Operation::ListDevices
+                .with("name", &query.name)
+                .with("offset", &query.offset.to_string())
+                .with_given(&filters),
+        )
     }
 
     fn chart(&self, selection: &Selection) -> Result<Chart, CliError> {
         let Selection { device, name, offset, .. } = selection;
         let time = |at_ms| Timestamp::from_unix_ms(at_ms).to_string();
-        let others = parameters(&[
+        let others = [
             ("gateway", &selection.gateway),
             ("from", &selection.from_ms.map(time)),
             ("to", &selection.to_ms.map(time)),
             ("step", &selection.step.map(|step| step.to_string())),
             ("time_zone", &selection.time_zone),
-        ]);
-        let path =
-            format!("/v1/series?device={}&name={}&offset={offset}&hidden=true{others}", encode(device), encode(name));
-        let chart: Chart = self.cloud.get(&path)?;
+        ];
+        let call = Operation::GetSeries
+            .with("device", device)
+            .with("name", name)
+            .with("offset", &offset.to_string())
+            .with("hidden", "true")
+            .with_given(&others);
+        let chart: Chart = self.cloud.get(&call)?;
         let steps: usize = chart.device.series.iter().map(|series| series.points.len()).sum();
         self.steps_read.set(self.steps_read.get() + steps);
         self.progress.set(format!("{} read, now at {device}", pluralize(self.steps_read.get(), "step")));
@@ -225,12 +235,13 @@ impl Source for RemoteHistory {
 
     fn episodes(&self, scope: &Scope, range_ms: &Range<i64>) -> Result<EpisodeList, CliError> {
         let [from, to] = [range_ms.start, range_ms.end].map(Timestamp::from_unix_ms);
-        let filters = parameters(&[("gateway", &scope.gateway), ("group", &scope.group)]);
-        self.cloud.get(&format!("/v1/episodes?device={}&from={from}&to={to}{filters}", encode(&scope.devices)))
+        let filters = [("gateway", &scope.gateway), ("group", &scope.group)];
+        self.cloud.get(
+            Operation::ListEpisodes
+                .with("device", &scope.devices)
+                .with("from", &from.to_string())
+                .with("to", &to.to_string())
+                .with_given(&filters),
+        )
     }
-}
-
-/// Returns `&NAME=VALUE` for each parameter that is set.
-fn parameters(all: &[(&str, &Option<String>)]) -> String {
-    all.iter().filter_map(|(name, value)| Some(format!("&{name}={}", encode(value.as_deref()?)))).collect()
 }

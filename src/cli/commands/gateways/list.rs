@@ -4,14 +4,16 @@ use clap::Args;
 use serde_json::Value;
 
 use super::fetch::{describe_reach, reported_raw};
-use crate::client::cloud::{CloudArgs, encode};
+use crate::client::cloud::CloudArgs;
 use crate::client::gateway_state::{labels, last_known_problems, running, state};
 use crate::client::inference::describe_lack;
 use crate::terminal::error::CliError;
 use crate::terminal::table::table;
 use crate::terminal::text::{ago, document_label, json_line, lasted, or_dash, rough_duration};
+use tidegate_api::call::Call;
 use tidegate_api::gateways::{GatewayView, LinkUsageView, RejectionView};
 use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
+use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::health::Problem;
 
@@ -56,13 +58,14 @@ pub struct ShowArgs {
 
 pub fn list(args: &ListArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
-    let group = args.group.as_ref().map(|group| format!("&group={}", encode(group))).unwrap_or_default();
+    let call = Call::from(Operation::ListGateways).with_given(&[("group", &args.group)]);
     if args.json {
-        return Ok(cloud.get_all::<Value>("/v1/gateways", &group)?.iter().map(json_line).collect());
+        return Ok(cloud.get_all::<Value>(call)?.iter().map(json_line).collect());
     }
-    let mut gateways: Vec<GatewayView> = cloud.get_all("/v1/gateways", &group)?;
+    let mut gateways: Vec<GatewayView> = cloud.get_all(call)?;
     gateways.sort_by(|one, other| one.name.cmp(&other.name));
-    let unknown = if args.group.is_none() { unknown_keys(&cloud.get("/v1/unknown-keys")?) } else { String::new() };
+    let unknown =
+        if args.group.is_none() { unknown_keys(&cloud.get(Operation::ListUnknownKeys)?) } else { String::new() };
     if gateways.is_empty() {
         return Ok(format!("no gateway has reported yet; add one with \"tidegate gateways token create\"\n{unknown}"));
     }
@@ -74,11 +77,11 @@ pub fn list(args: &ListArgs) -> Result<String, CliError> {
 
 pub fn show(args: &ShowArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
-    let path = format!("/v1/gateways/{}", encode(&args.gateway));
+    let call = Operation::GetGateway.at(&[&args.gateway]);
     if args.json {
-        return Ok(json_line(&cloud.get::<Value>(&path)?));
+        return Ok(json_line(&cloud.get::<Value>(&call)?));
     }
-    let gateway: GatewayView = cloud.get(&path)?;
+    let gateway: GatewayView = cloud.get(&call)?;
     let gateways = std::slice::from_ref(&gateway);
     if gateway.health.is_none() {
         return Ok(overview(gateways));

@@ -3,11 +3,13 @@
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use crate::client::cloud::{CloudArgs, ConfirmArgs, encode, print_cloud_warnings};
+use crate::client::cloud::{CloudArgs, ConfirmArgs, print_cloud_warnings};
 use crate::terminal::args::ProfileArgs;
 use crate::terminal::error::CliError;
 use crate::terminal::text::in_clusters;
+use tidegate_api::call::Call;
 use tidegate_api::members::{ApproveRequest, GatewayChange, ReplaceRequest, SetRequest};
+use tidegate_api::routes::{Operation, RESERVE};
 use tidegate_config::gateway_name;
 
 const AFTER_SET: &str = "\
@@ -85,14 +87,14 @@ pub struct Target {
 }
 
 impl Target {
-    fn path(&self, action: &str) -> String {
-        let query = if self.reserve { "?reserve=true" } else { "" };
-        format!("/v1/gateways/{}{action}{query}", encode(&self.gateway))
+    fn call(&self, operation: Operation) -> Call {
+        let call = operation.at(&[&self.gateway]);
+        if self.reserve { call.with(RESERVE, "true") } else { call }
     }
 
     /// Sends a request about this gateway, and prints the cloud's warnings.
-    fn post(&self, action: &str, request: &impl Serialize) -> Result<GatewayChange, CliError> {
-        let change: GatewayChange = self.at.client()?.post(&self.path(action), request)?;
+    fn post(&self, operation: Operation, request: &impl Serialize) -> Result<GatewayChange, CliError> {
+        let change: GatewayChange = self.at.client()?.post(self.call(operation), request)?;
         print_cloud_warnings(&change.warnings);
         Ok(change)
     }
@@ -101,11 +103,17 @@ impl Target {
 pub fn change(command: &MemberCommand) -> Result<String, CliError> {
     let done = match command {
         MemberCommand::Approve { target, key: Some(key), .. } => {
-            target.post("/approve", &ApproveRequest { key: Some(key.clone()), ..ApproveRequest::default() })?;
+            target.post(
+                Operation::ApproveGateway,
+                &ApproveRequest { key: Some(key.clone()), ..ApproveRequest::default() },
+            )?;
             format!("key {key} now belongs to {}; it delivers within six hours if it is online", target.gateway)
         }
         MemberCommand::Approve { target, machine, new_id, key: None } => {
-            target.post("/approve", &ApproveRequest { machine: machine.clone(), new_id: new_id.clone(), key: None })?;
+            target.post(
+                Operation::ApproveGateway,
+                &ApproveRequest { machine: machine.clone(), new_id: new_id.clone(), key: None },
+            )?;
             match (machine, new_id) {
                 (_, Some(name)) => {
                     format!("the machine becomes {name} at its next contact, within an hour if it is online")
@@ -115,7 +123,7 @@ pub fn change(command: &MemberCommand) -> Result<String, CliError> {
             }
         }
         MemberCommand::Revoke(target @ Target { gateway, at, .. }) => {
-            let change: GatewayChange = at.client()?.post_empty(&target.path("/revoke"))?;
+            let change: GatewayChange = at.client()?.post_empty(target.call(Operation::RevokeGateway))?;
             print_cloud_warnings(&change.warnings);
             let clusters = in_clusters(&change.clusters);
             format!(
@@ -125,7 +133,7 @@ pub fn change(command: &MemberCommand) -> Result<String, CliError> {
         }
         MemberCommand::Replace { target, with } => {
             let gateway = &target.gateway;
-            let change = target.post("/replace", &ReplaceRequest { with: with.clone() })?;
+            let change = target.post(Operation::ReplaceGateway, &ReplaceRequest { with: with.clone() })?;
             let clusters = in_clusters(&change.clusters);
             match (with, change.token) {
                 (Some(other), _) => {
@@ -143,7 +151,8 @@ pub fn change(command: &MemberCommand) -> Result<String, CliError> {
             }
         }
         MemberCommand::Remove { target: target @ Target { gateway, at, .. }, confirm } => {
-            let change: GatewayChange = at.client()?.delete_asking(&target.path(""), confirm.yes)?;
+            let change: GatewayChange =
+                at.client()?.change_asking(target.call(Operation::RemoveGateway), confirm.yes)?;
             print_cloud_warnings(&change.warnings);
             format!(
                 "removed {gateway}{}; its events stay under the ID {}",
@@ -154,7 +163,8 @@ pub fn change(command: &MemberCommand) -> Result<String, CliError> {
         MemberCommand::Set { target, profile, no_groups, confirm } => {
             let groups = (*no_groups || !profile.group.is_empty()).then(|| profile.group.clone());
             let request = SetRequest { name: profile.name.clone(), groups, labels: profile.labels() };
-            let change: GatewayChange = target.at.client()?.post_asking(&target.path("/set"), &request, confirm.yes)?;
+            let change: GatewayChange =
+                target.at.client()?.post_asking(target.call(Operation::SetGateway), &request, confirm.yes)?;
             print_cloud_warnings(&change.warnings);
             match &profile.name {
                 Some(name) => format!("{} is now called {name}; its ID stays {}", target.gateway, change.gateway),

@@ -11,8 +11,7 @@ use crate::terminal::table::table;
 use crate::terminal::text::{in_clusters, json_line, pluralize};
 use tidegate_api::List;
 use tidegate_api::members::{JoinTokenRequest, TokenRevocation, TokenView};
-
-const PATH: &str = "/v1/join-tokens";
+use tidegate_api::routes::Operation;
 
 const AFTER: &str = "\
   tidegate gateways token create --group plant-7 --metered
@@ -77,9 +76,9 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
         JoinTokenCommand::List { json, at } => {
             let cloud = at.client()?;
             if *json {
-                return Ok(cloud.get::<List<Value>>(PATH)?.items.iter().map(json_line).collect());
+                return Ok(cloud.get::<List<Value>>(Operation::ListJoinTokens)?.items.iter().map(json_line).collect());
             }
-            let tokens = cloud.get::<List<TokenView>>(PATH)?.items;
+            let tokens = cloud.get::<List<TokenView>>(Operation::ListJoinTokens)?.items;
             let head = ["ID", "STATE", "USES", "EXPIRES", "GROUPS", "LABELS", "CREATED BY", "NOTE"];
             Ok(table(&head, &tokens.iter().map(row).collect::<Vec<_>>()))
         }
@@ -90,7 +89,8 @@ pub fn run(command: &JoinTokenCommand) -> Result<String, CliError> {
                     "this is not the ID of a token; \"tidegate gateways token list\" shows the IDs",
                 ));
             }
-            let revocation: TokenRevocation = at.client()?.delete(&format!("{PATH}/{id}?gateways={gateways}"))?;
+            let revocation: TokenRevocation =
+                at.client()?.change(Operation::RevokeJoinToken.at(&[id]).with("gateways", &gateways.to_string()))?;
             print_cloud_warnings(&revocation.warnings);
             let id = format!("{id}{}", in_clusters(&revocation.clusters));
             let count = revocation.gateways.len();
@@ -117,7 +117,8 @@ fn create(args: &CreateArgs) -> Result<String, CliError> {
         require_approval: args.require_approval,
     };
     // A retry can leave a second token, whose secret nobody has.
-    let TokenView { id, token, uses_max, expires_at, .. } = args.at.client()?.post(PATH, &request)?;
+    let TokenView { id, token, uses_max, expires_at, .. } =
+        args.at.client()?.post(Operation::CreateJoinToken, &request)?;
     let gateways = match uses_max {
         Some(count) => pluralize(count as usize, "gateway"),
         None => "any number of gateways".to_owned(),

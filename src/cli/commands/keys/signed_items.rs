@@ -5,9 +5,10 @@
 
 use serde::de::IgnoredAny;
 
-use crate::client::cloud::{CloudClient, encode};
+use crate::client::cloud::CloudClient;
 use crate::terminal::error::CliError;
 use tidegate_api::in_use::{InUse, Origin};
+use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::layers::LayerDocument;
@@ -67,7 +68,7 @@ impl SignedItems {
         let mut found = Self { items: Vec::new(), kept: trusted.kept_manifests.clone() };
         let Some(old) = old else { return Ok(found) };
         let check = Check::new(trusted, role, old);
-        let in_use: InUse = cloud.get("/v1/in-use")?;
+        let in_use: InUse = cloud.get(Operation::ListItemsInUse)?;
         let mut manifests = Vec::new();
         for manifest in &in_use.manifests {
             let envelope = Envelope::decode(manifest.envelope.as_bytes());
@@ -80,11 +81,11 @@ impl SignedItems {
         }
         let now = Timestamp::from_unix_ms(clock.unix_ms());
         for document in &in_use.documents {
-            let envelope = cloud.envelope(&format!("/v1/documents/{}", document.sha256))?;
+            let envelope = cloud.envelope(Operation::GetDocument.at(&[&document.sha256.to_string()]))?;
             found.items.extend(check.document(envelope, &document.origin, now));
         }
         for owner in &in_use.device_lists {
-            let envelope = cloud.envelope(&format!("/v1/device-lists/{}", encode(owner)))?;
+            let envelope = cloud.envelope(Operation::GetDeviceList.at(&[owner]))?;
             found.items.extend(check.device_list(envelope));
         }
         Ok(found)
@@ -135,12 +136,12 @@ impl SignedItems {
     /// also replace those that a thief has given to gateways.
     pub fn sign_again(&self, cloud: &CloudClient, key: &SecretKey, epoch: u64) -> Result<(), CliError> {
         for item in &self.items {
-            let (path, envelope) = match &item.content {
-                Content::Document(envelope) => ("/v1/documents", envelope.clone()),
-                Content::DeviceList(list) => ("/v1/device-lists", list.clone().next(epoch).to_envelope()),
+            let (operation, envelope) = match &item.content {
+                Content::Document(envelope) => (Operation::StoreDocument, envelope.clone()),
+                Content::DeviceList(list) => (Operation::StoreDeviceList, list.clone().next(epoch).to_envelope()),
                 Content::Manifest => continue,
             };
-            cloud.post_envelope::<IgnoredAny>(path, &envelope.signed_by(key)).map_err(|error| {
+            cloud.post_envelope::<IgnoredAny>(operation, &envelope.signed_by(key)).map_err(|error| {
                 let id = short_id(&item.digest);
                 let rest =
                     format!("{id} is not stored, and the old key is still valid; repeat the command, or --skip it");

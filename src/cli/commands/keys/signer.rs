@@ -18,6 +18,7 @@ use crate::installation::service::act_as_service;
 use crate::terminal::args::ConfigArgs;
 use crate::terminal::error::CliError;
 use crate::terminal::output::print_error;
+use tidegate_api::routes::Operation;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::artifact::bundle::split_address;
@@ -189,7 +190,7 @@ impl Signer {
         }
         // Each port loads the new certificate at its own time.
         let ports = [Some(LocalCloud::of(config)), LocalCloud::at_broker_port(config)];
-        let has_old_certificate = || ports.iter().flatten().any(|port| port.get("/healthz").is_err());
+        let has_old_certificate = || ports.iter().flatten().any(|port| port.get(Operation::CheckLiveness).is_err());
         let started = Instant::now();
         while has_old_certificate() && is_cloud_running(config) && started.elapsed() < RELOAD_MAX {
             std::thread::sleep(RELOAD_POLL);

@@ -1,12 +1,13 @@
 //! `tidegate model assign`: assigns a model version to gateways immediately, without a rollout.
 
 use super::{ModeFlags, parse_name};
-use crate::client::cloud::{CloudArgs, encode};
+use crate::client::cloud::CloudArgs;
 use crate::client::inference::warn_before_rollout;
 use crate::client::rollout::request::{TargetArgs, print_cloud_warnings};
 use crate::terminal::error::CliError;
 use crate::terminal::text::pluralize;
 use tidegate_api::models::{AssignRequest, AssignResult};
+use tidegate_api::routes::Operation;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::ModelName;
 
@@ -58,10 +59,10 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         all: args.to.all,
         reason: args.reason.clone(),
     };
-    let path = format!("/v1/models/{}/assign", encode(args.name.as_str()));
+    let call = Operation::AssignModel.at(&[args.name.as_str()]);
     let cloud = args.at.client()?;
     warn_before_rollout(&cloud, args.name.as_str(), args.version, &args.to)?;
-    let AssignResult { name, version, mode, gateways, warnings, .. } = cloud.post(&path, &request)?;
+    let AssignResult { name, version, mode, gateways, warnings, .. } = cloud.post(&call, &request)?;
     print_cloud_warnings(&warnings);
     // The gateways report the outcome later.
     Ok(format!(

@@ -3,12 +3,13 @@
 use serde_json::Value;
 
 use super::parse_name;
-use crate::client::cloud::{CloudArgs, encode};
+use crate::client::cloud::CloudArgs;
 use crate::terminal::error::CliError;
 use crate::terminal::table::table;
 use crate::terminal::text::{json_line, or_dash};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::models::{ModelSummary, ModelView, PublishProgress, VersionView};
+use tidegate_api::routes::Operation;
 use tidegate_fleet::manifest::{Format, ModelName};
 use tidegate_fleet::report::VersionScores;
 
@@ -39,9 +40,9 @@ pub struct ShowArgs {
 pub(super) fn list(args: &ListArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     if args.json {
-        return Ok(json_line(&cloud.get_all::<Value>("/v1/models", "")?));
+        return Ok(json_line(&cloud.get_all::<Value>(Operation::ListModels)?));
     }
-    let models: Vec<ModelSummary> = cloud.get_all("/v1/models", "")?;
+    let models: Vec<ModelSummary> = cloud.get_all(Operation::ListModels)?;
     if models.is_empty() {
         return Ok("no model has been published yet; see `tidegate model publish --help`\n".to_owned());
     }
@@ -63,11 +64,11 @@ pub(super) fn list(args: &ListArgs) -> Result<String, CliError> {
 
 pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
-    let path = format!("/v1/models/{}", encode(args.name.as_str()));
+    let call = Operation::GetModel.at(&[args.name.as_str()]);
     if args.json {
-        return Ok(json_line(&cloud.get::<Value>(&path)?));
+        return Ok(json_line(&cloud.get::<Value>(&call)?));
     }
-    let model: ModelView = cloud.get(&path)?;
+    let model: ModelView = cloud.get(&call)?;
     let head = ["VERSION", "SIZE", "NEW", "PARENT", "SELF-TEST", "SIGNED BY", "PUBLISHED", "METADATA"];
     let mut out = table(&head, &model.versions.iter().map(version_row).collect::<Vec<_>>());
     if let Some(PublishProgress { version, messages, of }) = model.publishing {

@@ -3,6 +3,7 @@
 use crate::client::cloud::CloudArgs;
 use crate::terminal::error::CliError;
 use tidegate_api::operators::SignInLink;
+use tidegate_api::routes::Operation;
 
 pub const AFTER: &str = "\
   tidegate operators link         after \"tidegate operators login\", or in a standalone's directory
@@ -14,7 +15,7 @@ a proxy, set http.public_url in cloud.toml, so that the link has the right addre
 Exit codes: 0 success; 64 your token was rejected; 75 the cloud is unreachable.";
 
 pub fn run(at: &CloudArgs) -> Result<String, CliError> {
-    let link: SignInLink = at.client()?.post_empty("/v1/sign-in-links")?;
+    let link: SignInLink = at.client()?.post_empty(Operation::CreateSignInLink)?;
     eprintln!("this link signs you in to the console; it works once, within {} minutes:", link.valid_seconds / 60);
     Ok(format!("{}\n", link.url))
 }

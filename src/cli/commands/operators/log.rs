@@ -7,6 +7,7 @@ use crate::terminal::error::CliError;
 use crate::terminal::table::table;
 use crate::terminal::text::json_line;
 use tidegate_api::operators::{OperatorLogEntry, OperatorLogView};
+use tidegate_api::routes::Operation;
 
 pub const AFTER: &str = "\
   tidegate operators log
@@ -31,7 +32,8 @@ pub struct OperatorLogArgs {
 }
 
 pub fn run(args: &OperatorLogArgs) -> Result<String, CliError> {
-    let log: OperatorLogView = args.at.client()?.get(&format!("/v1/operator-log?limit={}", args.limit))?;
+    let log: OperatorLogView =
+        args.at.client()?.get(Operation::GetOperatorLog.with("limit", &args.limit.to_string()))?;
     if log.has_lost_entries {
         eprintln!("tidegate: warning: the broker has lost entries of this log, so it is not complete");
     }

@@ -12,6 +12,7 @@ use crate::terminal::args::http_url;
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use tidegate_api::operators::Operator;
+use tidegate_api::routes::Operation;
 use tidegate_fleet::join::{JoinToken, TokenKind};
 
 pub const AFTER: &str = "\
@@ -48,7 +49,7 @@ pub struct LoginArgs {
 
 pub fn run(args: &LoginArgs) -> Result<(), CliError> {
     let login = login_of(args, token_of(args)?)?;
-    let Operator { name, role } = CloudClient::of_login(login.clone())?.get("/v1/operator")?;
+    let Operator { name, role } = CloudClient::of_login(login.clone())?.get(Operation::GetOperator)?;
     let file = login.save()?;
     print(&format!("Logged in to {} as {name} ({}). Saved in {}.\n", login.url, role.text(), file.display()));
     Ok(())

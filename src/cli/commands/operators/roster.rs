@@ -6,12 +6,13 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 
 use super::file;
-use crate::client::cloud::{CloudArgs, encode, print_cloud_warnings};
+use crate::client::cloud::{CloudArgs, print_cloud_warnings};
 use crate::terminal::error::CliError;
 use crate::terminal::table::table;
 use crate::terminal::text::{ago, json_line};
 use tidegate_api::List;
 use tidegate_api::operators::{Operator, OperatorRemoval, OperatorToken, OperatorView, Role, is_name};
+use tidegate_api::routes::Operation;
 
 const AFTER: &str = "\
 An administrator can run these on any machine. A change takes effect at once, in all cloud processes.
@@ -28,7 +29,6 @@ are trusted.
 --file needs no token and no running cloud, and prints no link. Use it on the server for the first administrator, or
 after a lockout.";
 
-const PATH: &str = "/v1/operators";
 const ROLES: [Role; 3] = [Role::Viewer, Role::Operator, Role::Admin];
 
 #[derive(Subcommand, Clone, Debug)]
@@ -87,7 +87,7 @@ pub fn run(command: &RosterCommand) -> Result<String, CliError> {
             let operator = Operator { name: name.clone(), role: *role };
             let OperatorToken { token, link } = match file {
                 Some(path) => OperatorToken { token: file::add(path, &operator)?, link: None },
-                None => at.client()?.post_once(PATH, &operator)?,
+                None => at.client()?.post_once(Operation::AddOperator, &operator)?,
             };
             eprintln!("added {name} with the role {}", role.text());
             if let Some(link) = link {
@@ -102,13 +102,13 @@ pub fn run(command: &RosterCommand) -> Result<String, CliError> {
             if let Some(path) = file {
                 file::remove(path, name)?;
             } else {
-                let removal: OperatorRemoval = at.client()?.delete(&format!("{PATH}/{}", encode(name)))?;
+                let removal: OperatorRemoval = at.client()?.change(Operation::RemoveOperator.at(&[name]))?;
                 print_cloud_warnings(&removal.warnings);
             }
             Ok(format!("removed {name}\n"))
         }
         RosterCommand::List { json, at } => {
-            let List::<OperatorView> { items } = at.client()?.get(PATH)?;
+            let List::<OperatorView> { items } = at.client()?.get(Operation::ListOperators)?;
             if *json {
                 return Ok(items.iter().map(json_line).collect());
             }

@@ -23,6 +23,7 @@ use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::text::{escape_control, lasted, or_dash, rough_duration};
 use tidegate_config::{EdgeConfig, RAW_LANE};
+use tidegate_ingest::http::paths;
 use tidegate_storage::outbox::{Inspection, LaneStatus, inspect};
 
 /// CloudEvents 1.0 extension attribute that records the lane of an exported event.
@@ -156,7 +157,7 @@ fn offline_lane(status: &LaneStatus) -> Value {
 
 /// Fetches the status from the running gateway.
 fn fetch_status(config: &EdgeConfig) -> Result<Value, CliError> {
-    let page = local_process::get(config.http.listen, "/v1/status")
+    let page = local_process::get(config.http.listen, paths::STATUS)
         .map_err(|e| CliError::temporary(format!("cannot query the running gateway either: {e}")))?;
     let status = serde_json::from_str(&page)
         .map_err(|e| CliError::temporary(format!("the server at http.listen is not a Tidegate gateway: {e}")))?;

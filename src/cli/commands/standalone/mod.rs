@@ -30,6 +30,7 @@ use tidegate_config::log::Log;
 use tidegate_config::{CONFIG_DIR, EdgeConfig, LocalConfig, Mode, local_url};
 use tidegate_edge::agents::startup::ConfigInput;
 use tidegate_edge::run::PreparedGateway;
+use tidegate_ingest::http::paths;
 
 pub const AFTER: &str = "\
 It needs no Pulsar and no configuration file. It listens on 127.0.0.1: 8800 (HTTP), 1883 (MQTT), 6650 (broker) and 8900
@@ -82,11 +83,11 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
             gateway.set_own_cloud(Arc::new(joining::OwnCloud(server.cloud.control.clone())));
         }
         let gateway = gateway.start().await.map_err(in_file(&edge_file))?;
-        let post = local_url("http", gateway.http);
+        let post = local_url("http", gateway.http) + &paths::DEVICE_EVENTS.replace("{device}", "sensor-1");
         let look = local_url(endpoint::cloud_scheme(&cloud), server.cloud.http);
         print(&format!(
             "Post:  curl -H 'content-type: application/json' -d '{{\"temperature\":21.5}}' \
-             {post}/v1/devices/sensor-1/events\nLook:  {look}/#/devices\nData:  {}\n{}Stop:  Ctrl-C\n",
+             {post}\nLook:  {look}/#/devices\nData:  {}\n{}Stop:  Ctrl-C\n",
             data_dirs(&edge, &cloud),
             token_line(&cloud, &cloud_file).unwrap_or_default()
         ));

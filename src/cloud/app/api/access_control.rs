@@ -15,9 +15,9 @@ use super::operators::{
     self, AuthError, Credential, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role,
 };
 use super::response::Problem;
-use super::routes::{METRICS, Route, SESSION, STREAM};
 use super::sessions::http::{cookie_name, presented_session};
 use super::sessions::{Issuer, Sessions};
+use tidegate_api::routes::Operation;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -88,29 +88,32 @@ impl AccessControl {
         }))
     }
 
-    /// Authorizes `request` for `route` and returns the operator's name. The name is empty if no credentials are
+    /// Authorizes `request` for `operation` and returns the operator's name. The name is empty if no credentials are
     /// needed.
-    pub(super) fn authorize(&self, route: &Route, request: &Request) -> Result<String, Problem> {
-        if route.path == SESSION {
+    pub(super) fn authorize(&self, operation: Operation, request: &Request) -> Result<String, Problem> {
+        if matches!(operation, Operation::SignIn | Operation::SignOut) {
             // No limit by address applies, because strangers behind the same proxy could use it up.
             return self.check_own_page(request).map(|()| String::new());
         }
-        let is_public = route.role == Role::Guest;
-        let audience = if is_public || route.path == METRICS { Audience::Monitors } else { Audience::Operators };
+        let role = operation.route().role;
+        let is_public = role == Role::Guest;
+        // Prometheus may scrape the metrics under any host name.
+        let audience =
+            if is_public || operation == Operation::GetMetrics { Audience::Monitors } else { Audience::Operators };
         let as_anonymous = self.source(request).check_anonymous(audience, &self.0.allowed_hosts);
         if is_public && as_anonymous.is_ok() {
             return Ok(String::new());
         }
         // Stream subscribers have their own limits, and may all reconnect together after a restart.
-        if route.path != STREAM {
+        if operation != Operation::StreamEvents {
             self.check_rate_limit(request)?;
         }
-        let allows_anonymous = route.role == Role::Viewer && self.allows_anonymous_view(request);
+        let allows_anonymous = role == Role::Viewer && self.allows_anonymous_view(request);
         let has_token = request.headers.contains_key(header::AUTHORIZATION) || self.session(request).is_some();
         let admitted = match as_anonymous {
             Ok(()) if allows_anonymous => return Ok(String::new()),
             Err(error) if (allows_anonymous || is_public) && !has_token => Err(cross_site(&error)),
-            _ => self.operator(request).and_then(|operator| require_role(operator, route.role)),
+            _ => self.operator(request).and_then(|operator| require_role(operator, role)),
         };
         admitted.inspect_err(|problem| {
             let from = request.peer.from;

@@ -8,11 +8,11 @@ use warp::http::StatusCode;
 
 use super::ApiContext;
 use super::response::{Problem, Query};
-use super::routes::CONFIRM;
 use crate::monitoring::QueryError;
 use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::members::SetRequest;
 use tidegate_api::rollouts::RolloutRequest;
+use tidegate_api::routes::CONFIRM;
 use tidegate_control::coverage::losses::{describe_losses, may_concern_series};
 use tidegate_control::coverage::{Coverage, CoverageInputs};
 use tidegate_control::state::descriptions::ChangeOrigin;

@@ -10,6 +10,7 @@ use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, Request, rules};
 use crate::monitoring::{QueryError, TablesOutcome};
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
+use tidegate_api::routes::Operation;
 use tidegate_config::descriptions::device_line;
 use tidegate_config::fleet_rules::{NO_SWITCH, SWITCH_KEYS};
 use tidegate_config::receivers::Receiver;
@@ -33,7 +34,7 @@ pub async fn handle(
 ) -> Result<Response, Problem> {
     let topic = &shared.control.descriptions;
     let before = topic.current()?;
-    if authorized.method == "GET" {
+    if authorized.operation == Operation::GetDescriptions {
         let view = DescriptionsView {
             version: before.version,
             series: SeriesTables::clone(&before.tables),

@@ -7,6 +7,7 @@ use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use tidegate_api::device_configs::{ChangedConfigs, Devices, SetConfigRequest, UnsetConfigRequest};
+use tidegate_api::routes::Operation;
 use tidegate_control::state::device_configs::ConfigsChange;
 use tidegate_control::{Control, Topic};
 use tidegate_fleet::artifact::Sha256Digest;
@@ -18,25 +19,25 @@ const LOGGED_MAX: usize = 5;
 pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     control.replica.require_read(Topic::Descriptions)?;
     control.replica.require_read(Topic::Reports)?;
-    let (mut gateways, change, summary) = match (request.method, request.path) {
-        ("GET", [_]) => {
+    let (mut gateways, change, summary) = match (request.operation, request.path_values) {
+        (Operation::ListDeviceConfigs, []) => {
             let query = request.query;
             let page = control.views.device_configs(query.get("gateway"), query.get("after"), query.limit()?);
             return Ok(json(StatusCode::OK, &page));
         }
-        ("GET", [_, gateway, device]) => {
+        (Operation::GetDeviceConfig, [gateway, device]) => {
             let assigned = control.replica.with(|state| state.device_configs.of(gateway));
             let missing = || Problem::not_found(format!("device {device:?} of {gateway:?} has no configuration"));
             return Ok(json(StatusCode::OK, &assigned.devices.get(*device).ok_or_else(missing)?.content));
         }
-        ("POST", [_]) => {
+        (Operation::SetDeviceConfigs, []) => {
             let SetConfigRequest { devices, content } = parse_json(body)?;
             // A configuration may contain credentials, and every viewer can read the operator log.
             let hash = Sha256Digest::of(&content.data).to_string();
             let summary = format!("set the configuration {hash:.12} for {}", in_words(&devices));
             (Vec::from_iter(devices.keys().cloned()), ConfigsChange::Set { devices, content }, summary)
         }
-        ("POST", [_, "unset"]) => {
+        (Operation::UnsetDeviceConfigs, []) => {
             let UnsetConfigRequest { devices } = parse_json(body)?;
             let summary = format!("unset the configuration of {}", in_words(&devices));
             (Vec::from_iter(devices.keys().cloned()), ConfigsChange::Unset { devices }, summary)

@@ -7,6 +7,7 @@ use super::body::parse_json;
 use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest};
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureRequest, ErasureView};
+use tidegate_api::routes::Operation;
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
@@ -14,7 +15,7 @@ use tidegate_common::sys::random;
 use tidegate_store::erasure::{HISTORY, place_of_sink};
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-    if request.method == "GET" {
+    if request.operation == Operation::ListErasures {
         return Ok(json(StatusCode::OK, &list(shared, request.query.get("id"))?));
     }
     let erasure = new_erasure(parse_json(body)?, request.by, shared.clock.unix_ms())?;

@@ -16,6 +16,7 @@ use tidegate_api::documents::{StoredDeviceList, StoredDocument};
 use tidegate_api::members::SetRequest;
 use tidegate_api::requests::{Answer, AnswerText, CommandRequest, GatewayActionRequest, SentCommand};
 use tidegate_api::rollouts::{CreatedRollout, RolloutActionRequest, RolloutActionResult, RolloutRequest};
+use tidegate_api::routes::Operation;
 use tidegate_clusters::KeysCopies;
 use tidegate_control::state::rollout::GatewayName;
 use tidegate_control::views::gateway_filter::{GatewayFilter, GatewayStateFilter};
@@ -25,7 +26,7 @@ use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart};
 use tidegate_fleet::artifact::{Action, Sha256Digest};
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-    match request.method {
+    match request.operation.route().method {
         "GET" => get(&shared.control, request).await,
         _ => handle_change(shared, request, body).await,
     }
@@ -33,15 +34,15 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
 
 async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
     let query = request.query;
-    match request.path {
-        ["gateways"] => {
+    match (request.operation, request.path_values) {
+        (Operation::ListGateways, []) => {
             require_loaded(control, Topic::Reports)?;
             Ok(json(
                 StatusCode::OK,
                 &control.views.gateways(&gateway_filter(query)?, query.get("after"), query.limit()?),
             ))
         }
-        ["gateways", gateway] => {
+        (Operation::GetGateway, [gateway]) => {
             require_loaded(control, Topic::Reports)?;
             let view = control
                 .views
@@ -49,37 +50,37 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
                 .ok_or_else(|| Problem::not_found(format!("the gateway {gateway} is not in the fleet")))?;
             Ok(json(StatusCode::OK, &view))
         }
-        ["gateways", gateway, "requests", id] => {
+        (Operation::GetAnswer, [gateway, id]) => {
             require_loaded(control, Topic::Reports)?;
             let from = query.get("offset").map_or(Ok(0), str::parse);
             let from = from.map_err(|_| Problem::bad_request("offset must be the index of a part"))?;
             Ok(json(StatusCode::OK, &Answer { parts: control.requests.answer_parts(gateway, id, from) }))
         }
         // Browsers cannot decompress zstd.
-        ["gateways", gateway, "requests", id, "text"] => {
+        (Operation::GetAnswerText, [gateway, id]) => {
             require_loaded(control, Topic::Reports)?;
             Ok(json(StatusCode::OK, &answer_text(&control.requests.answer_parts(gateway, id, 0))))
         }
-        ["device-lists", owner] => {
+        (Operation::GetDeviceList, [owner]) => {
             require_loaded(control, Topic::Documents)?;
             let owner = ListOwner::try_from((*owner).to_owned()).map_err(|e| Problem::bad_request(e.to_string()))?;
             let missing = || Problem::not_found(format!("{owner} has no device list"));
             Ok(typed(StatusCode::OK, "application/json", control.device_lists.get(&owner).ok_or_else(missing)?))
         }
-        ["documents"] => {
+        (Operation::ListDocuments, []) => {
             require_loaded(control, Topic::Documents)?;
             let after = query.get("after").map(sha256).transpose()?;
             Ok(json(StatusCode::OK, &control.views.documents(after, query.limit()?)))
         }
-        ["documents", digest] => {
+        (Operation::GetDocument, [digest]) => {
             let envelope = control.documents.get(sha256(digest)?).await?;
             Ok(typed(StatusCode::OK, "application/json", envelope))
         }
-        ["rollouts"] => {
+        (Operation::ListRollouts, []) => {
             require_loaded(control, Topic::Log)?;
             Ok(json(StatusCode::OK, &List { items: control.views.rollouts() }))
         }
-        ["rollouts", id] => {
+        (Operation::GetRollout, [id]) => {
             require_loaded(control, Topic::Log)?;
             let view = control
                 .views
@@ -87,7 +88,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
                 .ok_or_else(|| Problem::not_found(format!("there is no rollout {id:?}")))?;
             Ok(json(StatusCode::OK, &view))
         }
-        ["rollout-log"] => {
+        (Operation::GetRolloutLog, []) => {
             require_loaded(control, Topic::Log)?;
             Ok(json(StatusCode::OK, &control.views.rollout_log(query.get("gateway"), query.limit()?)))
         }
@@ -109,19 +110,19 @@ async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
     let control = &shared.control;
     let by = request.by;
     let status = |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    match (request.method, request.path) {
-        ("POST", ["documents"]) => {
+    match (request.operation, request.path_values) {
+        (Operation::StoreDocument, []) => {
             let stored = control.documents.upload(body, by).await?;
             let about = format!("document version {}, {}", stored.version, stored.sha256);
             let answer = StoredDocument { sha256: stored.sha256, version: stored.version, warnings: stored.warnings };
             Ok(json_with_summary(status(!stored.already_stored), &answer, about))
         }
-        ("POST", ["device-lists"]) => {
+        (Operation::StoreDeviceList, []) => {
             let list = control.device_lists.upload(body, by).await?;
             let about = format!("device list of {}, version {}", list.owner, list.version);
             Ok(json_with_summary(StatusCode::CREATED, &StoredDeviceList { version: list.version }, about))
         }
-        ("POST", ["gateways", gateway, "requests"]) => {
+        (Operation::SendRequest, [gateway]) => {
             let asked: GatewayActionRequest = parse_json(body)?;
             let action = asked.action.clone();
             let (id, expires) = Box::pin(control.requests.request(gateway, asked, by)).await?;
@@ -129,7 +130,7 @@ async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{}, {id}", action.describe())))
         }
-        ("POST", ["rollouts"]) => {
+        (Operation::CreateRollout, []) => {
             let rollout: RolloutRequest = parse_json(body)?;
             confirmation::require(shared, request.query, Proposal::Rollout(&rollout)).await?;
             let flaws = Box::pin(confirmation::new_flaws(shared, &rollout)).await;
@@ -138,7 +139,7 @@ async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             let answer = CreatedRollout { rollout: control.views.rollout(&rollout.id, usize::MAX), warnings };
             Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", rollout.id)))
         }
-        ("POST", ["rollouts", id, action]) => {
+        (Operation::ActOnRollout, [id, action]) => {
             let act: RolloutActionRequest =
                 if body.is_empty() { RolloutActionRequest::default() } else { parse_json(body)? };
             control.rollouts.act(id, action, &act, by).await?;
@@ -148,16 +149,16 @@ async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
                 act.reason,
             ))
         }
-        ("POST", ["gateways", gateway, "devices", device, "commands"]) => {
+        (Operation::SendCommand, [gateway, device]) => {
             let command: CommandRequest = parse_json(body)?;
             let about = format!("command {}", command.name);
             let (id, expires) = Box::pin(control.requests.command(gateway, device, command, by)).await?;
             let answer = SentCommand { id: id.clone(), expires: expires.to_string() };
             Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
         }
-        (_, ["gateways", gateway, action @ ..]) => {
+        (_, [gateway]) => {
             let gateway = GatewayName::from(*gateway);
-            Box::pin(change_gateway(shared, &gateway, action, request.query, body, by)).await
+            Box::pin(change_gateway(shared, &gateway, request, body)).await
         }
         _ => Err(no_handler(request)),
     }
@@ -166,17 +167,16 @@ async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
 async fn change_gateway(
     shared: &ApiContext,
     gateway: &GatewayName,
-    action: &[&str],
-    query: &Query,
+    authorized: &AuthorizedRequest<'_>,
     body: &[u8],
-    by: &str,
 ) -> Result<Response, Problem> {
     let control = &shared.control;
-    let mut changed = match action {
-        ["approve"] => control.gateways.approve(gateway, &parse_json(body)?, by).await?,
-        ["revoke"] => control.gateways.revoke(gateway, by).await?,
-        ["replace"] => control.gateways.replace(gateway, &parse_json(body)?, by).await?,
-        ["set"] => {
+    let AuthorizedRequest { operation, query, by, .. } = *authorized;
+    let mut changed = match operation {
+        Operation::ApproveGateway => control.gateways.approve(gateway, &parse_json(body)?, by).await?,
+        Operation::RevokeGateway => control.gateways.revoke(gateway, by).await?,
+        Operation::ReplaceGateway => control.gateways.replace(gateway, &parse_json(body)?, by).await?,
+        Operation::SetGateway => {
             let request: SetRequest = parse_json(body)?;
             if let Some(name) = &request.name {
                 names::check_unused(shared, Some(gateway), name)?;
@@ -184,13 +184,13 @@ async fn change_gateway(
             confirmation::require(shared, query, Proposal::Profile(gateway, &request)).await?;
             control.gateways.set(gateway, request, by).await?
         }
-        [] => {
+        Operation::RemoveGateway => {
             confirmation::require(shared, query, Proposal::Removal(gateway)).await?;
             control.gateways.remove(gateway, by).await?
         }
-        _ => return Err(Problem::not_found("unknown action")),
+        _ => return Err(no_handler(authorized)),
     };
-    if matches!(action, [] | ["revoke" | "replace"]) {
+    if matches!(operation, Operation::RemoveGateway | Operation::RevokeGateway | Operation::ReplaceGateway) {
         let KeysCopies { clusters, warnings } = shared.clusters.confirm_keys().await;
         changed.clusters = clusters;
         changed.warnings.extend(warnings);

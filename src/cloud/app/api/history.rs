@@ -16,6 +16,7 @@ use tidegate_alerts::Alerts;
 use tidegate_api::List;
 use tidegate_api::alerts::{AckRequest, AddedSilence, ReceiverView, Silence, SilenceRequest};
 use tidegate_api::history::StepLength;
+use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
@@ -32,30 +33,30 @@ const COMPARED_DEVICES_MAX: usize = 20;
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let monitoring = &shared.monitoring;
     let query = request.query;
-    match request.path {
-        ["devices"] => {
+    match (request.operation, request.path_values) {
+        (Operation::ListDevices, []) => {
             let query = device_query(query)?;
             let page = monitoring.with_history(move |history| history.devices(&query)).await?;
             Ok(json(StatusCode::OK, &page))
         }
-        ["comparison"] => {
+        (Operation::CompareDevices, []) => {
             let devices = compared_devices(query)?;
             let selection = selection(query)?;
             let chart = monitoring.with_history(move |history| history.compare(&selection, &devices)).await?;
             Ok(json(StatusCode::OK, &chart))
         }
-        ["series"] => {
+        (Operation::GetSeries, []) => {
             let selection = device_selection(query)?;
             let unknown = Problem::not_found(format!("the history has no device {:?}", selection.device));
             let chart = monitoring.with_history(move |history| history.chart(&selection)).await?;
             Ok(json(StatusCode::OK, &chart.ok_or(unknown)?))
         }
-        ["events"] => {
+        (Operation::ListEvents, []) => {
             let selection = device_selection(query)?;
             let events = monitoring.with_history(move |described| Ok(described.history.events(&selection)?)).await?;
             Ok(json(StatusCode::OK, &events))
         }
-        ["exports", id] => {
+        (Operation::GetExport, [id]) => {
             let progress = shared.exports.progress(id).ok_or_else(|| Problem::not_found("there is no such export"))?;
             Ok(json(StatusCode::OK, &progress))
         }
@@ -65,9 +66,9 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
 
 async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let monitoring = &shared.monitoring;
-    match (request.method, request.path) {
-        ("GET", ["alerts"]) => Ok(json(StatusCode::OK, &monitoring.with_alerts(Alerts::view).await?)),
-        ("POST", ["alerts", "test"]) => {
+    match (request.operation, request.path_values) {
+        (Operation::ListAlerts, []) => Ok(json(StatusCode::OK, &monitoring.with_alerts(Alerts::view).await?)),
+        (Operation::TestReceivers, []) => {
             let mut receivers = shared.control.descriptions.current()?.receivers.to_vec();
             if let Some(name) = request.query.get("receiver") {
                 receivers.retain(|receiver| receiver.name == name);
@@ -82,7 +83,7 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             monitoring.with_alerts(move |alerts| alerts.note_samples(&results)).await?;
             Ok(json(StatusCode::OK, &list))
         }
-        ("POST", ["alerts", "ack"]) => {
+        (Operation::AcknowledgeAlerts, []) => {
             let asked: AckRequest = parse_json(body)?;
             let about = describe_ack(&asked)?;
             let by = request.by.to_owned();
@@ -94,7 +95,7 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             response.extensions_mut().insert(AcknowledgedEpisodes(episodes));
             Ok(response)
         }
-        ("POST", ["alerts", "silences"]) => {
+        (Operation::AddSilence, []) => {
             let asked: SilenceRequest = parse_json(body)?;
             let silence = new_silence(&asked, request.by, shared.clock.unix_ms())?;
             let about = format!(
@@ -103,7 +104,7 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             );
             Ok(json_with_summary(StatusCode::OK, &add_silence(shared, silence).await?, about))
         }
-        ("DELETE", ["alerts", "silences", id]) => {
+        (Operation::RemoveSilence, [id]) => {
             let unknown = Problem::not_found(format!("there is no silence {id:?}"));
             let id = (*id).to_owned();
             let ended = monitoring.with_alerts(move |alerts| alerts.remove_silence(&id)).await?;
@@ -292,6 +293,7 @@ pub fn export(shared: &ApiContext, request: &Request, query: &Query) -> Result<R
         .map_err(|error| Problem::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response.headers_mut().extend(HeaderValue::from_str(&format!("/v1/exports/{id}")).map(|at| (header::LOCATION, at)));
+    let location = Operation::GetExport.at(&[&id]).target;
+    response.headers_mut().extend(HeaderValue::from_str(&location).map(|at| (header::LOCATION, at)));
     Ok(response)
 }

@@ -10,6 +10,7 @@ use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, names, no_handler};
 use tidegate_api::List;
 use tidegate_api::members::{JoinTokenRequest, TokenView};
+use tidegate_api::routes::Operation;
 use tidegate_clusters::KeysCopies;
 use tidegate_common::observe::limit::Limit;
 use tidegate_control::joining::JoinError;
@@ -22,12 +23,12 @@ pub async fn handle(
     body: &[u8],
 ) -> Result<Response, Problem> {
     let control = &shared.control;
-    match (request.method, request.path) {
-        ("GET", ["join"]) => {
+    match (request.operation, request.path_values) {
+        (Operation::GetGreeting, []) => {
             let known = request.query.get("bundle").unwrap_or_default();
             Ok(json(StatusCode::OK, &control.joining.greet(known)?))
         }
-        ("POST", ["join"]) => {
+        (Operation::Join, []) => {
             let reply = control.joining.join(body, from).await?;
             let status = match reply {
                 JoinReply::Granted(_) | JoinReply::Moved { .. } => StatusCode::OK,
@@ -37,8 +38,8 @@ pub async fn handle(
             };
             Ok(json(status, &reply))
         }
-        ("GET", ["join-tokens"]) => Ok(json(StatusCode::OK, &List { items: control.tokens.list().await? })),
-        ("POST", ["join-tokens"]) => {
+        (Operation::ListJoinTokens, []) => Ok(json(StatusCode::OK, &List { items: control.tokens.list().await? })),
+        (Operation::CreateJoinToken, []) => {
             let wanted: JoinTokenRequest = parse_json(body)?;
             if let Some(name) = &wanted.name {
                 names::check_unused(shared, None, name)?;
@@ -46,7 +47,7 @@ pub async fn handle(
             let token = control.tokens.create(&wanted, request.by).await?;
             Ok(json_with_summary(StatusCode::CREATED, &token, token_summary(&token)))
         }
-        ("DELETE", ["join-tokens", id]) => {
+        (Operation::RevokeJoinToken, [id]) => {
             let with_gateways = request.query.flag("gateways")?;
             let mut revocation = control.tokens.revoke(id, with_gateways, request.by).await?;
             let KeysCopies { clusters, warnings } = shared.clusters.confirm_keys().await;
@@ -54,7 +55,7 @@ pub async fn handle(
             revocation.warnings.extend(warnings);
             Ok(json(StatusCode::OK, &revocation))
         }
-        ("GET", ["unknown-keys"]) => Ok(json(StatusCode::OK, &control.approvals.unknown_keys())),
+        (Operation::ListUnknownKeys, []) => Ok(json(StatusCode::OK, &control.approvals.unknown_keys())),
         _ => Err(no_handler(request)),
     }
 }

@@ -33,13 +33,13 @@ pub(super) use self::access_control::AccessControl;
 use self::body::{Body, BodyBudget};
 pub(super) use self::operator_log::OperatorLog;
 use self::response::{Problem, Query, json, typed};
-use self::routes::{BodyKind, Route};
 use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::export::Exports;
 use crate::monitoring::Monitoring;
 use crate::replay::Replays;
 use crate::scrub::Scrubber;
 use crate::stream::LiveStream;
+use tidegate_api::routes::{BodyKind, Operation, Prerequisite};
 use tidegate_api::status::{Health, HealthStatus, Status};
 use tidegate_audit::AuditAction;
 use tidegate_backup::BackupMonitor;
@@ -313,10 +313,9 @@ struct Request {
 
 /// A request that has passed routing and access control.
 struct AuthorizedRequest<'r> {
-    /// The HTTP method, with HEAD mapped to GET.
-    method: &'static str,
-    /// Path segments without the version prefix.
-    path: &'r [&'r str],
+    operation: Operation,
+    /// The values of the path's placeholders, in their order.
+    path_values: &'r [&'r str],
     query: &'r Query,
     /// Name of the operator. Never empty for a request that changes state.
     by: &'r str,
@@ -330,7 +329,7 @@ async fn respond<B: Buf + Send + 'static>(
     // A proxy sends the requests of several operators over one connection.
     request.slot.forget_credential();
     let path = request.path.as_str();
-    if request.peer.is_on_broker_port && path != tidegate_fleet::join::PATH {
+    if request.peer.is_on_broker_port && path != Operation::Join.route().path {
         return Err(Problem::not_found("this port serves only gateways; use the address of http.listen"));
     }
     if shared.config.cloud.is_worker() {
@@ -340,12 +339,13 @@ async fn respond<B: Buf + Send + 'static>(
     {
         return Ok(file.map(Into::into));
     }
-    let (route, mut path) = routes::find(&request.method, path)?;
-    let by = shared.access.authorize(route, &request)?;
+    let (operation, mut values) = routes::find(&request.method, path)?;
+    let route = operation.route();
+    let by = shared.access.authorize(operation, &request)?;
     if route.role != operators::Role::Guest {
         request.slot.trust();
     }
-    if is_long_transfer(route) && !by.is_empty() {
+    if is_long_transfer(operation) && !by.is_empty() {
         request.slot.only_while(shared.access.credential_check(&request));
     }
     let mut query = Query::parse(&request.query)?;
@@ -354,16 +354,15 @@ async fn respond<B: Buf + Send + 'static>(
     // Boxed because some handlers' futures are too large for a thread's stack, and stream subscribers do not need that
     // memory.
     let answered = Box::pin(async move {
-        wait_for_start(&shared, &path, &query).await;
-        let resolved = names::resolve_address(&shared, route, &mut path, &mut query);
-        let path: Vec<&str> = path.iter().map(String::as_str).collect();
-        let authorized = AuthorizedRequest { method: route.method, path: &path, query: &query, by: &by };
+        wait_for_start(&shared, route.prerequisite, &query).await;
+        let resolved = names::resolve_address(&shared, operation, &mut values, &mut query);
+        let values: Vec<&str> = values.iter().map(String::as_str).collect();
+        let authorized = AuthorizedRequest { operation, path_values: &values, query: &query, by: &by };
         let answer = match resolved {
-            Ok(()) => dispatch(&shared, &request, route, &authorized, body).await,
+            Ok(()) => dispatch(&shared, &request, &authorized, body).await,
             Err(problem) => Err(problem),
         };
-        // Signing in changes nothing in the fleet, and must not wait for the broker.
-        if route.method != "GET" && route.role != operators::Role::Guest && route.path != routes::SIGN_IN_LINKS {
+        if operation.is_logged() {
             shared.operator_log.write(&request, &by, &answer).await;
         }
         answer
@@ -387,30 +386,26 @@ async fn respond<B: Buf + Send + 'static>(
 }
 
 /// Returns whether a slow client can make the request last for hours. The live stream checks credentials by itself.
-fn is_long_transfer(route: &Route) -> bool {
-    matches!(route.body, BodyKind::Model)
-        || matches!(
-            (route.method, route.path),
-            ("GET", "/v1/export" | "/v1/record") | ("POST", "/v1/replays" | "/trigger/consume")
-        )
+fn is_long_transfer(operation: Operation) -> bool {
+    matches!(
+        operation,
+        Operation::PublishModel
+            | Operation::ExportEvents
+            | Operation::GetRecord
+            | Operation::CreateReplay
+            | Operation::TriggerReplay
+    )
 }
 
 /// Holds an operator's request briefly while this process reads the topics that it needs for the first time.
-async fn wait_for_start(shared: &ApiContext, path: &[String], query: &Query) {
+async fn wait_for_start(shared: &ApiContext, prerequisite: Prerequisite, query: &Query) {
     /// Enough for a small fleet. After that, the handlers respond with 503.
     const WAIT_MAX: Duration = Duration::from_secs(5);
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
-    let path: Vec<&str> = path.iter().map(String::as_str).collect();
-    let is_starting = || match path.as_slice() {
-        ["models" | "in-use", ..] => {
-            shared.control.models.catalog.is_starting() || shared.control.replica.is_starting()
-        }
-        ["join-tokens" | "gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
-            shared.control.replica.is_starting()
-        }
-        ["device-configs" | "operators" | "names" | "repair", ..] => shared.control.replica.is_starting(),
-        ["descriptions" | "erasures" | "export" | "record"] | ["alerts", _] => shared.control.replica.is_starting(),
-        _ => query.get("gateway").is_some() && shared.control.replica.is_starting(),
+    let is_starting = || match prerequisite {
+        Prerequisite::Catalog => shared.control.models.catalog.is_starting() || shared.control.replica.is_starting(),
+        Prerequisite::Fleet => shared.control.replica.is_starting(),
+        Prerequisite::Nothing => query.get("gateway").is_some() && shared.control.replica.is_starting(),
     };
     let until = tokio::time::Instant::now() + WAIT_MAX;
     while is_starting() && tokio::time::Instant::now() < until {
@@ -421,10 +416,10 @@ async fn wait_for_start(shared: &ApiContext, path: &[String], query: &Query) {
 async fn dispatch<B: Buf>(
     shared: &ApiContext,
     request: &Request,
-    route: &Route,
     authorized: &AuthorizedRequest<'_>,
     body: impl Stream<Item = Result<B, warp::Error>>,
 ) -> Result<warp::reply::Response, Problem> {
+    let route = authorized.operation.route();
     let body = match route.body {
         BodyKind::Nothing => Body::default(),
         BodyKind::Json(bytes_max) => {
@@ -441,66 +436,75 @@ async fn dispatch<B: Buf>(
             return Box::pin(models::accept_upload(&shared.control, authorized, body)).await;
         }
     };
-    let resolved = names::resolve_body(shared, route, &body.bytes)?;
-    let bytes = resolved.as_deref().unwrap_or(&body.bytes);
-    match authorized.path {
-        ["models" | "in-use", ..] => Box::pin(models::handle(&shared.control, authorized, bytes)).await,
-        ["audit", "accept"] => audit::handle_action(shared, AuditAction::Accept, bytes, authorized.by).await,
-        ["audit", "close"] => audit::handle_action(shared, AuditAction::Close, bytes, authorized.by).await,
-        ["join" | "join-tokens" | "unknown-keys", ..] => {
-            Box::pin(join::handle(shared, authorized, request.peer.from, bytes)).await
-        }
-        ["alerts", "preview"] => Box::pin(descriptions::preview(shared, request, bytes)).await,
-        ["alerts", "rules" | "coverage" | "watches" | "receivers" | "dry-run"] => {
-            Box::pin(rules::handle(shared, authorized, bytes)).await
-        }
-        ["devices" | "series" | "comparison" | "events" | "exports" | "alerts", ..] => {
-            Box::pin(history::handle(shared, authorized, bytes)).await
-        }
-        ["record"] => Box::pin(record::download(shared, authorized.query)).await,
-        ["episodes"] => Box::pin(record::list_episodes(shared, authorized.query)).await,
-        ["repair"] => request_repair(shared, bytes),
-        ["forecast"] => Box::pin(forecast::handle(shared)).await,
-        ["sites"] => Box::pin(sites::handle(shared, authorized.query)).await,
-        ["descriptions"] => Box::pin(descriptions::handle(shared, request, authorized, bytes)).await,
-        ["device-configs", ..] => Box::pin(device_configs::handle(&shared.control, authorized, bytes)).await,
-        ["operators", ..] => Box::pin(roster::handle(shared, authorized, bytes)).await,
-        ["session" | "sign-in-links"] => Box::pin(sessions::http::handle(shared, request, authorized, bytes)).await,
-        ["erasures"] => Box::pin(erasures::handle(shared, authorized, bytes)).await,
-        ["replays" | "trigger", ..] => replays::handle(&shared.replays, authorized, bytes),
-        ["gateways" | "device-lists" | "documents" | "rollouts" | "rollout-log", ..] => {
-            Box::pin(fleet::handle(shared, authorized, bytes)).await
-        }
-        _ => get(shared, request, authorized),
-    }
+    let resolved = names::resolve_body(shared, authorized.operation, &body.bytes)?;
+    handle(shared, request, authorized, resolved.as_deref().unwrap_or(&body.bytes)).await
 }
 
-fn get(
+async fn handle(
     shared: &ApiContext,
     request: &Request,
     authorized: &AuthorizedRequest<'_>,
+    bytes: &[u8],
 ) -> Result<warp::reply::Response, Problem> {
-    match authorized.path {
-        ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
-        ["export"] => history::export(shared, request, authorized.query),
-        ["stream"] => stream::subscribe(shared, request, authorized),
-        ["names"] => Ok(json(StatusCode::OK, &names::list(shared)?)),
-        ["status"] => Ok(json(StatusCode::OK, &status(shared))),
-        ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
-        ["operator-log"] => Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?)),
+    use Operation::*;
+    match authorized.operation {
+        ListModels | GetModel | PublishModel | AssignModel | CreateModelRollout | ListItemsInUse => {
+            Box::pin(models::handle(&shared.control, authorized, bytes)).await
+        }
+        AcceptGaps => audit::handle_action(shared, AuditAction::Accept, bytes, authorized.by).await,
+        CloseStreams => audit::handle_action(shared, AuditAction::Close, bytes, authorized.by).await,
+        GetGreeting | Join | ListJoinTokens | CreateJoinToken | RevokeJoinToken | ListUnknownKeys => {
+            Box::pin(join::handle(shared, authorized, request.peer.from, bytes)).await
+        }
+        PreviewCoverage => Box::pin(descriptions::preview(shared, request, bytes)).await,
+        ListRules | GetCoverage | ListWatches | ListReceivers | DryRunRules => {
+            Box::pin(rules::handle(shared, authorized, bytes)).await
+        }
+        ListDevices | GetSeries | CompareDevices | ListEvents | GetExport | ListAlerts | TestReceivers
+        | AcknowledgeAlerts | AddSilence | RemoveSilence => Box::pin(history::handle(shared, authorized, bytes)).await,
+        GetRecord => Box::pin(record::download(shared, authorized.query)).await,
+        ListEpisodes => Box::pin(record::list_episodes(shared, authorized.query)).await,
+        StartRepair => request_repair(shared, bytes),
+        GetForecast => Box::pin(forecast::handle(shared)).await,
+        ListSites => Box::pin(sites::handle(shared, authorized.query)).await,
+        GetDescriptions | ChangeDescriptions => {
+            Box::pin(descriptions::handle(shared, request, authorized, bytes)).await
+        }
+        ListDeviceConfigs | GetDeviceConfig | SetDeviceConfigs | UnsetDeviceConfigs => {
+            Box::pin(device_configs::handle(&shared.control, authorized, bytes)).await
+        }
+        ListOperators | AddOperator | RemoveOperator => Box::pin(roster::handle(shared, authorized, bytes)).await,
+        CreateSignInLink | SignIn | SignOut => {
+            Box::pin(sessions::http::handle(shared, request, authorized, bytes)).await
+        }
+        ListErasures | CreateErasure => Box::pin(erasures::handle(shared, authorized, bytes)).await,
+        ListReplays | GetReplay | CreateReplay | StopReplay | TriggerReplay | StopTriggeredReplay => {
+            replays::handle(&shared.replays, authorized, bytes)
+        }
+        ListGateways | GetGateway | RemoveGateway | ApproveGateway | RevokeGateway | ReplaceGateway | SetGateway
+        | SendCommand | SendRequest | GetAnswer | GetAnswerText | GetDeviceList | StoreDeviceList | ListDocuments
+        | GetDocument | StoreDocument | ListRollouts | GetRollout | CreateRollout | ActOnRollout | GetRolloutLog => {
+            Box::pin(fleet::handle(shared, authorized, bytes)).await
+        }
+        GetAudit => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
+        ExportEvents => history::export(shared, request, authorized.query),
+        StreamEvents => stream::subscribe(shared, request, authorized),
+        GetNames => Ok(json(StatusCode::OK, &names::list(shared)?)),
+        GetStatus => Ok(json(StatusCode::OK, &status(shared))),
+        GetOperator => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
+        GetOperatorLog => Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?)),
         // Liveness ignores the broker: a broker outage must not get the cloud process restarted.
-        ["healthz"] => Ok(json(StatusCode::OK, &Health { status: HealthStatus::Alive })),
-        ["readyz"] => ready(shared, request),
-        ["metrics"] => metrics_text(shared),
-        ["openapi.json"] => Ok(typed(StatusCode::OK, "application/json", OPENAPI.to_owned())),
-        _ => Err(no_handler(authorized)),
+        CheckLiveness => Ok(json(StatusCode::OK, &Health { status: HealthStatus::Alive })),
+        CheckReadiness => ready(shared, request),
+        GetMetrics => metrics_text(shared),
+        GetOpenApi => Ok(typed(StatusCode::OK, "application/json", OPENAPI.to_owned())),
     }
 }
 
 /// Returns a 404 for a route that is in the route table but has no handler. A test of the whole API checks that no such
 /// route exists.
 fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
-    Problem::not_found(format!("no handler for {} {}", request.method, request.path.join("/")))
+    Problem::not_found(format!("no handler for {:?}", request.operation))
 }
 
 /// A tenant that was provisioned without the built-in lane must not take the process out of service.

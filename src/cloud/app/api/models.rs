@@ -14,6 +14,7 @@ use super::response::{Problem, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use tidegate_api::models::{AssignRequest, AssignResult, ModelRolloutRequest};
 use tidegate_api::rollouts::CreatedRollout;
+use tidegate_api::routes::Operation;
 use tidegate_common::observe::limit::Limit;
 use tidegate_control::Control;
 use tidegate_control::models::{CatalogRejection, PublishError, UploadError};
@@ -24,17 +25,17 @@ const GATEWAYS_SHOWN: usize = 100;
 
 pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     control.models.catalog.require_read().map_err(|e| problem(&e))?;
-    match (request.method, request.path) {
-        ("GET", ["in-use"]) => Ok(json(StatusCode::OK, &control.model_views.in_use().await?)),
-        ("GET", ["models"]) => {
+    match (request.operation, request.path_values) {
+        (Operation::ListItemsInUse, []) => Ok(json(StatusCode::OK, &control.model_views.in_use().await?)),
+        (Operation::ListModels, []) => {
             Ok(json(StatusCode::OK, &control.model_views.list(request.query.get("after"), request.query.limit()?)))
         }
-        ("GET", ["models", name]) => {
+        (Operation::GetModel, [name]) => {
             let view = ModelName::parse(name).and_then(|name| control.model_views.details(&name));
             Ok(json(StatusCode::OK, &view.ok_or_else(|| Problem::not_found(format!("there is no model {name:?}")))?))
         }
-        ("POST", ["models", name, "assign"]) => assign(control, name, &parse_json(body)?, request.by).await,
-        ("POST", ["models", name, "rollouts"]) => roll_out(control, name, parse_json(body)?, request.by).await,
+        (Operation::AssignModel, [name]) => assign(control, name, &parse_json(body)?, request.by).await,
+        (Operation::CreateModelRollout, [name]) => roll_out(control, name, parse_json(body)?, request.by).await,
         _ => Err(no_handler(request)),
     }
 }
@@ -72,10 +73,10 @@ pub async fn accept_upload<B: Buf>(
     request: &AuthorizedRequest<'_>,
     body: impl Stream<Item = Result<B, warp::Error>>,
 ) -> Result<Response, Problem> {
-    let (["models", name, "versions"], by) = (request.path, request.by) else { return Err(no_handler(request)) };
+    let [name] = request.path_values else { return Err(no_handler(request)) };
     let permit = control.models.uploads.permit();
     let _permit = permit.map_err(|e| Problem::unavailable(e.to_string()).for_limit(Limit::ModelUploads))?;
-    let stored = control.models.uploads.publish(name, by, body).await.map_err(|error| match error {
+    let stored = control.models.uploads.publish(name, request.by, body).await.map_err(|error| match error {
         UploadError::Publish(e) => problem(&e),
         UploadError::Slow => Problem::new(StatusCode::REQUEST_TIMEOUT, error.to_string()).for_limit(Limit::ApiBodyTime),
         _ => Problem::bad_request(error.to_string()),

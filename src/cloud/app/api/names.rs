@@ -6,9 +6,9 @@ use serde_json::Value;
 use warp::http::StatusCode;
 
 use super::response::{Problem, Query};
-use super::routes::Route;
 use super::{ApiContext, is_unprovisioned};
 use tidegate_api::gateways::Names;
+use tidegate_api::routes::{Operation, RESERVE};
 use tidegate_audit::gateway_of;
 use tidegate_config::syntax::suggest::closest;
 use tidegate_control::Topic;
@@ -38,23 +38,23 @@ pub fn list(shared: &ApiContext) -> Result<Names, Problem> {
     Ok(shared.control.replica.with(|state| state.members.names()))
 }
 
-/// Resolves the placeholder `{gateway}` and the parameter `gateway`. `path` lacks the version.
+/// Resolves the placeholder `{gateway}` and the parameter `gateway`.
 pub fn resolve_address(
     shared: &ApiContext,
-    route: &Route,
-    path: &mut [String],
+    operation: Operation,
+    path_values: &mut [String],
     query: &mut Query,
 ) -> Result<(), Problem> {
     if let Some(gateway) = query.get_mut("gateway") {
         *gateway = resolve(shared, gateway, Accepts::Filter)?;
     }
-    let position = route.path.split('/').skip(2).position(|segment| segment == "{gateway}");
-    let Some(gateway) = position.and_then(|position| path.get_mut(position)) else { return Ok(()) };
+    let position = operation.route().placeholders().position(|name| name == "gateway");
+    let Some(gateway) = position.and_then(|position| path_values.get_mut(position)) else { return Ok(()) };
     let is_asked_for = || shared.control.approvals.unknown_keys().items.iter().any(|key| key.gateway == *gateway);
-    let accepts = match route.path {
-        _ if query.flag("reserve")? => Accepts::Any,
-        "/v1/gateways/{gateway}/approve" if is_asked_for() => Accepts::Any,
-        "/v1/gateways/{gateway}/set" => Accepts::Listed,
+    let accepts = match operation {
+        _ if query.flag(RESERVE)? => Accepts::Any,
+        Operation::ApproveGateway if is_asked_for() => Accepts::Any,
+        Operation::SetGateway => Accepts::Listed,
         _ => Accepts::Known,
     };
     *gateway = resolve(shared, gateway, accepts)?;
@@ -66,8 +66,8 @@ pub fn resolve_address(
 }
 
 /// Returns `body` with IDs in the place of names, or `None` if it needs no change.
-pub fn resolve_body(shared: &ApiContext, route: &Route, body: &[u8]) -> Result<Option<Vec<u8>>, Problem> {
-    let Some((fields, accepts)) = fields_of(route) else { return Ok(None) };
+pub fn resolve_body(shared: &ApiContext, operation: Operation, body: &[u8]) -> Result<Option<Vec<u8>>, Problem> {
+    let Some((fields, accepts)) = fields_of(operation) else { return Ok(None) };
     // The handler explains what is wrong with an invalid body.
     let Ok(mut json) = tidegate_common::json::from_slice::<Value>(body) else { return Ok(None) };
     let mut has_names = false;
@@ -90,23 +90,23 @@ pub fn check_unused(shared: &ApiContext, id: Option<&GatewayName>, name: &str) -
     Ok(())
 }
 
-/// Returns the fields of a route's body that name gateways.
-fn fields_of(route: &Route) -> Option<(&'static [&'static str], Accepts)> {
-    match route.path {
-        "/v1/rollouts" | "/v1/models/{model}/rollouts" | "/v1/models/{model}/assign" => {
+/// Returns the fields of an operation's body that name gateways.
+fn fields_of(operation: Operation) -> Option<(&'static [&'static str], Accepts)> {
+    match operation {
+        Operation::CreateRollout | Operation::CreateModelRollout | Operation::AssignModel => {
             Some((&["gateways"], Accepts::Listed))
         }
-        "/v1/device-configs" => Some((&["devices"], Accepts::Listed)),
-        "/v1/device-configs/unset" => Some((&["devices"], Accepts::Known)),
-        "/v1/gateways/{gateway}/replace" => Some((&["with"], Accepts::Known)),
-        "/v1/erasures" => Some((&["gateway"], Accepts::Known)),
-        "/v1/audit/accept" | "/v1/audit/close" | "/v1/alerts/ack" | "/v1/alerts/silences" => {
+        Operation::SetDeviceConfigs => Some((&["devices"], Accepts::Listed)),
+        Operation::UnsetDeviceConfigs => Some((&["devices"], Accepts::Known)),
+        Operation::ReplaceGateway => Some((&["with"], Accepts::Known)),
+        Operation::CreateErasure => Some((&["gateway"], Accepts::Known)),
+        Operation::AcceptGaps | Operation::CloseStreams | Operation::AcknowledgeAlerts | Operation::AddSilence => {
             Some((&["gateway"], Accepts::Pattern))
         }
-        "/v1/descriptions" | "/v1/alerts/preview" | "/v1/alerts/dry-run" => {
+        Operation::ChangeDescriptions | Operation::PreviewCoverage | Operation::DryRunRules => {
             Some((&["rules.gateway", "series.gateway", "receivers.labels.gateway", "labels"], Accepts::Pattern))
         }
-        "/v1/replays" => Some((&["gateway"], Accepts::Filter)),
+        Operation::CreateReplay => Some((&["gateway"], Accepts::Filter)),
         _ => None,
     }
 }

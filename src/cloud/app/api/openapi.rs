@@ -9,9 +9,10 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use super::response::{PAGE_MAX, PATHS};
-use super::routes::{BodyKind, OPERATOR, ROUTES, Route, SESSION};
+use super::response::PAGE_MAX;
 use tidegate_api::operators::Role;
+use tidegate_api::routes::Operation::{self, *};
+use tidegate_api::routes::{BodyKind, PATHS, Route};
 use tidegate_api::{
     List, Page, ProblemDocument, alerts, audit, damage, descriptions, device_configs, documents, erasures, exports,
     gateways, history, in_use, members, models, operators, replays, requests, rollouts, rules, sites, status,
@@ -21,7 +22,7 @@ use tidegate_fleet::artifact::envelope::WireEnvelope;
 use tidegate_fleet::join::{Greeting, JoinReply};
 
 /// Returns the description of every route.
-fn operations() -> Vec<Operation> {
+fn operations() -> Vec<Description> {
     [
         event_operations(),
         record_operations(),
@@ -36,178 +37,166 @@ fn operations() -> Vec<Operation> {
 }
 
 /// The process and its events.
-fn event_operations() -> Vec<Operation> {
+fn event_operations() -> Vec<Description> {
     vec![
-        Operation::new("GET /healthz", "Checks that the process is alive").returns::<status::Health>(200),
-        Operation::new("GET /readyz", "Checks that every lane is being written to its sinks")
+        Description::new(CheckLiveness, "Checks that the process is alive").returns::<status::Health>(200),
+        Description::new(CheckReadiness, "Checks that every lane is being written to its sinks")
             .returns::<status::Health>(200)
             .fails(503),
-        Operation::new("GET /openapi.json", "Returns this OpenAPI document").returns_media(200, "application/json"),
-        Operation::new("GET /metrics", "Returns the Prometheus metrics")
+        Description::new(GetOpenApi, "Returns this OpenAPI document").returns_media(200, "application/json"),
+        Description::new(GetMetrics, "Returns the Prometheus metrics")
             .returns_media(200, "application/openmetrics-text"),
-        Operation::new("GET /v1/status", "Returns the status of this process").returns::<status::Status>(200),
-        Operation::new("GET /v1/forecast", "Says how long the disks, the broker's retention and history last")
+        Description::new(GetStatus, "Returns the status of this process").returns::<status::Status>(200),
+        Description::new(GetForecast, "Says how long the disks, the broker's retention and history last")
             .returns::<List<status::Prediction>>(200),
-        Operation::new(
-            "GET /v1/audit",
+        Description::new(
+            GetAudit,
             "Returns one sink's delivery audit per stream. With a limit, \
              lists the streams that miss the most events",
         )
         .returns::<audit::AuditResponse>(200)
         .fails(404),
-        Operation::new(
-            "POST /v1/audit/accept",
+        Description::new(
+            AcceptGaps,
             "Accepts the missing and unchecked events of a gateway's streams. \
              A gateway that ends in * is a prefix",
         )
         .takes::<audit::ActionRequest>()
         .returns::<audit::ActionResult>(200)
         .fails(404),
-        Operation::new(
-            "POST /v1/audit/close",
+        Description::new(
+            CloseStreams,
             "Removes a gateway's streams from the audit, until they get a new event. \
              A gateway that ends in * is a prefix",
         )
         .takes::<audit::ActionRequest>()
         .returns::<audit::ActionResult>(200)
         .fails(404),
-        Operation::new("GET /v1/stream", "Streams live events over Server-Sent Events or WebSocket")
+        Description::new(StreamEvents, "Streams live events over Server-Sent Events or WebSocket")
             .returns_media(200, "text/event-stream")
             .upgrades()
             .fails(404),
-        Operation::new("GET /v1/devices", "Lists the devices with their states and last values")
+        Description::new(ListDevices, "Lists the devices with their states and last values")
             .returns::<history::DevicePage>(200)
             .fails(404),
-        Operation::new("GET /v1/series", "Returns a device's series between two times in RFC 3339")
+        Description::new(GetSeries, "Returns a device's series between two times in RFC 3339")
             .returns::<history::Chart>(200)
             .fails(404),
-        Operation::new("GET /v1/comparison", "Returns one series of up to 20 devices between two times")
+        Description::new(CompareDevices, "Returns one series of up to 20 devices between two times")
             .returns::<history::Comparison>(200)
             .fails(404),
-        Operation::new("GET /v1/events", "Returns a device's last stored events between two times")
+        Description::new(ListEvents, "Returns a device's last stored events between two times")
             .returns::<history::EventPage>(200)
             .fails(404),
-        Operation::new("GET /v1/descriptions", "Returns the series tables, the labels of devices and the alert rules")
+        Description::new(GetDescriptions, "Returns the series tables, the labels of devices and the alert rules")
             .returns::<descriptions::DescriptionsView>(200),
-        Operation::new(
-            "POST /v1/descriptions",
-            "Replaces the series tables, alert rules or receivers, or changes labels",
-        )
-        .takes::<descriptions::DescriptionsChange>()
-        .returns::<descriptions::ChangedDescriptions>(200),
-        Operation::new("GET /v1/export", "Streams the stored events between two times as csv, parquet or ndjson")
+        Description::new(ChangeDescriptions, "Replaces the series tables, alert rules or receivers, or changes labels")
+            .takes::<descriptions::DescriptionsChange>()
+            .returns::<descriptions::ChangedDescriptions>(200),
+        Description::new(ExportEvents, "Streams the stored events between two times as csv, parquet or ndjson")
             .returns_media(200, "*/*"),
-        Operation::new("GET /v1/exports/{export}", "Returns the progress of the export whose Location this is")
+        Description::new(GetExport, "Returns the progress of the export whose Location this is")
             .returns::<exports::Progress>(200),
-        Operation::new("GET /v1/erasures", "Lists the erasures with their progress, and what they cannot reach")
+        Description::new(ListErasures, "Lists the erasures with their progress, and what they cannot reach")
             .returns::<erasures::ErasureList>(200),
-        Operation::new("POST /v1/erasures", "Erases the stored data of a gateway or a device, for good")
+        Description::new(CreateErasure, "Erases the stored data of a gateway or a device, for good")
             .takes::<erasures::ErasureRequest>()
             .returns::<erasures::Erasure>(201),
     ]
 }
 
-fn record_operations() -> Vec<Operation> {
+fn record_operations() -> Vec<Description> {
     vec![
-        Operation::new(
-            "GET /v1/record",
-            "Returns the spreadsheet of a month, such as 2026-12, for a gateway or a group",
-        )
-        .returns_media(200, "*/*"),
-        Operation::new("GET /v1/episodes", "Lists the episodes between two times, with their acknowledgments")
+        Description::new(GetRecord, "Returns the spreadsheet of a month, such as 2026-12, for a gateway or a group")
+            .returns_media(200, "*/*"),
+        Description::new(ListEpisodes, "Lists the episodes between two times, with their acknowledgments")
             .returns::<alerts::EpisodeList>(200),
     ]
 }
 
 /// Repairs, alerts, operators and their logs.
-fn operator_operations() -> Vec<Operation> {
+fn operator_operations() -> Vec<Description> {
     vec![
-        Operation::new(
-            "POST /v1/repair",
-            "Begins to read and heal all files and the backup; /v1/status has the result",
-        )
-        .takes::<damage::RepairRequest>()
-        .returns::<damage::ScrubStatus>(200),
-        Operation::new("GET /v1/alerts", "Lists the alerts, the silences, and how each receiver is doing")
+        Description::new(StartRepair, "Begins to read and heal all files and the backup; /v1/status has the result")
+            .takes::<damage::RepairRequest>()
+            .returns::<damage::ScrubStatus>(200),
+        Description::new(ListAlerts, "Lists the alerts, the silences, and how each receiver is doing")
             .returns::<alerts::AlertsView>(200)
             .fails(404),
-        Operation::new("POST /v1/alerts/test", "Sends a sample to one receiver, or to all")
+        Description::new(TestReceivers, "Sends a sample to one receiver, or to all")
             .returns::<List<alerts::ReceiverView>>(200),
-        Operation::new("POST /v1/alerts/ack", "Stops the repeats of matching alerts that fire")
+        Description::new(AcknowledgeAlerts, "Stops the repeats of matching alerts that fire")
             .takes::<alerts::AckRequest>()
             .returns::<alerts::AckResult>(200),
-        Operation::new("POST /v1/alerts/silences", "Keeps matching alerts from being sent")
+        Description::new(AddSilence, "Keeps matching alerts from being sent")
             .takes::<alerts::SilenceRequest>()
             .returns::<alerts::AddedSilence>(200),
-        Operation::new("DELETE /v1/alerts/silences/{silence}", "Ends a silence").returns::<alerts::Silence>(200),
-        Operation::new("GET /v1/alerts/rules", "Lists the rules, with their series and the gateways that lack them")
+        Description::new(RemoveSilence, "Ends a silence").returns::<alerts::Silence>(200),
+        Description::new(ListRules, "Lists the rules, with their series and the gateways that lack them")
             .returns::<rules::FleetRules>(200),
-        Operation::new("GET /v1/alerts/receivers", "Lists the receivers without their secrets")
+        Description::new(ListReceivers, "Lists the receivers without their secrets")
             .returns::<rules::FleetReceivers>(200),
-        Operation::new("GET /v1/alerts/coverage", "Lists what each rule watches, and who would be told")
+        Description::new(GetCoverage, "Lists what each rule watches, and who would be told")
             .returns::<rules::CoverageView>(200),
-        Operation::new("GET /v1/alerts/watches", "Lists the rules that watch one device, and who would be told")
+        Description::new(ListWatches, "Lists the rules that watch one device, and who would be told")
             .returns::<rules::DeviceWatches>(200)
             .fails(404),
-        Operation::new("POST /v1/alerts/preview", "Says what a change of the descriptions would do to the coverage")
+        Description::new(PreviewCoverage, "Says what a change of the descriptions would do to the coverage")
             .takes::<descriptions::DescriptionsChange>()
             .returns::<rules::CoveragePreview>(200),
-        Operation::new("POST /v1/alerts/dry-run", "Finds the episodes that rules would have had in the last week")
+        Description::new(DryRunRules, "Finds the episodes that rules would have had in the last week")
             .takes::<rules::DryRunRequest>()
             .returns::<rules::DryRun>(200),
-        Operation::new(
-            "GET /v1/operator",
-            "Returns the operator who owns this request's token, session or certificate",
-        )
-        .returns::<operators::Operator>(200),
-        Operation::new("POST /v1/sign-in-links", "Returns a link that signs the caller in to the console, once")
+        Description::new(GetOperator, "Returns the operator who owns this request's token, session or certificate")
+            .returns::<operators::Operator>(200),
+        Description::new(CreateSignInLink, "Returns a link that signs the caller in to the console, once")
             .returns::<operators::SignInLink>(201),
-        Operation::new("POST /v1/session", "Uses a sign-in link up, and sets the cookie of a new session")
+        Description::new(SignIn, "Uses a sign-in link up, and sets the cookie of a new session")
             .takes::<operators::SignInRequest>()
             .returns::<operators::Operator>(201),
-        Operation::new("DELETE /v1/session", "Ends the cookie's session, and the links and sessions that came from it")
+        Description::new(SignOut, "Ends the cookie's session, and the links and sessions that came from it")
             .returns_media(200, "application/json"),
-        Operation::new("GET /v1/operators", "Lists the operators, ordered by name")
+        Description::new(ListOperators, "Lists the operators, ordered by name")
             .returns::<List<operators::OperatorView>>(200),
-        Operation::new("POST /v1/operators", "Adds an operator, and returns the token")
+        Description::new(AddOperator, "Adds an operator, and returns the token")
             .takes::<operators::Operator>()
             .returns::<operators::OperatorToken>(201),
-        Operation::new("DELETE /v1/operators/{name}", "Removes an operator, also one of the operators file")
+        Description::new(RemoveOperator, "Removes an operator, also one of the operators file")
             .returns::<operators::OperatorRemoval>(200),
-        Operation::new("GET /v1/operator-log", "Lists who requested which change and its result, newest first")
+        Description::new(GetOperatorLog, "Lists who requested which change and its result, newest first")
             .returns::<operators::OperatorLogView>(200),
-        Operation::new("GET /v1/rollout-log", "Lists the events of the rollout log, newest first")
+        Description::new(GetRolloutLog, "Lists the events of the rollout log, newest first")
             .returns::<rollouts::RolloutLogView>(200),
     ]
 }
 
 /// Gateways, and how they join.
-fn gateway_operations() -> Vec<Operation> {
+fn gateway_operations() -> Vec<Description> {
     vec![
-        Operation::new("GET /v1/gateways", "Lists the gateways, ordered by name")
+        Description::new(ListGateways, "Lists the gateways, ordered by name")
             .returns::<Page<gateways::GatewayView>>(200),
-        Operation::new("GET /v1/gateways/{gateway}", "Returns a gateway's reported state and assignment")
+        Description::new(GetGateway, "Returns a gateway's reported state and assignment")
             .returns::<gateways::GatewayView>(200),
-        Operation::new("DELETE /v1/gateways/{gateway}", "Locks a gateway out, deletes its topics and frees its name")
+        Description::new(RemoveGateway, "Locks a gateway out, deletes its topics and frees its name")
             .returns::<members::GatewayChange>(200),
-        Operation::new("POST /v1/gateways/{gateway}/approve", "Lets a pending gateway in, or decides about a clone")
+        Description::new(ApproveGateway, "Lets a pending gateway in, or decides about a clone")
             .takes::<members::ApproveRequest>()
             .returns::<members::GatewayChange>(200),
-        Operation::new("POST /v1/gateways/{gateway}/revoke", "Locks a gateway out, and keeps its name blocked")
+        Description::new(RevokeGateway, "Locks a gateway out, and keeps its name blocked")
             .returns::<members::GatewayChange>(200),
-        Operation::new("POST /v1/gateways/{gateway}/replace", "Locks a gateway out, and reserves its name for another")
+        Description::new(ReplaceGateway, "Locks a gateway out, and reserves its name for another")
             .takes::<members::ReplaceRequest>()
             .returns::<members::GatewayChange>(200),
-        Operation::new("POST /v1/gateways/{gateway}/set", "Changes a gateway's name, groups and labels")
+        Description::new(SetGateway, "Changes a gateway's name, groups and labels")
             .takes::<members::SetRequest>()
             .returns::<members::GatewayChange>(200),
-        Operation::new(
-            "GET /v1/join",
+        Description::new(
+            GetGreeting,
             "Returns a challenge, and the trust bundles unless the newest has the given version",
         )
         .returns::<Greeting>(200)
         .fails(404),
-        Operation::new("POST /v1/join", "Registers a gateway's key, or renews its credentials")
+        Description::new(Join, "Registers a gateway's key, or renews its credentials")
             .takes::<WireEnvelope>()
             .returns::<JoinReply>(200)
             .returns::<JoinReply>(202)
@@ -215,125 +204,108 @@ fn gateway_operations() -> Vec<Operation> {
             .returns::<JoinReply>(409)
             .fails(429)
             .fails(503),
-        Operation::new("GET /v1/join-tokens", "Lists the join tokens, newest first")
+        Description::new(ListJoinTokens, "Lists the join tokens, newest first")
             .returns::<List<members::TokenView>>(200),
-        Operation::new("POST /v1/join-tokens", "Creates a join token")
+        Description::new(CreateJoinToken, "Creates a join token")
             .takes::<members::JoinTokenRequest>()
             .returns::<members::TokenView>(201),
-        Operation::new("DELETE /v1/join-tokens/{token}", "Revokes the join token with this ID")
+        Description::new(RevokeJoinToken, "Revokes the join token with this ID")
             .returns::<members::TokenRevocation>(200),
-        Operation::new("GET /v1/unknown-keys", "Lists the keys that have asked this process, and are not registered")
+        Description::new(ListUnknownKeys, "Lists the keys that have asked this process, and are not registered")
             .returns::<members::UnknownKeyList>(200),
-        Operation::new("GET /v1/sites", "Lists the sites with their alerts, worst first").returns::<sites::Sites>(200),
-        Operation::new("GET /v1/names", "Returns the names of gateways").returns::<gateways::Names>(200),
-        Operation::new("POST /v1/gateways/{gateway}/devices/{device}/commands", "Sends a command to a device")
+        Description::new(ListSites, "Lists the sites with their alerts, worst first").returns::<sites::Sites>(200),
+        Description::new(GetNames, "Returns the names of gateways").returns::<gateways::Names>(200),
+        Description::new(SendCommand, "Sends a command to a device")
             .takes::<requests::CommandRequest>()
             .returns::<requests::SentCommand>(201),
-        Operation::new("POST /v1/gateways/{gateway}/requests", "Asks a gateway for a diagnosis, or restarts it")
+        Description::new(SendRequest, "Asks a gateway for a diagnosis, or restarts it")
             .takes::<requests::GatewayActionRequest>()
             .returns::<requests::SentCommand>(201),
-        Operation::new(
-            "GET /v1/gateways/{gateway}/requests/{request}",
-            "Returns the parts of a gateway's answer that have arrived",
-        )
-        .returns::<requests::Answer>(200),
-        Operation::new(
-            "GET /v1/gateways/{gateway}/requests/{request}/text",
-            "Returns that answer as text, once it is complete",
-        )
-        .returns::<requests::AnswerText>(200),
-        Operation::new("GET /v1/device-lists/{owner}", "Returns the signed device list of group:NAME or gateway:NAME")
+        Description::new(GetAnswer, "Returns the parts of a gateway's answer that have arrived")
+            .returns::<requests::Answer>(200),
+        Description::new(GetAnswerText, "Returns that answer as text, once it is complete")
+            .returns::<requests::AnswerText>(200),
+        Description::new(GetDeviceList, "Returns the signed device list of group:NAME or gateway:NAME")
             .returns::<WireEnvelope>(200),
-        Operation::new("POST /v1/device-lists", "Stores a signed device list, and sends it to its gateways")
+        Description::new(StoreDeviceList, "Stores a signed device list, and sends it to its gateways")
             .takes::<WireEnvelope>()
             .returns::<documents::StoredDeviceList>(201),
     ]
 }
 
-fn device_config_operations() -> Vec<Operation> {
+fn device_config_operations() -> Vec<Description> {
     vec![
-        Operation::new(
-            "GET /v1/device-configs",
-            "Lists the devices' configurations by gateway, and who has fetched them",
-        )
-        .returns::<Page<device_configs::GatewayConfigsView>>(200),
-        Operation::new("GET /v1/device-configs/{gateway}/{device}", "Returns a device's configuration")
+        Description::new(ListDeviceConfigs, "Lists the devices' configurations by gateway, and who has fetched them")
+            .returns::<Page<device_configs::GatewayConfigsView>>(200),
+        Description::new(GetDeviceConfig, "Returns a device's configuration")
             .returns::<tidegate_fleet::device_configs::Content>(200),
-        Operation::new("POST /v1/device-configs", "Gives devices a configuration, also while they are offline")
+        Description::new(SetDeviceConfigs, "Gives devices a configuration, also while they are offline")
             .takes::<device_configs::SetConfigRequest>()
             .returns::<device_configs::ChangedConfigs>(200),
-        Operation::new("POST /v1/device-configs/unset", "Removes the configurations of devices")
+        Description::new(UnsetDeviceConfigs, "Removes the configurations of devices")
             .takes::<device_configs::UnsetConfigRequest>()
             .returns::<device_configs::ChangedConfigs>(200),
     ]
 }
 
 /// Documents, rollouts, models and replays.
-fn rollout_operations() -> Vec<Operation> {
+fn rollout_operations() -> Vec<Description> {
     vec![
-        Operation::new("GET /v1/in-use", "Lists the signed items that a rotation of keys must keep valid")
+        Description::new(ListItemsInUse, "Lists the signed items that a rotation of keys must keep valid")
             .returns::<in_use::InUse>(200),
-        Operation::new("GET /v1/documents", "Lists the stored configuration documents, newest first")
+        Description::new(ListDocuments, "Lists the stored configuration documents, newest first")
             .returns::<documents::DocumentPage>(200),
-        Operation::new("GET /v1/documents/{sha256}", "Returns one signed configuration document")
-            .returns::<WireEnvelope>(200),
-        Operation::new("POST /v1/documents", "Stores a signed configuration document")
+        Description::new(GetDocument, "Returns one signed configuration document").returns::<WireEnvelope>(200),
+        Description::new(StoreDocument, "Stores a signed configuration document")
             .takes::<WireEnvelope>()
             .returns::<documents::StoredDocument>(200)
             .returns::<documents::StoredDocument>(201),
-        Operation::new("GET /v1/rollouts", "Lists the rollouts, newest first")
-            .returns::<List<rollouts::RolloutView>>(200),
-        Operation::new("GET /v1/rollouts/{rollout}", "Returns a rollout's plan and progress")
-            .returns::<rollouts::RolloutView>(200),
-        Operation::new(
-            "POST /v1/rollouts",
-            "Creates a rollout of a document. Repeating the request has no further effect",
-        )
-        .takes::<rollouts::RolloutRequest>()
-        .returns::<rollouts::CreatedRollout>(200)
-        .returns::<rollouts::CreatedRollout>(201),
-        Operation::new("POST /v1/rollouts/{rollout}/{action}", "Applies an action to a rollout")
+        Description::new(ListRollouts, "Lists the rollouts, newest first").returns::<List<rollouts::RolloutView>>(200),
+        Description::new(GetRollout, "Returns a rollout's plan and progress").returns::<rollouts::RolloutView>(200),
+        Description::new(CreateRollout, "Creates a rollout of a document. Repeating the request has no further effect")
+            .takes::<rollouts::RolloutRequest>()
+            .returns::<rollouts::CreatedRollout>(200)
+            .returns::<rollouts::CreatedRollout>(201),
+        Description::new(ActOnRollout, "Applies an action to a rollout")
             .takes::<rollouts::RolloutActionRequest>()
             .returns::<rollouts::RolloutActionResult>(200),
-        Operation::new("GET /v1/models", "Lists the newest version of each model")
+        Description::new(ListModels, "Lists the newest version of each model")
             .returns::<Page<models::ModelSummary>>(200),
-        Operation::new("GET /v1/models/{model}", "Lists all versions of a model").returns::<models::ModelView>(200),
-        Operation::new(
-            "POST /v1/models/{model}/versions",
+        Description::new(GetModel, "Lists all versions of a model").returns::<models::ModelView>(200),
+        Description::new(
+            PublishModel,
             "Publishes a model version. The body is one line with the signed manifest, followed by the file",
         )
         .takes_media("application/octet-stream")
         .returns::<models::VersionView>(200)
         .returns::<models::VersionView>(201),
-        Operation::new("POST /v1/models/{model}/assign", "Assigns a model version to gateways immediately")
+        Description::new(AssignModel, "Assigns a model version to gateways immediately")
             .takes::<models::AssignRequest>()
             .returns::<models::AssignResult>(200),
-        Operation::new("POST /v1/models/{model}/rollouts", "Creates a rollout of a model version")
+        Description::new(CreateModelRollout, "Creates a rollout of a model version")
             .takes::<models::ModelRolloutRequest>()
             .returns::<rollouts::CreatedRollout>(200)
             .returns::<rollouts::CreatedRollout>(201),
-        Operation::new("GET /v1/replays/{replay}", "Returns a replay's state and progress")
-            .returns::<replays::ReplayView>(200),
-        Operation::new(
-            "POST /v1/replays",
+        Description::new(GetReplay, "Returns a replay's state and progress").returns::<replays::ReplayView>(200),
+        Description::new(
+            CreateReplay,
             "Replays events that the broker still holds. With the target \"download\", the response contains the \
          events, one per line",
         )
         .takes::<replays::ReplayRequest>()
         .returns_media(200, "application/x-ndjson")
         .returns::<replays::ReplayView>(201),
-        Operation::new("DELETE /v1/replays/{replay}", "Stops a replay").returns::<replays::ReplayView>(200),
-        Operation::new("GET /trigger/consume", "Lists the replays of this process, newest first")
+        Description::new(StopReplay, "Stops a replay").returns::<replays::ReplayView>(200),
+        Description::new(ListReplays, "Lists the replays of this process, newest first")
             .returns::<List<replays::ReplayView>>(200),
-        Operation::new("POST /trigger/consume", "Replays a whole topic").returns::<replays::ReplayView>(202),
-        Operation::new("DELETE /trigger/consume", "Stops a replay").returns::<replays::ReplayView>(200).fails(404),
+        Description::new(TriggerReplay, "Replays a whole topic").returns::<replays::ReplayView>(202),
+        Description::new(StopTriggeredReplay, "Stops a replay").returns::<replays::ReplayView>(200).fails(404),
     ]
 }
 
 /// The description of one route. The error responses that all routes of its kind share are added later.
-struct Operation {
-    /// The method and the path.
-    route: &'static str,
+struct Description {
+    operation: Operation,
     summary: &'static str,
     request: Option<Content>,
     responses: Vec<(u16, Content)>,
@@ -351,9 +323,9 @@ enum Content {
     Nothing,
 }
 
-impl Operation {
-    fn new(route: &'static str, summary: &'static str) -> Self {
-        Self { route, summary, request: None, responses: Vec::new() }
+impl Description {
+    fn new(operation: Operation, summary: &'static str) -> Self {
+        Self { operation, summary, request: None, responses: Vec::new() }
     }
 
     fn takes<T: JsonSchema>(self) -> Self {
@@ -408,7 +380,7 @@ impl Content {
     }
 }
 
-fn schemas(operations: &[Operation]) -> Map<String, Value> {
+fn schemas(operations: &[Description]) -> Map<String, Value> {
     let mut requests = Vec::new();
     let mut responses: Vec<AddSchema> = vec![SchemaGenerator::subschema_for::<ProblemDocument>];
     for operation in operations {
@@ -481,15 +453,15 @@ fn data_conditions() -> Value {
 }
 
 fn parameters(route: &Route) -> Vec<Value> {
-    let placeholders = route.path.split('{').skip(1).filter_map(|rest| rest.split('}').next());
-    let in_path = placeholders.map(|name| path_parameter(route, name));
+    let in_path = route.placeholders().map(|name| path_parameter(route, name));
     in_path.chain(route.query.iter().map(|name| query_parameter(name))).collect()
 }
 
 /// Returns the error statuses that every route of this kind can respond with.
-fn common_statuses(route: &Route) -> BTreeSet<&'static str> {
+fn common_statuses(operation: Operation) -> BTreeSet<&'static str> {
+    let route = operation.route();
     let mut all = BTreeSet::from(["400"]);
-    if route.role != Role::Guest || [OPERATOR, SESSION].contains(&route.path) {
+    if route.role != Role::Guest || matches!(operation, GetOperator | SignIn | SignOut) {
         all.extend(["401", "403", "429", "503"]);
     }
     if route.path.contains('{') || route.query.contains(&"gateway") {
@@ -507,13 +479,14 @@ fn common_statuses(route: &Route) -> BTreeSet<&'static str> {
     all
 }
 
-fn describe(route: &Route, operation: &Operation) -> Value {
-    let summary = operation.summary;
+fn describe(description: &Description) -> Value {
+    let route = description.operation.route();
+    let summary = description.summary;
     let mut responses = Map::new();
-    for status in common_statuses(route) {
+    for status in common_statuses(description.operation) {
         responses.insert(status.to_owned(), openapi::error_response());
     }
-    for (status, content) in &operation.responses {
+    for (status, content) in &description.responses {
         responses.insert(status.to_string(), json!({ "description": summary, "content": content.describe() }));
     }
     let mut described = json!({ "summary": summary, "parameters": parameters(route), "responses": responses });
@@ -521,7 +494,7 @@ fn describe(route: &Route, operation: &Operation) -> Value {
         described["description"] = format!("Requires the role {}.", route.role.text()).into();
         described["security"] = json!([{ "token": [] }, { "certificate": [] }, {}]);
     }
-    if let Some(content) = &operation.request {
+    if let Some(content) = &description.request {
         described["requestBody"] = json!({ "required": true, "content": content.describe() });
     }
     described
@@ -529,13 +502,13 @@ fn describe(route: &Route, operation: &Operation) -> Value {
 
 fn document() -> Value {
     let operations = operations();
-    assert_eq!(operations.len(), ROUTES.len(), "operations() and ROUTES must list the same routes");
+    assert_eq!(operations.len(), Operation::ALL.len(), "describe each operation once");
     let mut paths = json!({});
-    for route in ROUTES {
-        let name = format!("{} {}", route.method, route.path);
-        let operation = operations.iter().find(|operation| operation.route == name);
-        let operation = operation.unwrap_or_else(|| panic!("{name} is not described"));
-        paths[route.path][route.method.to_lowercase()] = describe(route, operation);
+    for &operation in Operation::ALL {
+        let description = operations.iter().find(|description| description.operation == operation);
+        let description = description.unwrap_or_else(|| panic!("{operation:?} is not described"));
+        let route = operation.route();
+        paths[route.path][route.method.to_lowercase()] = describe(description);
     }
     let security = json!({ "token": { "type": "http", "scheme": "bearer" }, "certificate": { "type": "mutualTLS" } });
     let title = "Tidegate cloud API for operators";

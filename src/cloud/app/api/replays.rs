@@ -12,21 +12,20 @@ use super::response::{Problem, RequestSummary, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use crate::replay::{RUNNING_MAX, ReplayJob, ReplayRequest, Replays, Target};
 use tidegate_api::List;
+use tidegate_api::routes::Operation;
 use tidegate_common::observe::limit::Limit;
 
 /// `Retry-After` value of the response that rejects a replay because too many are running.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-const PATH: &str = "/v1/replays";
-
 pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     let by = request.by;
-    match (request.method, request.path) {
-        ("GET", ["trigger", _]) => Ok(json(StatusCode::OK, &List { items: replays.list() })),
-        ("GET", ["replays", id]) => Ok(json(StatusCode::OK, &require_job(replays, id)?.view())),
-        ("POST", ["replays"]) => create(replays, &parse_json(body)?, by, StatusCode::CREATED),
-        ("DELETE", ["replays", id]) => stop(replays, id),
-        ("POST", ["trigger", _]) => {
+    match (request.operation, request.path_values) {
+        (Operation::ListReplays, []) => Ok(json(StatusCode::OK, &List { items: replays.list() })),
+        (Operation::GetReplay, [id]) => Ok(json(StatusCode::OK, &require_job(replays, id)?.view())),
+        (Operation::CreateReplay, []) => create(replays, &parse_json(body)?, by, StatusCode::CREATED),
+        (Operation::StopReplay, [id]) => stop(replays, id),
+        (Operation::TriggerReplay, []) => {
             let parameter = |name| request.query.get(name).map(str::to_owned);
             let wrong = |_| Problem::bad_request("the query parameter `partition` must be a non-negative integer");
             let partition = parameter("partition").map(|text| text.parse()).transpose().map_err(wrong)?;
@@ -38,7 +37,7 @@ pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -
             };
             create(replays, &replay, by, StatusCode::ACCEPTED)
         }
-        ("DELETE", ["trigger", _]) => {
+        (Operation::StopTriggeredReplay, []) => {
             let missing =
                 || Problem::bad_request("the replay ID is missing; add ?id=… with an ID from the GET response");
             stop(replays, request.query.get("id").ok_or_else(missing)?)
@@ -70,7 +69,7 @@ fn create(replays: &Replays, replay: &ReplayRequest, by: &str, created: StatusCo
     if matches!(job.plan.target, Target::Download) {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     }
-    if let Ok(location) = HeaderValue::from_str(&format!("{PATH}/{}", job.id)) {
+    if let Ok(location) = HeaderValue::from_str(&Operation::GetReplay.at(&[&job.id]).target) {
         headers.insert(header::LOCATION, location);
     }
     Ok(response)
@@ -117,7 +116,12 @@ mod tests {
         create(&replays, &whole_lane(), "anna", StatusCode::CREATED).unwrap();
         let id = replays.jobs()[0].id.clone();
         let query = Query::parse(&format!("id={id}")).unwrap();
-        let asked = AuthorizedRequest { method: "DELETE", path: &["trigger", "consume"], query: &query, by: "anna" };
+        let asked = AuthorizedRequest {
+            operation: Operation::StopTriggeredReplay,
+            path_values: &[],
+            query: &query,
+            by: "anna",
+        };
         let answer = handle(&replays, &asked, b"").unwrap();
         assert!(answer.extensions().get::<RequestSummary>().is_some_and(|about| about.0.contains(&id)));
     }

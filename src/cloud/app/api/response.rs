@@ -6,6 +6,7 @@ use std::time::Duration;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use tidegate_api::ProblemDocument;
+use tidegate_api::routes::PATHS;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
 use warp::http::{HeaderValue, StatusCode, header};
@@ -23,10 +24,6 @@ pub const PAGE_MAX: usize = 1_000;
 
 /// Page size when the request has no `limit` parameter.
 const PAGE: usize = 100;
-
-/// Wildcard in a route's list of allowed query parameters. It permits filters on event data, such as
-/// `$.motor.state=on`.
-pub const PATHS: &str = "$…";
 
 /// An error response, rendered as a problem document (RFC 9457).
 #[derive(Debug)]

@@ -9,6 +9,7 @@ use super::response::{Problem, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler, sessions};
 use tidegate_api::List;
 use tidegate_api::operators::{OperatorRemoval, OperatorToken, OperatorView, is_name};
+use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
 use tidegate_control::Topic;
 use tidegate_fleet::artifact::Sha256Digest;
@@ -22,12 +23,12 @@ struct Member {
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
     shared.control.replica.require_read(Topic::Descriptions)?;
     let members = members(shared)?;
-    match (request.method, request.path) {
-        ("GET", [_]) => {
+    match (request.operation, request.path_values) {
+        (Operation::ListOperators, []) => {
             Ok(json(StatusCode::OK, &List { items: members.into_iter().map(|member| member.view).collect() }))
         }
-        ("POST", [_]) => add(shared, &members, parse_json(body)?, request.by).await,
-        ("DELETE", [_, name]) => remove(shared, &members, name, request.by).await,
+        (Operation::AddOperator, []) => add(shared, &members, parse_json(body)?, request.by).await,
+        (Operation::RemoveOperator, [name]) => remove(shared, &members, name, request.by).await,
         _ => Err(no_handler(request)),
     }
 }

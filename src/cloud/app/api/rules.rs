@@ -10,6 +10,7 @@ use super::response::{Problem, Query, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler};
 use crate::monitoring::Monitoring;
 use tidegate_alerts::Alerts;
+use tidegate_api::routes::Operation;
 use tidegate_api::rules::{DryRunRequest, Flaw, FleetReceivers, ReceiverSettings};
 use tidegate_config::receivers::Receiver;
 use tidegate_control::RequestError;
@@ -23,24 +24,24 @@ use tidegate_readings::rules::Rule;
 const WATCHES_MAX: usize = 10_000;
 
 pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-    match request.path {
-        ["alerts", "rules"] => {
+    match request.operation {
+        Operation::ListRules => {
             let targets = shared.control.descriptions.rule_targets()?;
             let list = shared.monitoring.with_coverage(move |inputs| all_rules(&targets, &inputs)).await?;
             Ok(json(StatusCode::OK, &list))
         }
-        ["alerts", "coverage"] => {
+        Operation::GetCoverage => {
             let gateway = request.query.get("gateway").map(str::to_owned);
             let limit = if request.query.flag("brief")? { 0 } else { WATCHES_MAX };
             let view = shared.monitoring.with_coverage(move |inputs| coverage_view(&inputs, gateway.as_deref(), limit));
             Ok(json(StatusCode::OK, &view.await?))
         }
-        ["alerts", "watches"] => watches(shared, request.query).await,
-        ["alerts", "receivers"] => {
+        Operation::ListWatches => watches(shared, request.query).await,
+        Operation::ListReceivers => {
             let Descriptions { version, receivers, .. } = shared.control.descriptions.current()?;
             Ok(json(StatusCode::OK, &FleetReceivers { version, items: receivers.iter().map(settings).collect() }))
         }
-        ["alerts", "dry-run"] => dry_run(shared, parse_body(body)?).await,
+        Operation::DryRunRules => dry_run(shared, parse_body(body)?).await,
         _ => Err(no_handler(request)),
     }
 }

@@ -13,7 +13,7 @@ use crate::state::rollout::{
 };
 use crate::state::{ControlState, target};
 use crate::topics::{ControlTopics, Replica, RequestError, RolloutLog, Topic};
-use tidegate_api::rollouts::{RolloutActionRequest, RolloutRequest};
+use tidegate_api::rollouts::{ACTIONS, RolloutActionRequest, RolloutRequest};
 use tidegate_config::layers::Layer;
 use tidegate_config::syntax::suggest::closest;
 
@@ -29,9 +29,6 @@ struct ResolvedGateways {
     gateways: Vec<GatewayName>,
     warnings: Vec<String>,
 }
-
-/// Valid values of `{action}` in `POST /v1/rollouts/{id}/{action}`.
-pub const ACTIONS: [&str; 7] = ["start", "pause", "resume", "abort", "approve", "pass", "retire"];
 
 /// The service that creates and steers rollouts.
 pub struct RolloutRequests {

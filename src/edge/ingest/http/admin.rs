@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::client::ClientAuth;
 use super::problem::{self, FullResponse};
-use super::{HttpContext, ServerState, devices, health};
+use super::{HttpContext, ServerState, devices, health, paths};
 use crate::bridge::BridgeStatus;
 use crate::modbus::{ModbusDevices, ModbusStatus};
 use crate::mqtt::local_publisher::LocalPublisher;
@@ -52,10 +52,10 @@ impl Page {
     /// supervisor or a metrics agent.
     pub fn operator_path(self) -> Option<&'static str> {
         match self {
-            Self::Metrics => Some("/metrics"),
-            Self::Status => Some("/v1/status"),
-            Self::History => Some("/v1/status/history"),
-            Self::Devices => Some("/v1/devices"),
+            Self::Metrics => Some(paths::METRICS),
+            Self::Status => Some(paths::STATUS),
+            Self::History => Some(paths::HISTORY),
+            Self::Devices => Some(paths::DEVICES),
             Self::Liveness | Self::Readiness | Self::OpenApi => None,
         }
     }
@@ -99,12 +99,13 @@ fn is_read(method: &Method) -> bool {
 }
 
 fn not_found(path: &str) -> FullResponse {
+    use paths::{COMMANDS, DEVICE_EVENTS, DEVICES, EVENTS, HISTORY, LIVENESS, METRICS, OPENAPI, READINESS, STATUS};
     problem::respond(&Rejection::new(
         RejectionKind::NotFound,
         format!(
-            "{path:?} was not found; the available routes are POST /v1/events, POST /v1/devices/{{device}}/events, \
-             /v1/devices/{{device}}/commands and /config, GET / (the status page), /v1/status, /v1/status/history, \
-             /v1/devices, /healthz, /readyz and /metrics, all described in /openapi.json"
+            "{path:?} was not found; the available routes are POST {EVENTS}, POST {DEVICE_EVENTS}, {COMMANDS} and \
+             /config, GET / (the status page), {STATUS}, {HISTORY}, {DEVICES}, {LIVENESS}, {READINESS} and {METRICS}, \
+             all described in {OPENAPI}"
         ),
     ))
 }

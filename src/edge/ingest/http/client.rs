@@ -10,6 +10,7 @@ use hyper::{HeaderMap, Method};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 
+use super::paths;
 use crate::http_settings::Settings;
 use tidegate_common::security::cross_site::{Audience, CrossSiteError, RequestSource};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
@@ -78,7 +79,7 @@ impl ClientAuth {
     /// Fails unless the client has the operator role or is on this machine. Everyone passes in open mode.
     pub async fn require_operator(&self, method: &Method, headers: &HeaderMap, path: &str) -> Result<(), Rejection> {
         let source = self.source(method, headers);
-        let audience = if path == "/metrics" { Audience::Monitors } else { Audience::Operators };
+        let audience = if path == paths::METRICS { Audience::Monitors } else { Audience::Operators };
         let needs_no_role = self.authenticator.everyone_is_operator() || source.is_local();
         if needs_no_role && self.admits_without_login(source, audience)? {
             return Ok(());

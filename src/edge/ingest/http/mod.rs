@@ -27,6 +27,7 @@ mod influx;
 mod metrics;
 #[cfg(test)]
 pub(crate) mod openapi;
+pub mod paths;
 mod problem;
 mod repoll;
 mod routes;

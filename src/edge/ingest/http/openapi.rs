@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{admin, devices, events, history, problem};
+use super::{admin, devices, events, history, paths, problem};
 use crate::command_json::{self, CommandView};
 use tidegate_commands::command::{CONTENT_TYPE_BYTES_MAX, DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSION_NAME_BYTES_MAX};
@@ -14,8 +14,8 @@ use tidegate_common::openapi::{self, AddSchema, content, reference};
 use tidegate_common::{schema_types, untyped_bodies};
 
 struct Operation {
-    /// The method and path, such as `GET /v1/status`.
-    route: &'static str,
+    method: &'static str,
+    path: &'static str,
     /// The `operationId`, which generated clients use as the method name.
     id: &'static str,
     /// The summary, also used as the description of successful responses.
@@ -56,7 +56,8 @@ const OPERATOR_ERRORS: &str = "401 403 429 503";
 
 const OPERATIONS: &[Operation] = &[
     Operation {
-        route: "POST /v1/events",
+        method: "POST",
+        path: paths::EVENTS,
         id: "postEvents",
         text: "Stores events on disk atomically. Events acknowledged with 202 are delivered to the broker",
         query: EVENT_PARAMETERS,
@@ -65,7 +66,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: INGEST_ERRORS,
     },
     Operation {
-        route: "POST /v1/devices/{device}/events",
+        method: "POST",
+        path: paths::DEVICE_EVENTS,
         id: "postDeviceEvents",
         text: "Stores events of one device. Any JSON value can be the data. An event resent with the same source, id \
              and content is stored once",
@@ -75,7 +77,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: INGEST_ERRORS,
     },
     Operation {
-        route: "GET /v1/devices/{device}/commands",
+        method: "GET",
+        path: paths::COMMANDS,
         id: "receiveCommands",
         text: "Returns the device's waiting commands with \"wait\" or \"Accept: application/json\", and otherwise \
              streams them as Server-Sent Events",
@@ -89,7 +92,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: COMMAND_ERRORS,
     },
     Operation {
-        route: "POST /v1/devices/{device}/commands",
+        method: "POST",
+        path: paths::COMMANDS,
         id: "sendCommand",
         text: "Sends a command, which stays on disk until the device reports a result. Resending the same id has no \
              effect. Operators only",
@@ -99,7 +103,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: COMMAND_ERRORS,
     },
     Operation {
-        route: "GET /v1/devices/{device}/commands/{id}",
+        method: "GET",
+        path: paths::COMMAND,
         id: "getCommand",
         text: "Returns the state of a command. With \"wait\", waits for the command to finish",
         query: &[WAIT],
@@ -108,7 +113,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: COMMAND_ERRORS,
     },
     Operation {
-        route: "DELETE /v1/devices/{device}/commands/{id}",
+        method: "DELETE",
+        path: paths::COMMAND,
         id: "cancelCommand",
         text: "Cancels a waiting command. Operators only",
         query: &[],
@@ -117,7 +123,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: COMMAND_ERRORS,
     },
     Operation {
-        route: "POST /v1/devices/{device}/commands/{id}/result",
+        method: "POST",
+        path: paths::COMMAND_RESULT,
         id: "reportCommandResult",
         text: "Reports the result of a command. An empty body means \"done\"",
         query: &[],
@@ -126,7 +133,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: COMMAND_ERRORS,
     },
     Operation {
-        route: "GET /v1/devices/{device}/config",
+        method: "GET",
+        path: paths::CONFIG,
         id: "getConfig",
         text: "Returns the device's configuration. With \"If-None-Match\" and \"wait\", waits until it changes",
         query: &[WAIT, ("If-None-Match", "EntityTags", "ETag of the configuration that the device already has")],
@@ -135,7 +143,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: COMMAND_ERRORS,
     },
     Operation {
-        route: "PUT /v1/devices/{device}/config",
+        method: "PUT",
+        path: paths::CONFIG,
         id: "setConfig",
         text: "Sets the device's configuration, conditionally with \"If-Match\". Operators only",
         query: &[IF_MATCH, IF_NONE_MATCH],
@@ -144,7 +153,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: CONFIG_CHANGE_ERRORS,
     },
     Operation {
-        route: "DELETE /v1/devices/{device}/config",
+        method: "DELETE",
+        path: paths::CONFIG,
         id: "removeConfig",
         text: "Removes the device's configuration, conditionally with \"If-Match\". Operators only",
         query: &[IF_MATCH, IF_NONE_MATCH],
@@ -153,7 +163,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: CONFIG_CHANGE_ERRORS,
     },
     Operation {
-        route: "GET /v1/devices",
+        method: "GET",
+        path: paths::DEVICES,
         id: "listDevices",
         text: "Lists devices that have sent events, are in the devices file, or have an MQTT session",
         query: &[("name", "Attribute", "Lists only devices whose name contains this text")],
@@ -162,7 +173,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: "400 401 403 429 503",
     },
     Operation {
-        route: "GET /v1/status",
+        method: "GET",
+        path: paths::STATUS,
         id: "getStatus",
         text: "Returns the gateway's status, including each lane's backlog and link state",
         query: &[],
@@ -171,7 +183,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: OPERATOR_ERRORS,
     },
     Operation {
-        route: "GET /v1/status/history",
+        method: "GET",
+        path: paths::HISTORY,
         id: "getStatusHistory",
         text: "Returns each lane's history for the last day. Each point lists: age in seconds, last accepted and last \
              confirmed sequence number, backlog in bytes, 1 if the link was up",
@@ -181,7 +194,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: OPERATOR_ERRORS,
     },
     Operation {
-        route: "GET /metrics",
+        method: "GET",
+        path: paths::METRICS,
         id: "getMetrics",
         text: "Returns metrics for Prometheus",
         query: &[],
@@ -190,7 +204,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: OPERATOR_ERRORS,
     },
     Operation {
-        route: "GET /healthz",
+        method: "GET",
+        path: paths::LIVENESS,
         id: "checkLiveness",
         text: "Liveness check, which succeeds whenever the process responds",
         query: &[],
@@ -199,7 +214,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: "",
     },
     Operation {
-        route: "GET /readyz",
+        method: "GET",
+        path: paths::READINESS,
         id: "checkReadiness",
         text: "Readiness check, which succeeds while the gateway accepts events",
         query: &[],
@@ -208,7 +224,8 @@ const OPERATIONS: &[Operation] = &[
         rejections: "503",
     },
     Operation {
-        route: "GET /openapi.json",
+        method: "GET",
+        path: paths::OPENAPI,
         id: "getOpenApi",
         text: "Returns this OpenAPI document",
         query: &[],
@@ -338,7 +355,8 @@ fn header(ty: &str, text: &str) -> Value {
     json!({ "description": text, "schema": { "type": ty } })
 }
 
-fn operation(operation: &Operation, path: &str) -> Value {
+fn operation(operation: &Operation) -> Value {
+    let path = operation.path;
     // The subject of an event may be any text, but commands also travel on MQTT topics.
     let device = if operation.body == EVENTS { "Attribute" } else { "DeviceName" };
     let in_path = [("device", device, "Name of the device"), ("id", "CommandId", "ID of the command")];
@@ -365,7 +383,7 @@ fn operation(operation: &Operation, path: &str) -> Value {
     let mut out = json!({
         "operationId": operation.id, "summary": operation.text, "parameters": parameters, "responses": responses,
     });
-    if !operation.rejections.is_empty() && path != "/readyz" {
+    if !operation.rejections.is_empty() && path != paths::READINESS {
         out["security"] = json!([{ "token": [] }, { "password": [] }, { "certificate": [] }, {}]);
     }
     match operation.body {
@@ -379,8 +397,7 @@ fn operation(operation: &Operation, path: &str) -> Value {
 fn document() -> Value {
     let mut paths = json!({});
     for described in OPERATIONS {
-        let (method, path) = described.route.split_once(' ').unwrap();
-        paths[path][method.to_lowercase()] = operation(described, path);
+        paths[described.path][described.method.to_lowercase()] = operation(described);
     }
     let requests: &[AddSchema] = schema_types![command_json::Document, CommandResult, Attribute, EntityTags];
     let responses: &[AddSchema] = schema_types! {

@@ -1,4 +1,4 @@
-//! Declares every path of the gateway as a warp filter, and finds the route of a request.
+//! Finds the route of a request with warp's filters: those of `paths`, and those for Dapr and InfluxDB.
 //!
 //! warp gets only the method and the URI. The handlers then take hyper's own request, because they borrow the headers,
 //! and must know how much of the body is unread (docs/decisions/warp.md).
@@ -18,7 +18,7 @@ use warp::{Filter, Rejection, Reply, path};
 use super::admin::Page;
 use super::commands::{self, Resource};
 use super::influx::Probe;
-use super::{dapr, events};
+use super::{dapr, events, paths};
 
 /// Bounds the memory that [`LastRoute`] takes in an idle connection.
 const REMEMBERED_PATH_BYTES_MAX: usize = 128;
@@ -109,8 +109,8 @@ impl Reply for Route {
 }
 
 fn events() -> impl Filter<Extract = (Route,), Error = Rejection> + Copy {
-    let any_device = path!("v1" / "events").map(|| events::Target::Events);
-    let one_device = path!("v1" / "devices" / String / "events").map(events::Target::Device);
+    let any_device = paths::events().map(|| events::Target::Events);
+    let one_device = paths::device_events().map(events::Target::Device);
     let route = |target, method: Method| if method == Method::POST { Route::Events(target) } else { Route::PostOnly };
     let tidegate = one_device.or(any_device).unify().and(warp::method()).map(route);
     let influx = path!("write").or(path!("api" / "v2" / "write")).unify().and(warp::post());
@@ -118,13 +118,12 @@ fn events() -> impl Filter<Extract = (Route,), Error = Rejection> + Copy {
 }
 
 fn commands() -> impl Filter<Extract = (Route,), Error = Rejection> + Copy {
-    let all = path!("commands").map(|| Resource::Commands);
-    let one = path!("commands" / String).map(Resource::Command);
-    let result = path!("commands" / String / "result").map(Resource::Result);
-    let config = path!("config").map(|| Resource::Config);
-    let resource = all.or(one).unify().or(result).unify().or(config).unify();
     let route = |device, resource| Route::Commands(commands::Target { device, resource });
-    path!("v1" / "devices" / String / ..).and(resource).map(route)
+    let all = paths::commands().map(move |device| route(device, Resource::Commands));
+    let one = paths::command().map(move |device, id| route(device, Resource::Command(id)));
+    let result = paths::command_result().map(move |device, id| route(device, Resource::Result(id)));
+    let config = paths::config().map(move |device| route(device, Resource::Config));
+    all.or(one).unify().or(result).unify().or(config).unify()
 }
 
 /// Matches the calls that clients of Dapr and InfluxDB make, apart from InfluxDB's writes.
@@ -142,14 +141,14 @@ fn other_apis() -> impl Filter<Extract = (Route,), Error = Rejection> + Copy {
 }
 
 fn admin() -> impl Filter<Extract = (Route,), Error = Rejection> + Copy {
-    let liveness = path!("healthz").map(|| Page::Liveness);
-    let readiness = path!("readyz").map(|| Page::Readiness);
-    let metrics = path!("metrics").map(|| Page::Metrics);
-    let openapi = path!("openapi.json").map(|| Page::OpenApi);
+    let liveness = paths::liveness().map(|| Page::Liveness);
+    let readiness = paths::readiness().map(|| Page::Readiness);
+    let metrics = paths::metrics().map(|| Page::Metrics);
+    let openapi = paths::openapi().map(|| Page::OpenApi);
     let unversioned = liveness.or(readiness).unify().or(metrics).unify().or(openapi).unify();
-    let status = path!("v1" / "status").map(|| Page::Status);
-    let history = path!("v1" / "status" / "history").map(|| Page::History);
-    let devices = path!("v1" / "devices").map(|| Page::Devices);
+    let status = paths::status().map(|| Page::Status);
+    let history = paths::history().map(|| Page::History);
+    let devices = paths::devices().map(|| Page::Devices);
     let versioned = status.or(history).unify().or(devices).unify();
     unversioned.or(versioned).unify().map(Route::Admin)
 }

@@ -9,8 +9,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::client::cloud::{CloudClient, encode};
+use crate::client::cloud::CloudClient;
 use crate::terminal::error::CliError;
+use tidegate_api::routes::Operation;
 use tidegate_common::event::time::RECEIVED_TIME;
 use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_common::sys::clock::Clock;
@@ -143,9 +144,13 @@ fn read_range(
     gateway: &str,
     range_ms: &Range<i64>,
 ) -> Result<Option<Vec<SampledEvent>>, SampleError> {
-    let [from, to] = [range_ms.start, range_ms.end].map(|ms| encode(&Timestamp::from_unix_ms(ms).to_string()));
-    let path = format!("/v1/export?format=ndjson&gateway={}&from={from}&to={to}", encode(gateway));
-    let (_, body) = cloud.download("GET", &path, "")?;
+    let [from, to] = [range_ms.start, range_ms.end].map(Timestamp::from_unix_ms);
+    let call = Operation::ExportEvents
+        .with("format", "ndjson")
+        .with("gateway", gateway)
+        .with("from", &from.to_string())
+        .with("to", &to.to_string());
+    let (_, body) = cloud.download(call, "")?;
     let mut body = body.take(BYTES_MAX);
     let mut events = Vec::new();
     for line in BufReader::new(&mut body).split(b'\n') {

@@ -10,12 +10,13 @@ use clap::{Args, Subcommand};
 use serde::de::IgnoredAny;
 
 use self::selection::GatewayArgs;
-use crate::client::cloud::{CloudArgs, CloudClient, encode};
+use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::terminal::error::CliError;
 use crate::terminal::files;
 use crate::terminal::output::print;
 use crate::terminal::text::{json_line, pluralize};
 use tidegate_api::device_configs::{ChangedConfigs, GatewayConfigsView, SetConfigRequest, UnsetConfigRequest};
+use tidegate_api::routes::Operation;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::assignment_number::NEW_EPOCH;
 use tidegate_fleet::device_configs::{CONTENT_BYTES_MAX, Content};
@@ -35,7 +36,6 @@ devices may be offline. A device gets it from GET /v1/devices/NAME/config, or on
 Exit codes: 0 success; 1 with --wait: a gateway has refused it; 64 invalid request; 75 the cloud is unreachable, or
 --wait has timed out.";
 
-const PATH: &str = "/v1/device-configs";
 const JSON: &str = "application/json";
 
 #[derive(Subcommand, Clone, Debug)]
@@ -119,7 +119,7 @@ fn set(args: &SetArgs) -> Result<(), CliError> {
     content.check().map_err(CliError::usage)?;
     let cloud = args.at.client()?;
     let request = SetConfigRequest { devices: args.on.find_devices(&cloud, &args.devices)?, content };
-    let ChangedConfigs { changed, ahead } = cloud.post(PATH, &request)?;
+    let ChangedConfigs { changed, ahead } = cloud.post(Operation::SetDeviceConfigs, &request)?;
     warn_if_ahead(&ahead);
     let count: usize = request.devices.values().map(|names| names.len()).sum();
     let unchanged = if changed < count { format!("; {} had it already", count - changed) } else { String::new() };
@@ -168,7 +168,7 @@ fn unset(args: &UnsetArgs) -> Result<(), CliError> {
     }
     let names = found.into_iter().map(|view| (view.gateway, view.devices.into_iter().map(|it| it.device).collect()));
     let request = UnsetConfigRequest { devices: names.collect() };
-    let ChangedConfigs { changed, ahead } = cloud.post(&format!("{PATH}/unset"), &request)?;
+    let ChangedConfigs { changed, ahead } = cloud.post(Operation::UnsetDeviceConfigs, &request)?;
     warn_if_ahead(&ahead);
     print(&format!(
         "unset the configuration of {}; a device keeps what it has fetched\n",
@@ -206,7 +206,7 @@ fn fetch_text(cloud: &CloudClient, found: &[GatewayConfigsView]) -> Result<Strin
     let [config] = devices.as_slice() else {
         return Err(CliError::usage("several devices match, and --data takes one; give its whole name"));
     };
-    let content: Content = cloud.get(&format!("{PATH}/{}/{}", encode(gateway), encode(&config.device)))?;
+    let content: Content = cloud.get(Operation::GetDeviceConfig.at(&[gateway, &config.device]))?;
     let text = String::from_utf8(content.data).map_err(|_| {
         CliError::usage("the configuration is not text; compare its hash in `tidegate devices config list --json`")
     })?;

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::PATH;
-use crate::client::cloud::{CloudClient, encode, print_cloud_warnings};
+use crate::client::cloud::{CloudClient, print_cloud_warnings};
 use crate::terminal::error::CliError;
+use tidegate_api::call::Call;
 use tidegate_api::device_configs::{Devices, GatewayConfigsView};
 use tidegate_api::history::DevicePage;
 use tidegate_api::members::Standing;
+use tidegate_api::routes::Operation;
 use tidegate_common::event::pattern::matches;
 use tidegate_fleet::names::check_device;
 
@@ -76,8 +77,8 @@ pub fn fetch_configs(
     only: Option<&String>,
     is_wanted: impl Fn(&str, &str) -> bool,
 ) -> Result<Vec<GatewayConfigsView>, CliError> {
-    let query = only.map(|gateway| format!("&gateway={}", encode(gateway))).unwrap_or_default();
-    let mut views: Vec<GatewayConfigsView> = cloud.get_all(PATH, &query)?;
+    let call = Call::from(Operation::ListDeviceConfigs).with_given(&[("gateway", &only.cloned())]);
+    let mut views: Vec<GatewayConfigsView> = cloud.get_all(call)?;
     for GatewayConfigsView { gateway, devices, .. } in &mut views {
         devices.retain(|config| is_wanted(gateway, &config.device));
     }
@@ -93,11 +94,11 @@ fn search_history(
 ) -> Result<BTreeSet<(String, String)>, CliError> {
     let text = pattern.split('*').max_by_key(|part| part.len()).unwrap_or_default();
     let only = gateways.first().filter(|_| gateways.len() == 1);
-    let filter = only.map(|gateway| format!("&gateway={}", encode(gateway))).unwrap_or_default();
+    let call = Operation::ListDevices.with("name", text).with_given(&[("gateway", &only.cloned())]);
     let mut found = BTreeSet::new();
     let mut offset = 0;
     loop {
-        let page: DevicePage = cloud.get(&format!("/v1/devices?name={}{filter}&offset={offset}", encode(text)))?;
+        let page: DevicePage = cloud.get(call.with("offset", &offset.to_string()))?;
         for view in page.items {
             if !gateways.contains(&view.gateway) || !matches(pattern, &view.device) {
                 continue;

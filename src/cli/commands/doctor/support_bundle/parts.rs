@@ -17,12 +17,14 @@ use crate::commands::{doctor, outbox};
 use crate::installation::config_file::LoadedConfig;
 use crate::installation::effective_config;
 use crate::installation::target::Target;
+use tidegate_api::routes::Operation;
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::security::local_token;
 use tidegate_common::sys::files::{self, LockHolder};
 use tidegate_common::sys::tasks;
 use tidegate_config::edge::Secret;
 use tidegate_config::{EdgeConfig, diff};
+use tidegate_ingest::http::paths;
 use tidegate_storage::service_user;
 
 /// Maximum number of bytes included from the end of a log.
@@ -79,13 +81,18 @@ pub fn gather(target: &Target, log: LogSource<'_>) -> Bundle {
                 Ok(LockHolder::Process(pid)) => pid,
                 _ => None,
             });
-            let page = |path| {
-                let page = known.cloud.as_ref().map_or_else(|| local_process::get(known.listen, path), |c| c.get(path));
+            let page = |path, operation: Operation| {
+                let page =
+                    known.cloud.as_ref().map_or_else(|| local_process::get(known.listen, path), |c| c.get(operation));
                 page.unwrap_or_else(|error| format!("{error}\n"))
             };
             parts.push(part("configuration.txt", "settings that differ from the defaults", known.configuration));
-            parts.push(part("status.json", "status of the running process", page("/v1/status")));
-            parts.push(part("metrics.txt", "metrics of the running process", page("/metrics")));
+            parts.push(part("status.json", "status of the running process", page(paths::STATUS, Operation::GetStatus)));
+            parts.push(part(
+                "metrics.txt",
+                "metrics of the running process",
+                page(paths::METRICS, Operation::GetMetrics),
+            ));
             parts.extend(known.outbox.map(|text| part("outbox.txt", "backlog of each lane", text)));
             parts.push(part("data.txt", "sizes of the data directories", sizes(&known.data)));
             parts.push(part("limits.txt", "resource limits and free space", limits(pid, &known.data)));

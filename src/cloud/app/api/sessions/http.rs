@@ -10,6 +10,7 @@ use crate::api::body::parse_json;
 use crate::api::response::{Problem, json};
 use crate::api::{ApiContext, AuthorizedRequest, Request, no_handler};
 use tidegate_api::operators::{SignInLink, SignInRequest};
+use tidegate_api::routes::Operation;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_config::syntax::urls::is_loopback;
@@ -39,8 +40,8 @@ pub(in crate::api) async fn handle(
     authorized: &AuthorizedRequest<'_>,
     body: &[u8],
 ) -> Result<Response, Problem> {
-    match (authorized.method, authorized.path) {
-        ("POST", ["sign-in-links"]) => {
+    match authorized.operation {
+        Operation::CreateSignInLink => {
             let by = shared.access.operator(request)?.name;
             let issuer = shared.access.issuer(request).ok_or_else(|| refusal(TableError::SessionEnded))?;
             let mut link = create_link(shared, issuer, LINK_MS).await?;
@@ -50,8 +51,8 @@ pub(in crate::api) async fn handle(
             tracing::info!(by, from = %request.peer.from, "an operator made a sign-in link");
             Ok(json(StatusCode::CREATED, &link))
         }
-        ("POST", ["session"]) => sign_in(shared, request, &parse_json::<SignInRequest>(body)?.secret).await,
-        ("DELETE", ["session"]) => sign_out(shared, request).await,
+        Operation::SignIn => sign_in(shared, request, &parse_json::<SignInRequest>(body)?.secret).await,
+        Operation::SignOut => sign_out(shared, request).await,
         _ => Err(no_handler(authorized)),
     }
 }

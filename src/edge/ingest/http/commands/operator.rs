@@ -8,6 +8,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{ServerState, read_small_body, reject_query, with_commit_timeout};
 use crate::command_json;
+use crate::http::paths;
 use crate::http::problem::{self, FullResponse};
 use tidegate_commands::{AddResult, CommandError, CommandState};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
@@ -39,7 +40,8 @@ pub async fn post(
         CommandState::Waiting(command) => &command.id,
         CommandState::Closed(closed) => &closed.id,
     };
-    let location = format!("/v1/devices/{}/commands/{id}", utf8_percent_encode(device, NON_ALPHANUMERIC));
+    let segment = utf8_percent_encode(device, NON_ALPHANUMERIC).to_string();
+    let location = paths::COMMAND.replace("{device}", &segment).replace("{id}", id);
     let mut response = problem::json_response(status, command_json::state(&|at| commands.to_timestamp(at), &state));
     if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(LOCATION, location);
