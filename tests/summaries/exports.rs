@@ -1,4 +1,4 @@
-//! Tests summaries in exports and erasures, and the estimate of what a table saves.
+//! Tests summaries in exports and erasures.
 
 use serde_json::{Value, json};
 
@@ -53,24 +53,13 @@ fn export_has_summaries_or_fetched_readings_and_erasure_covers_both() {
 }
 
 #[test]
-fn dry_run_estimates_a_month_from_stored_events_and_pushes_nothing() {
+fn dry_run_shows_a_new_table_and_pushes_nothing() {
     let mut center = Center::start();
-    let gateway = center.add_gateway("site", "", "");
-    let now_ms = Clock::system().unix_ms();
-    let reading = |n: i64| event(["pump-1", "pump-2", "door"][n as usize % 3], now_ms - n * 10_000, &json!({ "t": n }));
-    send(&gateway, &(0..360).map(reading).collect::<Vec<_>>());
-    wait_committed(&mut center, |events| events.iter().filter(|event| event["type"] == "reading").count() == 360);
-
-    let document = center.file("summary.toml", &(table("15min") + "[[summary]]\ndevice = \"fan-*\"\n"));
+    let _gateway = center.add_gateway("site", "", "");
+    let document = center.file("summary.toml", &table("15min"));
     let out = center.run(&format!("config push {document} --gateway site --dry-run"), 0);
-    let row = out.lines().find_map(|line| line.strip_prefix("pump-* every 15min")).unwrap();
-    let figures: Vec<f64> = row.split_whitespace().map(|figure| figure.parse().unwrap()).collect();
-    let [devices, series, events_now, events_then, mb_now, mb_then] = figures[..] else { panic!("{out}") };
-    assert_eq!([devices, series, events_now], [2.0, 2.0, 172_800.0]);
-    // The first and the last window may lack a device.
-    assert!((4600.0..=5760.0).contains(&events_then) && mb_then > 0.0 && mb_then < mb_now / 20.0, "{out}");
-    assert!(out.contains("the table for \"fan-*\" matches nothing") && out.contains("360 stored events"), "{out}");
+    assert!(out.contains("+ summary.1.device") && out.contains("nothing was pushed"), "{out}");
 
     let out = center.run("config set log.level=debug --gateway site --dry-run", 0);
-    assert!(out.contains("gateway layer: new") && !out.contains("estimate"), "{out}");
+    assert!(out.contains("gateway layer: new"), "{out}");
 }

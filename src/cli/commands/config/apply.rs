@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::difference::Difference;
 use super::preview::{Documents, confirm_removals};
-use super::{DocumentFile, is_within, layers_of, push, savings, sign};
+use super::{DocumentFile, is_within, layers_of, push, sign};
 use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::client::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs};
 use crate::client::rollout::wait::{EXIT_PARTIAL, wait};
@@ -130,11 +130,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         return Ok("the fleet matches the directory\n".to_owned());
     }
     if args.dry_run {
-        let savings = savings::describe(&cloud, &gateways, |gateway, layers| {
-            let included = files.iter().filter(|(place, _)| place.includes(gateway));
-            *layers = included.map(|(place, file)| (place.layer.clone(), file.document.clone())).collect();
-        })?;
-        return Ok(format!("{savings}{} would change\n", pluralize(changed.len(), "layer")));
+        return Ok(format!("{} would change\n", pluralize(changed.len(), "layer")));
     }
     if !args.yes {
         confirm_removals(&all)?;

@@ -11,7 +11,6 @@ mod preview;
 mod push;
 mod replaced_tables;
 mod rollback;
-mod savings;
 mod show;
 mod sign;
 mod verify;

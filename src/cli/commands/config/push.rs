@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use super::check::invalid_document;
 use super::preview::{Documents, confirm_removals};
-use super::{DocumentFile, is_within, layers_of, savings, sign};
+use super::{DocumentFile, is_within, layers_of, sign};
 use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::client::inference::warn_of_idle_tables;
 use crate::client::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, print_cloud_warnings};
@@ -43,8 +43,7 @@ Tables such as [[alert]] add up across the layers and the local file. An equal n
 remove = [\"alert.siren\"] in [document] removes one. [[lane]] is replaced as a whole.
 
 A push replaces its whole layer; \"tidegate config set\" changes single keys. It shows the difference first, and asks
-before it removes anything. Without a terminal, it then needs --yes. --dry-run stops after the difference. If
-[[summary]] tables change, it also estimates from stored events what they would save per month.
+before it removes anything. Without a terminal, it then needs --yes. --dry-run stops after the difference.
 
 With --gateway, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%,
 10%, 50% and 100% that soak for ten minutes each, unless they have no gateway. If more than 5% fail, the rollout is
@@ -85,7 +84,7 @@ pub(super) struct PushOptions {
     /// Remove settings and end watches without asking
     #[arg(long)]
     yes: bool,
-    /// Only print what would change, and what [[summary]] tables would save per month
+    /// Only print what would change
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -162,10 +161,7 @@ impl<'o> Push<'o> {
         warn_of_idle_tables(&new, &self.gateways);
         self.review(&new)?;
         if self.options.dry_run {
-            let savings = savings::describe(&self.cloud, &self.gateways, |_, layers| {
-                layers.insert(new.scope.layer.clone(), new.clone());
-            })?;
-            return Ok(savings + "nothing was pushed\n");
+            return Ok("nothing was pushed\n".to_owned());
         }
         let StoredDocument { version, sha256, .. } = store(&self.cloud, envelope)?;
         let PushOptions { to, how, .. } = self.options;
