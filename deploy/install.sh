@@ -44,7 +44,7 @@ code is 75. A cloud process that was not ready before the upgrade (Pulsar was do
 stays stopped. If an upgrade is interrupted, run it again to complete it or roll it back.
 
 After the first installation on a gateway, without --join:
-  nano /etc/tidegate/edge.toml && tidegate doctor config /etc/tidegate/edge.toml && systemctl restart tidegate-edge
+  nano /etc/tidegate/edge.toml && tidegate config check /etc/tidegate/edge.toml && systemctl restart tidegate-edge
   curl -i -H 'content-type: application/json' -d '{"temperature":21.5}' http://127.0.0.1:8800/v1/devices/sensor-1/events
 
 Files                 edge                                     cloud
@@ -212,7 +212,7 @@ with_variables() {
 }
 
 http_address() {
-  listen=$(with_variables "$program" doctor config "--$role" "$config" 2>/dev/null | sed -n 's/^ *http\.listen = "\(.*\)"$/\1/p')
+  listen=$(with_variables "$program" config check --role "$role" "$config" 2>/dev/null | sed -n 's/^ *http\.listen = "\(.*\)"$/\1/p')
   case ${listen:-$address} in
     0.0.0.0:*) echo "127.0.0.1:${listen##*:}" ;;
     '[::]:'*) echo "[::1]:${listen##*:}" ;;
@@ -357,7 +357,7 @@ try_program() {
   why=$("$trial" --version 2>&1) || result=1
   if [ "$result-$role" = 0-cloud ] && ! "$trial" cloud --help >/dev/null 2>&1; then result=3; fi
   if [ $result = 0 ] && [ -e "$config" ]; then
-    why=$(with_variables "$trial" doctor config "--$role" "$config" 2>&1) || result=2
+    why=$(with_variables "$trial" config check --role "$role" "$config" 2>&1) || result=2
   fi
   rm -f "$trial"
   case $result in

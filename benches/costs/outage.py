@@ -2,7 +2,7 @@
 
     sudo TIDEGATE=PROGRAM BEFORE=EARLIER_PROGRAM DATA=FOLDER python3 -B outage.py PART
 
-    capacity [MEBIBYTES]      events until an outbox of 64 MiB is full, beside the estimate of `tidegate doctor config`
+    capacity [MEBIBYTES]      events until an outbox of 64 MiB is full, beside the estimate of `tidegate config check`
     flash [EVENTS]            bytes that reach a loop device with ext4, for 100,000 events
     drain [EVENTS [ROUNDS]]   events per second until the broker has a backlog of 200,000, in 9 rounds
 
@@ -106,7 +106,7 @@ def capacity(cloud, mebibytes=64):
         rows.append([name, outage.events, until_refusal, round(outage.data_bytes / outage.events), round(size / outage.events, 1)])
     rig.table(["Program", f"Events in {mebibytes} MiB", "Until the first refusal", "Data bytes each", "Disk bytes each"], rows)
     print(f"events: {events['now'] / events['before']:.2f} times, target at least 4")
-    estimate = int(re.search(r"room for about (\d+)", rig.run(rig.TIDEGATE, "doctor", "config", "now.toml"))[1])
+    estimate = int(re.search(r"room for about (\d+)", rig.run(rig.TIDEGATE, "config", "check", "--config", "now.toml"))[1])
     print(f"estimate of doctor: {estimate}, or {estimate / events['now']:.2f} times the measurement, target 0.8 to 1.2")
 
 

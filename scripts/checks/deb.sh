@@ -48,8 +48,8 @@ called() { [ "$(cat "$work/calls")" = "$1" ] || no "unexpected systemctl calls: 
 package --install "$work"/1/*.deb
 called daemon-reload
 "$root/usr/bin/tidegate" --version | grep -qxE "tidegate $version( with inference)?" || no "the program"
-"$root/usr/bin/tidegate" doctor config --edge "$root/etc/tidegate/edge.toml" >"$work/out" || no "the edge's configuration"
-"$root/usr/bin/tidegate" doctor config --cloud "$root/etc/tidegate/cloud.toml" >"$work/out" || no "the cloud's configuration"
+"$root/usr/bin/tidegate" config check --role edge "$root/etc/tidegate/edge.toml" >"$work/out" || no "the edge's configuration"
+"$root/usr/bin/tidegate" config check --role cloud "$root/etc/tidegate/cloud.toml" >"$work/out" || no "the cloud's configuration"
 for role in edge cloud; do
   mkdir -p "$work/script-$role"
   deploy/install.sh --root "$work/script-$role" --role $role --binary "$work/tidegate" >/dev/null

@@ -129,7 +129,7 @@ bad hangs 'exec sleep 1000'
 bad hangs-too 'exec sleep 1001'
 bad ends-later "timeout 1.2 $work/v1 \"\$@\"; exit 70"
 # shellcheck disable=SC2016
-printf '#!/bin/sh\ncase $1 in doctor) echo "edge.toml:1:1: no"; exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/picky"
+printf '#!/bin/sh\ncase $1 in config) echo "edge.toml:1:1: no"; exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/picky"
 # shellcheck disable=SC2016
 printf '#!/bin/sh\ncase $* in *cloud*) exit 64 ;; *) exec %s "$@" ;; esac\n' "$work/v1" >"$work/for-gateways"
 { head -c 18 "$work/v1"; printf '\363\0'; head -c 1M "$work/v1" | tail -c +21; } >"$work/other-machine" # an ELF file for RISC-V
@@ -166,7 +166,7 @@ same "$program" "$work/small"
 [ "$(stat -c %a "$root/etc/tidegate" "$root/etc/tidegate/edge.toml" "$root/var/lib/tidegate" "$program" | xargs)" = "750 640 750 755" ] || no "permissions"
 grep -qx 'data_dir = "/var/lib/tidegate"' "$root/etc/tidegate/edge.toml" || no "data_dir"
 grep -qx 'ExecStart=/usr/local/bin/tidegate edge --config /etc/tidegate/edge.toml' "$root/etc/systemd/system/tidegate-edge.service" || no "unit"
-"$tidegate" doctor config --edge "$root/etc/tidegate/edge.toml" >/dev/null || no "the configuration created from the example is invalid"
+"$tidegate" config check --role edge "$root/etc/tidegate/edge.toml" >/dev/null || no "the configuration created from the example is invalid"
 ok "a staged installation has its files, permissions and configuration, and starts nothing"
 exits 0 --join - --binary "$work/small" <<<"$token" && says 'joins at its next start'
 [ "$(cat "$root/var/lib/tidegate/join-token") $(stat -c %a "$root/var/lib/tidegate/join-token")" = "$token 600" ] || no "the stored token"

@@ -124,10 +124,10 @@ cp "$work/keys/server.key" "$work/tls/tls.key"
 # Create the configuration as the installation guide does.
 sed -n '/^edge:/,/^  tlsSecret:/s/^    //p' $chart/values.yaml | sed "s|/etc/tidegate/|$work/|" >"$work/values-edge.toml"
 grep -q '^\[log\]' "$work/values-edge.toml"
-for file in "$work"/*-edge.toml; do "$tidegate" doctor config --edge "$file" >/dev/null; done
+for file in "$work"/*-edge.toml; do "$tidegate" config check --role edge "$file" >/dev/null; done
 "$tidegate" init --name cloud.example --dir "$work/server" >/dev/null
 mv "$work"/*-cloud.toml "$work/server"
-for file in "$work"/server/*-cloud.toml; do "$tidegate" doctor config --cloud "$file" >/dev/null; done
+for file in "$work"/server/*-cloud.toml; do "$tidegate" config check --role cloud "$file" >/dev/null; done
 ok "the configurations in the manifests"
 
 # In CI, it is already built next to the tidegate binary.

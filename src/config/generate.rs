@@ -57,7 +57,7 @@ pub fn head(side: &str, mode: &str, source: &str) -> String {
 # Tidegate on {side}: tidegate {mode} --config {mode}.toml
 #
 # This file lists every key. A line \"#key = value\" shows the default, or an example if marked as one.
-# Remove the # to change a value. Unknown keys are errors; \"tidegate doctor config {mode}.toml\" lists all problems.
+# Remove the # to change a value. Unknown keys are errors; \"tidegate config check {mode}.toml\" lists all problems.
 #
 # Sizes:      \"64KiB\" \"512MB\" \"2GiB\", or a plain number of bytes.
 # Durations:  \"500ms\" \"30s\" \"10min\" \"1h\" \"7d\".

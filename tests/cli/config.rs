@@ -111,26 +111,41 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
         "./press.signed",
     ]);
     assert_eq!(signed, format!("press.signed: signed by {anna_id}\n"));
-    let verified = desk.ok(&["verify", "./press.signed", "--config", "./edge.toml"]);
+    let verified = desk.ok(&["check", "./press.signed", "--config", "./edge.toml"]);
     assert!(verified.starts_with("press.signed: ok (document, version 12, until "), "{verified}");
     assert!(verified.contains(&format!("  signed by {anna_id}\n  sha256 ")), "{verified}");
     // To standard output as well, for pipes.
     let json = desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "12"]);
     assert!(json.starts_with("{\"payloadType\":\"application/vnd.tidegate.config.v1+toml\",\"payload\":\""), "{json}");
 
-    // The diff shows the changes, but not the unchanged token.
-    let diff = desk.ok(&["diff", "./press.signed", "--config", "./edge.toml"]);
-    assert_eq!(
-        diff,
-        "uplink.pulsar: [\"pulsar://127.0.0.1:6650\"] → [\"pulsar+ssl://broker.example:6651\"]\n\
-         uplink.batch_bytes: \"128KiB\" → \"2MiB\"\nlog.level: \"info\" → \"warn\"\n"
-    );
+    assert!(desk.ok(&["check", "./press.signed"]).contains("the signature is not verified"));
+
     desk.write("next.toml", &PRESS.replace("2MiB", "3MiB").replace("[log]", "token = \"new-s3cret\"\n[log]"));
-    let diff = desk.ok(&["diff", "./press.toml", "./next.toml"]);
-    assert_eq!(diff, "uplink.token: (not in the document) → (secret)\nuplink.batch_bytes: \"2MiB\" → \"3MiB\"\n");
-    let diff = desk.ok(&["diff", "./press.toml", "./next.toml", "--config", "./edge.toml"]);
-    assert_eq!(diff, "uplink.token: (secret) → (another secret)\nuplink.batch_bytes: \"2MiB\" → \"3MiB\"\n");
-    assert_eq!(desk.ok(&["diff", "./press.toml", "./press.toml"]), "no difference\n");
+    let difference = "compared with press.signed\n  - uplink.batch_bytes = \"2MiB\"\n  + uplink.batch_bytes = \"3MiB\"\n  \
+                      + uplink.token = (hidden)\n";
+    let compared = desk.ok(&["check", "./next.toml", "--base", "./press.signed"]);
+    assert!(compared.ends_with(difference), "{compared}");
+    let compared = desk.ok(&["check", "./press.toml", "--base", "./press.toml"]);
+    assert!(compared.ends_with("no setting differs from press.toml\n"), "{compared}");
+}
+
+#[test]
+fn check_tells_a_local_configuration_from_a_document() {
+    let desk = ConfigWorkspace::new();
+    for name in ["edge.toml", "cloud.toml", "press.toml"] {
+        desk.write(name, "[log]\nlevel = \"warn\"\n");
+    }
+    for (line, kind) in [
+        ("check ./edge.toml", "edge"),
+        ("check ./cloud.toml", "cloud"),
+        ("check --config ./edge.toml", "edge"),
+        ("check ./press.toml --role cloud", "cloud"),
+        ("check ./press.toml", "document"),
+        ("check ./cloud.toml --config ./edge.toml", "document"),
+    ] {
+        let out = desk.ok(&line.split(' ').collect::<Vec<_>>());
+        assert!(out.contains(&format!(": ok ({kind}")), "{line}: {out}");
+    }
 }
 
 #[test]
@@ -143,7 +158,7 @@ fn document_of_a_revoked_key_is_accepted_once_another_key_has_signed_it() {
     desk.gateway_revoking("ben.key", "cloud.key", "root.key", &[PublicKey::parse(&anna).unwrap()]);
     desk.write("press.toml", PRESS);
     desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "1", "-o", "./press.signed"]);
-    let verify = |file: &'static str| ["verify", file, "--config", "./edge.toml"];
+    let verify = |file: &'static str| ["check", file, "--config", "./edge.toml"];
     assert_eq!(
         desk.refused(&verify("./press.signed")),
         format!(
@@ -195,7 +210,7 @@ fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
             .collect();
         desk.ok(&words);
     };
-    let verify = || desk.refused(&["verify", "./out", "--config", "./edge.toml"]);
+    let verify = || desk.refused(&["check", "./out", "--config", "./edge.toml"]);
     sign("./stranger.key", &[]);
     assert!(
         verify().contains(&format!("out: unknown-key: the configuration document is signed only by {stranger_id}"))
@@ -218,7 +233,7 @@ fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
             .contains("out is not a valid signed file: the signature envelope is invalid: the JSON input is truncated")
     );
     desk.write("out", PRESS);
-    assert!(verify().contains("out is not signed; sign it with `tidegate config sign`"));
+    assert!(desk.ok(&["check", "./out", "--config", "./edge.toml"]).contains("  not signed; "));
 
     // Signed or not, a document cannot set local-only keys, and errors include the line.
     desk.write("press.toml", "[log]\nlevel = \"warm\"\n[uplink]\ntenant = \"other\"\n[downlink]\nroot_keys = []\n");
@@ -278,16 +293,13 @@ fn config_and_key_command_usage_errors_include_remedies() {
         ),
         (&["sign", "./e.toml", "--key", "./a.key", "--version", "0"], "0 is not in 1..=9007199254740991"),
         (&["sign", "./none.toml", "--key", "./a.key"], "cannot read none.toml: No such file"),
-        (
-            &["diff", "./d.toml"],
-            "pass two documents, or one document and the gateway's local configuration with --config",
-        ),
+        (&["check", "--base", "./d.toml"], "required arguments were not provided"),
     ] {
         desk.write("e.toml", "");
         let err = desk.refused(words);
         assert!(err.contains(answer), "{words:?}: {err}");
     }
-    for command in ["check", "diff", "sign", "verify"] {
+    for command in ["check", "sign"] {
         let help = desk.ok(&[command, "--help"]);
         assert!(help.contains(&format!("tidegate config {command}")), "{help}");
     }

@@ -190,7 +190,7 @@ fn edge_and_check_commands_read_config_path_from_environment() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("edge.toml");
     std::fs::write(&file, "[uplnk]\n").unwrap();
-    for mode in ["edge", "doctor config"] {
+    for mode in ["edge", "config check"] {
         let ended = Command::new(binary()).args(mode.split(' ')).env("TIDEGATE_CONFIG", &file).output().unwrap();
         let err = String::from_utf8_lossy(&ended.stderr);
         assert!(ended.status.code() == Some(64) && err.contains("did you mean [uplink]?"), "{mode}: {ended:?}");
@@ -222,8 +222,8 @@ fn cli_commands_read_the_service_environment_file() {
     let (edge, press) = (file("edge.toml"), file("press.toml"));
     for words in [
         ["config", "check", press.as_str()].as_slice(),
-        &["config", "diff", press.as_str()],
-        &["config", "verify", press.as_str()],
+        &["config", "check", press.as_str(), "--base", press.as_str()],
+        &["config", "check"],
     ] {
         let (code, out, err) = run(binary(), &[words, &["--config", edge.as_str()]].concat());
         assert!(code == 64 && err.contains("TIDEGATE_HTTP_LISTEN"), "{words:?}: {out}{err}");

@@ -1,4 +1,4 @@
-//! Compares the outage that `tidegate doctor config` and the sizing page predict with the disk space that events take.
+//! Compares the outage that `tidegate config check` and the sizing page predict with the disk space that events take.
 //!
 //! Filling an outbox takes minutes, so this measures one segment. benches/costs/outage.py fills a whole outbox.
 
@@ -24,7 +24,7 @@ const FIELDS: [&str; 8] =
 #[test]
 fn predicted_outage_is_within_a_fifth_of_a_measurement() {
     let mut gateway = Gateway::builder().start();
-    let (code, out, err) = gateway.cli(&["doctor", "config"]);
+    let (code, out, err) = gateway.cli(&["config", "check"]);
     assert_eq!(code, 0, "{err}");
     let page = fs::read_to_string(repository().join("docs/explanation/sizing.md")).unwrap();
     let predictions = [

@@ -194,7 +194,7 @@ async fn pushed_document_is_committed_only_if_health_command_succeeds() {
 
     // `check` prints the effective configuration.
     let file = site.gateways[0].config_file().display().to_string();
-    let (code, out, _) = crate::support::process::run(binary(), &["doctor", "config", &file]);
+    let (code, out, _) = crate::support::process::run(binary(), &["config", "check", "--config", &file]);
     assert_eq!(code, 0, "{out}");
     assert!(out.contains("uplink.batch_events = 12") && out.contains("assignment 2"), "{out}");
     let metrics = site.gateways[0].process.metrics();

@@ -202,7 +202,7 @@ fn gateway_start_reports_config_error_with_its_line() {
     let file = dir.path().join("edge.toml");
     std::fs::write(&file, "[gateway]\nid = \"a.b\"\n\n[http]\nlisten = \"nonsense\"\nlissten = 1\n").unwrap();
     let path = file.to_string_lossy().into_owned();
-    for args in [vec!["edge", "--config", &path], vec!["doctor", "config", &path]] {
+    for args in [vec!["edge", "--config", &path], vec!["config", "check", "--config", &path]] {
         let (code, out, err) = run(binary(), &args);
         assert_eq!(code, 64, "{out}{err}");
         let said = format!("{out}{err}");
@@ -221,8 +221,7 @@ fn empty_environment_variable_counts_as_unset() {
     let edge = edge(dir.path(), "");
     let names =
         ["TIDEGATE_CLOUD", "TIDEGATE_CLOUD_TOKEN_FILE", "TIDEGATE_CONFIG", "TIDEGATE_EDGE", "TIDEGATE_GATEWAY_ID"];
-    for words in [&["doctor", "config"][..], &["devices", "command", "send", "d", "reboot", "--config", edge.config()]]
-    {
+    for words in [&["config", "check"][..], &["devices", "command", "send", "d", "reboot", "--config", edge.config()]] {
         let out = Command::new(binary()).args(words).envs(names.map(|name| (name, ""))).output().unwrap();
         assert!(out.status.success(), "{words:?}: {out:?}");
     }

@@ -132,7 +132,7 @@ async fn tasmota_shelly_and_chirpstack_samples_keep_their_values() {
 async fn custom_mapping_overrides_later_preset_mapping_for_the_same_topic() {
     let custom = "[[mapping]]\ntopic = \"hall/z/bridge/logging\"\ntype = \"log\"\nsubject = \"hub\"\n";
     let gateway = start_gateway("", "", &format!("{custom}{}base_topic = \"hall/z\"\n", presets(&["zigbee2mqtt"])));
-    let shown = tidegate(&["doctor", "config", text(&gateway.path("edge.toml"))]);
+    let shown = tidegate(&["config", "check", "--config", text(&gateway.path("edge.toml"))]);
     for line in [
         "preset zigbee2mqtt: hall/z/bridge/#: local\n",
         "preset zigbee2mqtt: hall/z/{device...}: upstream, lane = \"telemetry\", type = \"zigbee2mqtt.state\", \

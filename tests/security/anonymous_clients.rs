@@ -167,7 +167,7 @@ fn check_warns_about_network_reachable_cloud() {
     ] {
         let file = dir.path().join("cloud.toml");
         fs::write(&file, format!("[http]\nlisten = \"{listen}:8900\"\n{more}\n")).unwrap();
-        let (code, _, err) = run(binary(), &["doctor", "config", "--cloud", file.to_str().unwrap()]);
+        let (code, _, err) = run(binary(), &["config", "check", "--role", "cloud", file.to_str().unwrap()]);
         assert_eq!((code, warnings.map(|words| err.contains(words))), (0, expected), "{listen} {more}: {err}");
     }
 }

@@ -30,9 +30,9 @@ fn subjects(mut gateway: Gateway) -> Vec<String> {
     lines.lines().map(subject).collect()
 }
 
-/// Returns the warnings of `tidegate doctor config` that mention `verify_subject`.
+/// Returns the warnings of `tidegate config check` that mention `verify_subject`.
 fn warnings(gateway: &Gateway) -> Vec<String> {
-    let (code, _, err) = run(binary(), &["doctor", "config", text(&gateway.path("edge.toml"))]);
+    let (code, _, err) = run(binary(), &["config", "check", "--config", text(&gateway.path("edge.toml"))]);
     assert_eq!(code, 0, "{err}");
     err.lines().filter(|line| line.contains("verify_subject = false")).map(str::to_owned).collect()
 }

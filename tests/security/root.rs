@@ -161,7 +161,7 @@ fn docker_example_requires_token_and_tls() {
         let words: Vec<&str> = line.split_whitespace().collect();
         let image = words.iter().rposition(|word| word.starts_with("tidegate:")).unwrap();
         let arguments =
-            if words[image + 1] == "edge" { &["doctor", "config", "--edge"][..] } else { &words[image + 1..] };
+            if words[image + 1] == "edge" { &["config", "check", "--role", "edge"][..] } else { &words[image + 1..] };
         let variables = words.iter().filter_map(|word| word.split_once('='));
         let out = Command::new(binary()).args(arguments).envs(variables).current_dir(&volume).output().unwrap();
         assert!(out.status.success(), "{line}: {out:?}");
@@ -179,7 +179,7 @@ fn check_warns_about_credentials_without_tls() {
         let listeners =
             format!("[http]\nlisten = \"{address}:1\"\n[mqtt]\nlisten = \"{address}:2\"\nws_listen = \"{address}:3\"");
         fs::write(&config, format!("{listeners}\n[identity]\n{identity}\n")).unwrap();
-        let (code, _, err) = run(binary(), &["doctor", "config", text(&config)]);
+        let (code, _, err) = run(binary(), &["config", "check", "--config", text(&config)]);
         assert_eq!(code, 0, "{err}");
         ["http.listen", "mqtt.listen", "mqtt.ws_listen"]
             .map(|key| err.lines().any(|line| line.contains(&format!(" {key}: ")) && line.contains("unencrypted")))

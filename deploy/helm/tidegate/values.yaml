@@ -50,7 +50,7 @@ edge:
   priorityClassName: ""
   resources:
     requests: {cpu: 50m, memory: 64Mi, ephemeral-storage: 16Mi}
-    # "tidegate doctor config" prints the most memory that clients can use: 668 MiB with the [mqtt] defaults.
+    # "tidegate config check" prints the most memory that clients can use: 668 MiB with the [mqtt] defaults.
     limits: {memory: 1Gi, ephemeral-storage: 64Mi}
   metrics:
     serviceMonitor: false # needs the Prometheus operator

@@ -217,7 +217,7 @@ fn run(command: Command) -> ExitCode {
         Command::Doctor(args) => return doctor::run(&args),
         #[cfg(feature = "cloud")]
         Command::Release(command) => release::run(&command).map(|out| print(&out)),
-        Command::Config(command) => config::run(&command),
+        Command::Config(command) => return config::run(&command),
         Command::Model(command) => model::run(&command),
         #[cfg(feature = "cloud")]
         Command::Rollout(command) => rollout::run(&command).map(|out| print(&out)),
@@ -273,7 +273,6 @@ mod tests {
         "broker migrate",
         "broker access",
         "operators login",
-        "doctor config",
         "devices add",
         "devices credentials",
         "devices disable",
@@ -281,9 +280,7 @@ mod tests {
         "devices remove",
         "devices rotate",
         "config check",
-        "config diff",
         "config sign",
-        "config verify",
         "model manifest",
         "model status",
         "outbox verify",

@@ -7,6 +7,8 @@ pub mod embedded;
 pub mod endpoint;
 pub mod identity_files;
 pub mod installed;
+pub mod outage;
 pub mod service;
 pub mod standalone_files;
 pub mod target;
+pub mod traffic;

@@ -11,36 +11,14 @@ use jiff::tz::TimeZone;
 
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
+use tidegate_config::gateway_name;
 use tidegate_config::units::parse_duration;
-use tidegate_config::{Mode, gateway_name};
 
 #[derive(Args, Clone, Debug)]
 pub struct ConfigArgs {
     /// Configuration file; without one, the defaults and TIDEGATE_* variables apply
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     pub config: Option<PathBuf>,
-}
-
-#[derive(Args, Clone, Debug)]
-pub struct ModeArgs {
-    /// Treat the file as an edge configuration if its sections are ambiguous
-    #[arg(long, conflicts_with = "cloud")]
-    edge: bool,
-    /// Treat the file as a cloud configuration if its sections are ambiguous
-    #[arg(long)]
-    cloud: bool,
-}
-
-impl ModeArgs {
-    pub fn given(&self) -> Option<Mode> {
-        if self.edge {
-            Some(Mode::Edge)
-        } else if self.cloud {
-            Some(Mode::Cloud)
-        } else {
-            None
-        }
-    }
 }
 
 #[derive(Args, Clone, Debug)]

@@ -144,7 +144,7 @@ pub struct ControlPlane {
 }
 
 impl Cluster {
-    /// Returns the cluster's line for `tidegate doctor config`.
+    /// Returns the cluster's line for `tidegate config check`.
     pub(super) fn describe(&self) -> String {
         format!("cluster {}: {}, {}", self.name, self.service, self.admin)
     }

@@ -50,7 +50,7 @@ impl Sink {
         }
     }
 
-    /// Returns the sink's lines for `tidegate doctor config`: where it stores events, and then its other settings that
+    /// Returns the sink's lines for `tidegate config check`: where it stores events, and then its other settings that
     /// differ from their defaults.
     pub fn describe(&self) -> Vec<String> {
         // The first line shows the name and the place. Copying them into `defaults` keeps them out of the other lines.

@@ -333,7 +333,7 @@ impl LayerDocument {
         }
     }
 
-    /// Like [`Self::source_of`], for a key that `diff::values` lists for `running`, such as `alert siren.above`.
+    /// Like [`Self::source_of`], for a key that `settings::values` lists for `running`, such as `alert siren.above`.
     pub fn source_in(&self, running: &EdgeConfig, key: &str) -> Option<String> {
         let Some((section, rest)) = key.split_once(' ') else { return self.source_of(key) };
         let (label, name) = rest.rsplit_once('.')?;

@@ -1,13 +1,13 @@
 //! Documents that the cloud pushes to a gateway.
 //!
 //! `layers` merges a gateway's documents into one. `overlay` lays that one over the `local_config`, within the limits
-//! of `confinement`. `diff` shows how two results differ, and `changes` decides whether the difference needs a restart.
+//! of `confinement`. `settings` lists the result's values, and `changes` decides whether it needs a restart.
 //! Both merges leave arrays to `tables`.
 
 pub(crate) mod changes;
 mod confinement;
-pub mod diff;
 pub mod layers;
 pub(crate) mod local_config;
 pub mod overlay;
+pub mod settings;
 pub mod tables;

@@ -67,7 +67,7 @@ impl Alert {
         }
     }
 
-    /// Returns the rule's line for `tidegate doctor config`.
+    /// Returns the rule's line for `tidegate config check`.
     pub(super) fn describe(&self) -> String {
         let line = format!("alert {}: {}", self.name, self.rule().describe());
         match &self.topic {

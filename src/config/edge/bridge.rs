@@ -65,7 +65,7 @@ pub enum BridgeVersion {
 }
 
 impl Bridge {
-    /// Returns the bridge's line for `tidegate doctor config`.
+    /// Returns the bridge's line for `tidegate config check`.
     pub(super) fn describe(&self) -> String {
         format!("bridge {}: {} from {}", self.name, self.topics.join(", "), self.url)
     }

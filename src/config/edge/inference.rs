@@ -48,7 +48,7 @@ impl Inference {
         can_overlap(&self.device, &former.device) && !earlier.any(|table| matches(&table.device, &former.device))
     }
 
-    /// Returns the table's line for `tidegate doctor config`.
+    /// Returns the table's line for `tidegate config check`.
     pub(super) fn describe(&self) -> String {
         format!("inference {}: scores {}", self.model, self.device)
     }

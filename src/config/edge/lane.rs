@@ -89,7 +89,7 @@ impl Lane {
         Self { name: name.to_owned(), priority, on_full: OnFull::Refuse, ..default }
     }
 
-    /// Returns the lane's line for `tidegate doctor config`.
+    /// Returns the lane's line for `tidegate config check`.
     pub(super) fn describe(&self, linger: Duration) -> String {
         let mut matched: Vec<String> =
             self.types.iter().filter(|pattern| *pattern != MATCHES_NOTHING).cloned().collect();

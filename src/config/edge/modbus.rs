@@ -92,7 +92,7 @@ impl Modbus {
         }
     }
 
-    /// Returns the device's line for `tidegate doctor config`.
+    /// Returns the device's line for `tidegate config check`.
     pub(super) fn describe(&self) -> String {
         let Self { name, url, unit, .. } = self;
         let interval = format_duration(self.interval);

@@ -57,7 +57,7 @@ section! {
         /// Maximum size of the messages queued for all sessions together, in addition to 8 KiB guaranteed to each
         /// connection.
         /// On disk, the session store needs up to four times this sum: `max_total_bytes` + `max_retained_bytes` +
-        /// `max_state_bytes` + 8 KiB per `max_connections` + 1 KiB per `max_sessions`. `tidegate doctor config` prints
+        /// `max_state_bytes` + 8 KiB per `max_connections` + 1 KiB per `max_sessions`. `tidegate config check` prints
         /// the total.
         max_total_bytes: u64 = 64 * MIB, key(Size(64 * KIB, 64 * GIB));
         /// Maximum memory for the remaining state of all sessions: subscriptions, wills, unfinished QoS 2 exchanges and

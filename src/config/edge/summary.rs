@@ -22,7 +22,7 @@ section! {
 }
 
 impl Summary {
-    /// Returns the table's line for `tidegate doctor config`.
+    /// Returns the table's line for `tidegate config check`.
     pub(super) fn describe(&self) -> String {
         format!("summary of {}: every {}", self.device, format_duration(self.every))
     }

@@ -55,7 +55,7 @@ pub(crate) fn check(tables: &[Series], reader: &mut ConfigReader<'_>) {
 }
 
 impl Series {
-    /// Returns the table's line for `tidegate doctor config`.
+    /// Returns the table's line for `tidegate config check`.
     pub(crate) fn describe(&self) -> String {
         format!("series: {}", assignments(&self.clone().into()).join(", "))
     }

@@ -106,7 +106,7 @@ fn policy_check_input_lists_the_mappings_that_a_preset_expands_to() {
     let text = "[[mapping]]\npreset = \"aws-iot\"";
     let pushed = check_alone(PushedDocument { name: "p", text }).unwrap();
     assert_eq!(pushed.config.mappings, preset("aws-iot", ""));
-    let input = crate::documents::diff::policy_input(&pushed);
+    let input = crate::documents::settings::policy_input(&pushed);
     let last = input["mapping"].as_array().unwrap().last().unwrap();
     assert_eq!((last["topic"].as_str(), last["upstream"].as_bool()), (Some("$aws/#"), Some(false)));
 }

@@ -1,6 +1,6 @@
 //! Finds devices that may publish on the topics of other devices, but may not speak for them. `[pure]`
 //!
-//! Their events get the sender's name in front of the subject, so `tidegate doctor config` names them.
+//! Their events get the sender's name in front of the subject, so `tidegate config check` names them.
 
 use crate::devices_file::{Device, Role};
 use tidegate_config::EdgeConfig;

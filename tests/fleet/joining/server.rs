@@ -111,7 +111,7 @@ fn every_command_works_on_the_server_with_only_its_configuration() {
     server.wait_until("/v1/gateways/press-7", |name| name["present"] == true);
     let (file, archive) = (document(&server), server.path("support.tar.gz").display().to_string());
     for (line, shows) in [
-        ("doctor config", "join.required = true"),
+        ("config check", "join.required = true"),
         ("gateways list", "press-7"),
         ("audit", "press-7"),
         ("broker replay read --count", "1 of 1 events"),
@@ -216,7 +216,7 @@ fn gateways_logins_and_old_tokens_follow_a_replaced_ca() {
     }
     assert!(server::agent(&old_ca).get(format!("{}/healthz", server.url())).call().is_err());
     assert_ne!(fs::read(server.path("cloud/server.key")).unwrap(), old_key);
-    assert_eq!(server.cli(&["doctor", "config"]).2, "");
+    assert_eq!(server.cli(&["config", "check"]).2, "");
     post(&online, 1);
     server.wait_delivered(1);
 

@@ -56,6 +56,22 @@ impl Difference {
     }
 }
 
+/// Returns a line for each array whose tables have changed places. The first lane or mapping that matches wins.
+pub(super) fn reordered_tables(old: &Table, new: &Table) -> String {
+    let mut lines = String::new();
+    for (section, value) in new {
+        let (Some(Value::Array(before)), Value::Array(after)) = (old.get(section), value) else { continue };
+        let before = table_names(before);
+        let after = table_names(after);
+        let kept_before = before.iter().filter(|name| after.contains(name));
+        let kept_after = after.iter().filter(|name| before.contains(name));
+        if kept_before.ne(kept_after) {
+            lines += &format!("  ! [[{section}]] has a new order: {}\n", after.join(", "));
+        }
+    }
+    lines
+}
+
 /// Returns a unique name for each of `tables`: its `name`, `topic`, `preset` or `model`, or else its number.
 pub(super) fn table_names(tables: &[Value]) -> Vec<String> {
     let mut names = Vec::new();
@@ -109,6 +125,22 @@ mod tests {
         assert_eq!(text, "  + log.level = \"warn\"\n  - uplink.token = (hidden)\n  + uplink.token = (hidden)\n");
         assert!(!has_removals);
         assert!(!compare("lane = [{ name = 'a', types = ['x'] }]", "lane = [{ name = 'a', types = ['y', 'x'] }]").1);
+    }
+
+    #[test]
+    fn password_of_a_changed_or_removed_table_stays_hidden() {
+        for new in ["bridge = [{ name = 'b', password = 'two-s3cret' }]", ""] {
+            let (text, _) = compare("bridge = [{ name = 'b', password = 'one-s3cret' }]", new);
+            assert!(text.contains("- bridge.b.password = (hidden)") && !text.contains("s3cret"), "{text}");
+        }
+    }
+
+    #[test]
+    fn moved_table_changes_the_order_and_added_one_does_not() {
+        let old: Table = "lane = [{ name = 'a' }, { name = 'b' }]".parse().unwrap();
+        let order = |new: &str| reordered_tables(&old, &new.parse().unwrap());
+        assert_eq!(order("lane = [{ name = 'b' }, { name = 'a' }]"), "  ! [[lane]] has a new order: b, a\n");
+        assert_eq!(order("lane = [{ name = 'a' }, { name = 'c' }, { name = 'b' }]"), "");
     }
 
     #[test]

@@ -3,7 +3,6 @@
 mod apply;
 mod change;
 mod check;
-mod diff;
 mod difference;
 mod history;
 mod layer_text;
@@ -13,55 +12,35 @@ mod replaced_tables;
 mod rollback;
 mod show;
 mod sign;
-mod verify;
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use clap::Subcommand;
 
 use crate::client::cloud::CloudClient;
-use crate::terminal::error::CliError;
+use crate::terminal::error::{CliError, exit_code};
 use crate::terminal::files::read;
 use crate::terminal::output::print;
+use crate::terminal::text::pluralize;
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::routes::Operation;
+use tidegate_config::ConfigErrors;
 use tidegate_config::layers::{Layer, LayerDocument};
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, Sha256Digest};
 
 const AFTER: &str = "\
-To change one key:
+One command changes a setting:
+
   tidegate config set log.level=debug --gateway press-7 --wait
 
-To push a configuration document to gateways:
-  tidegate keys signing anna.key   creates a key and shows how to make gateways trust it
-  tidegate config check press.toml --policy config/policy.rego
-  tidegate config sign press.toml --key anna.key --version 1 --out press.signed
-  tidegate config verify press.signed --config edge.toml
-  tidegate gateways list           lists the gateways and what each one runs
-  tidegate config push press.signed --group plant-7 --wait
-  tidegate config show --gateway press-7
-  tidegate config history --gateway press-7";
+The gateway runs the change on trial, and returns to its previous settings if it can no longer deliver events. With
+--group or --all, the change reaches many gateways in waves.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum ConfigCommand {
-    /// Validate a configuration document and list all errors
-    #[command(after_long_help = check::AFTER)]
-    Check(check::Args),
-    /// Compare configuration documents, or preview a document's changes
-    #[command(after_long_help = diff::AFTER)]
-    Diff(diff::Args),
-    /// Validate and sign a configuration document
-    #[command(after_long_help = sign::AFTER)]
-    Sign(sign::Args),
-    /// Verify a signed file as a gateway would
-    #[command(after_long_help = verify::AFTER)]
-    Verify(verify::Args),
-    /// Sign a configuration document and roll it out
-    #[cfg(feature = "cloud")]
-    #[command(after_long_help = push::AFTER)]
-    Push(Box<push::Args>),
     /// Set keys in a layer, keep its others, and roll it out
     #[cfg(feature = "cloud")]
     #[command(after_long_help = change::AFTER)]
@@ -74,6 +53,10 @@ pub enum ConfigCommand {
     #[cfg(feature = "cloud")]
     #[command(after_long_help = change::AFTER)]
     Edit(Box<change::LayerArgs>),
+    /// Replace a layer with a document, and roll it out
+    #[cfg(feature = "cloud")]
+    #[command(after_long_help = push::AFTER)]
+    Push(Box<push::Args>),
     /// Make the fleet's configuration match a directory
     #[cfg(feature = "cloud")]
     #[command(after_long_help = apply::AFTER)]
@@ -89,32 +72,40 @@ pub enum ConfigCommand {
     #[cfg(feature = "cloud")]
     #[command(after_long_help = history::AFTER)]
     History(history::Args),
+    /// Validate a local configuration or a document, and list all errors
+    #[command(after_long_help = check::AFTER)]
+    Check(check::Args),
+    /// Sign a document, to push it from another machine
+    #[command(after_long_help = sign::AFTER)]
+    Sign(sign::Args),
 }
 
-pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
-    let out = match command {
-        ConfigCommand::Check(args) => check::run(args)?,
-        ConfigCommand::Diff(args) => diff::run(args)?,
-        ConfigCommand::Sign(args) => sign::run(args)?,
-        ConfigCommand::Verify(args) => verify::run(args)?,
+pub fn run(command: &ConfigCommand) -> ExitCode {
+    let done = match command {
+        ConfigCommand::Check(args) => return check::run(args),
+        ConfigCommand::Sign(args) => sign::run(args),
         #[cfg(feature = "cloud")]
-        ConfigCommand::Push(args) => push::run(args)?,
+        ConfigCommand::Push(args) => push::run(args),
         #[cfg(feature = "cloud")]
-        ConfigCommand::Set(args) => change::set(args)?,
+        ConfigCommand::Set(args) => change::set(args),
         #[cfg(feature = "cloud")]
-        ConfigCommand::Unset(args) => change::unset(args)?,
+        ConfigCommand::Unset(args) => change::unset(args),
         #[cfg(feature = "cloud")]
-        ConfigCommand::Edit(args) => change::edit(args)?,
+        ConfigCommand::Edit(args) => change::edit(args),
         #[cfg(feature = "cloud")]
-        ConfigCommand::Apply(args) => apply::run(args)?,
-        ConfigCommand::Show(args) => show::run(args)?,
+        ConfigCommand::Apply(args) => apply::run(args),
+        ConfigCommand::Show(args) => show::run(args),
         #[cfg(feature = "cloud")]
-        ConfigCommand::Rollback(args) => rollback::run(args)?,
+        ConfigCommand::Rollback(args) => rollback::run(args),
         #[cfg(feature = "cloud")]
-        ConfigCommand::History(args) => history::run(args)?,
+        ConfigCommand::History(args) => history::run(args),
     };
-    print(&out);
-    Ok(())
+    exit_code(done.map(|out| print(&out)))
+}
+
+/// Builds an error that lists all problems, followed by their count.
+fn invalid_document(name: &str, errors: &ConfigErrors) -> CliError {
+    CliError::usage(format!("{errors}\n{name}: {}", pluralize(errors.problems().len(), "error")))
 }
 
 /// Fetches a stored document from the cloud, without verifying its signature.
@@ -167,7 +158,12 @@ impl DocumentFile {
 
     /// Returns the document's TOML text without verifying any signature.
     fn document(path: &Path) -> Result<String, CliError> {
-        match Self::read(path)? {
+        Self::read(path)?.into_text(path)
+    }
+
+    /// Like [`Self::document`], for a file that was read from `path`.
+    fn into_text(self, path: &Path) -> Result<String, CliError> {
+        match self {
             Self::Text(text) => Ok(text),
             Self::Signed(envelope) if envelope.kind() == Some(PayloadKind::Config) => {
                 String::from_utf8(envelope.unverified_payload().to_vec())

@@ -5,9 +5,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use super::check::invalid_document;
 use super::preview::{Documents, confirm_removals};
-use super::{DocumentFile, is_within, layers_of, sign};
+use super::{DocumentFile, invalid_document, is_within, layers_of, sign};
 use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::client::inference::warn_of_idle_tables;
 use crate::client::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, print_cloud_warnings};

@@ -2,8 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::DocumentFile;
-use super::check::invalid_document;
+use super::{DocumentFile, invalid_document};
 use crate::credentials::key_file::secret_key;
 use crate::terminal::error::CliError;
 use crate::terminal::files::write_output;
@@ -23,7 +22,7 @@ section, which the signature covers. It is the fleet layer unless that section h
 Signing an already signed file adds a signature, so the file stays valid if either key is revoked.
 
   tidegate config sign press.toml --key anna.key --version 12 --expires 90d --out press.signed
-  tidegate config verify press.signed --config edge.toml
+  tidegate config check press.signed --config edge.toml
 
 The envelope is DSSE (github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create and verify it.";
 

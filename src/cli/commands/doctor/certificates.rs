@@ -25,8 +25,11 @@ pub fn devices(config: &EdgeConfig, clock: &Clock) -> Vec<Finding> {
         files.errors.extend(server::check(tls, clock).err().map(|e| e.to_string()));
     }
     let why = "devices cannot connect as configured";
-    let mut findings: Vec<Finding> =
-        files.errors.iter().map(|wrong| Finding::from_error(name, wrong, why, "tidegate doctor config FILE")).collect();
+    let mut findings: Vec<Finding> = files
+        .errors
+        .iter()
+        .map(|wrong| Finding::from_error(name, wrong, why, "tidegate config check --config FILE"))
+        .collect();
     for warning in files.warnings {
         findings.push(Finding::from_diagnosis(name, warning, "no device can authenticate", "").downgrade());
     }

@@ -64,7 +64,7 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
         budget: Some((config.outbox.max_bytes, "outbox.max_bytes")),
     };
     checks.push(Check::blocking("disk", move || disk::check(&store)));
-    let room = Finding::ok("outage", super::config::outage::describe(&config));
+    let room = Finding::ok("outage", crate::installation::outage::describe(&config));
     checks.push(Check::new("outage", async move { vec![room] }));
     let is_missing =
         |file: &ConfiguredFile| is_managed(&config, &file.path) && matches!(file.path.try_exists(), Ok(false));

@@ -47,7 +47,7 @@ fn check_memory(memory: MemoryInfo, clients_max: u64) -> Finding {
         let what =
             format!("MQTT clients can make the gateway use {}, but the machine has only {total}", mib(clients_max));
         let why = "hostile clients could exhaust the memory, so that the gateway is killed and restarted";
-        let remedy = "lower mqtt.max_total_bytes and mqtt.max_connections; `tidegate doctor config` shows the total";
+        let remedy = "lower mqtt.max_total_bytes and mqtt.max_connections; `tidegate config check` shows the total";
         return Finding::warning(name, what, why, remedy);
     }
     Finding::ok(name, format!("{available} of {total} available"))

@@ -12,7 +12,6 @@ mod clock;
 mod cloud;
 #[cfg(feature = "cloud")]
 mod clusters;
-mod config;
 #[cfg(feature = "cloud")]
 mod damage;
 mod disk;
@@ -95,8 +94,6 @@ pub struct DoctorArgs {
 
 #[derive(clap::Subcommand, Clone, Debug)]
 enum DoctorCommand {
-    /// Validate a local configuration file, and list all errors
-    Config(config::CheckArgs),
     /// Collect diagnostics into one archive, without secrets
     SupportBundle(Box<support_bundle::SupportArgs>),
 }
@@ -130,10 +127,8 @@ impl Report {
 }
 
 pub fn run(args: &DoctorArgs) -> ExitCode {
-    match &args.command {
-        Some(DoctorCommand::Config(args)) => return config::run(args),
-        Some(DoctorCommand::SupportBundle(args)) => return exit_code(support_bundle::run(args)),
-        None => {}
+    if let Some(DoctorCommand::SupportBundle(args)) = &args.command {
+        return exit_code(support_bundle::run(args));
     }
     if args.remote.is_given() {
         return ask_gateways(args).unwrap_or_else(|error| exit_code(Err(error)));
@@ -262,7 +257,7 @@ fn run_checks(target: &Target) -> Report {
         Err(errors) => {
             let why = "the process cannot start with this configuration; a running gateway keeps its previous one";
             findings.extend(errors.problems().iter().map(|problem| {
-                let remedy = format!("fix the error, then run: tidegate doctor config {name}");
+                let remedy = format!("fix the error, then run: tidegate config check --config {name}");
                 Finding::error("configuration", problem.to_string(), why, remedy)
             }));
             return Report { heading: name, findings };

@@ -44,7 +44,7 @@ pub fn text(args: &InitArgs, place: &Place, clusters: &[Pulsar]) -> String {
     };
     format!(
         "# Written by \"tidegate init\". Tidegate's config/cloud.toml explains every key.\n\
-         # {CONFIG_DIR} is the directory of this file. After a change, \"tidegate doctor config\" says whether \
+         # {CONFIG_DIR} is the directory of this file. After a change, \"tidegate config check\" says whether \
          gateways\n\
          # need a new trust bundle.\n\n\
          [cloud]\ndata_dir = \"{data}\"\n\n\

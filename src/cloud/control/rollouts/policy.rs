@@ -1,13 +1,13 @@
 //! Evaluates a Rego policy that can veto a document before any gateway gets it, regardless of who signed it. `[pure]`
 //!
 //! A policy is a package `tidegate` with a set of messages named `deny`. A document passes if the set is empty. The
-//! input is what the document sets (`config::diff::policy_input`), without any gateway data. Any evaluation error
+//! input is what the document sets (`config::settings::policy_input`), without any gateway data. Any evaluation error
 //! counts as a veto.
 
 use regorus::{Engine, Value};
 
-use tidegate_config::diff::policy_input;
 use tidegate_config::overlay::OverlaidConfig;
+use tidegate_config::settings::policy_input;
 
 /// Maximum size of a policy, in bytes. Real policies have a few hundred lines.
 pub const POLICY_BYTES_MAX: usize = 64 * 1024;

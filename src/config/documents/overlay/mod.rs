@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{confinement, diff};
+use super::{confinement, settings};
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
@@ -214,8 +214,9 @@ pub(crate) fn read(
     let mut config = EdgeConfig::read_keys(&mut reader, source.joined());
     config.lock_out.clone_from(&header.lock_out);
     let written = EdgeConfig::read_keys(&mut ConfigReader::new(&source.document, &root, &Env::empty()), None);
-    let changes = diff::sections(&written, &config).into_iter().filter(|change| sets.contains(&change.key));
-    let mut overridden: Vec<Problem> = changes.map(|change| overridden_key(document.name, change, env)).collect();
+    let changes = settings::overridden_values(&written, &config).into_iter().filter(|(key, _)| sets.contains(key));
+    let mut overridden: Vec<Problem> =
+        changes.map(|(key, value)| overridden_key(document.name, key, &value, env)).collect();
     config.overridden = overridden.iter().map(|problem| format!("{} {}", problem.key, problem.text)).collect();
     if env.program().lacks_inference && file_checks == FileChecks::Local && !config.inferences.is_empty() {
         let location = SourceLocation::File(document.name.to_owned());
@@ -244,18 +245,17 @@ pub(crate) fn read(
     Ok(OverlaidConfig { config, header, sets, warnings, overridden })
 }
 
-/// Explains a `change` from the value in the document `name` to the one in effect.
-fn overridden_key(name: &str, change: diff::Change, env: &Env) -> Problem {
-    let variable = change.key.split_once('.').map(|(section, key)| variable(section, key));
+/// Explains why `key` has `value`, and not the one in the document `name`.
+fn overridden_key(name: &str, key: String, value: &str, env: &Env) -> Problem {
+    let variable = key.split_once('.').map(|(section, key)| variable(section, key));
     let text = match variable.filter(|variable| env.get(variable).is_some()) {
         Some(variable) => format!(
-            "has no effect, because {variable} sets it to {} on this gateway; remove the variable or the key, or set \
-             that value in the gateway's own layer",
-            change.new
+            "has no effect, because {variable} sets it to {value} on this gateway; remove the variable or the key, or \
+             set that value in the gateway's own layer"
         ),
         None => "has no effect, because this gateway has got the value by joining; remove the key".to_owned(),
     };
-    Problem { location: SourceLocation::File(name.to_owned()), key: change.key, text }
+    Problem { location: SourceLocation::File(name.to_owned()), key, text }
 }
 
 /// The TOML of the local file, while the keys of a pushed document are laid over it.

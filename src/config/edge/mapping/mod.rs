@@ -16,7 +16,7 @@ section! {
     /// whose topic filter matches is used.
     "mapping" => Mapping {
         /// Name of a built-in list of mappings for a product's topics, used instead of `topic`. The other keys of this
-        /// table replace those of the preset. `tidegate doctor config` prints the result. See
+        /// table replace those of the preset. `tidegate config check` prints the result. See
         /// docs/reference/presets.md.
         preset: Option<&'static str> = None, key(Optional(OneOf(presets::NAMES))).example("\"zigbee2mqtt\"");
         /// The first levels of the preset's topics, if the product is configured with other ones than its default.

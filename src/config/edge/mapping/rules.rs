@@ -80,7 +80,7 @@ fn check_template_fits(template: &str, table: &Mapping, expanded: &[Mapping]) ->
 
 /// Warns if a mapping's subject can differ from the sender's name, because such a subject is stored with a prefix.
 ///
-/// The subject `{device}` is left to `tidegate doctor config`, because it depends on the devices file.
+/// The subject `{device}` is left to `tidegate config check`, because it depends on the devices file.
 fn warn_of_foreign_subject(mapping: &Mapping, index: usize, reader: &mut ConfigReader<'_>) {
     let key = |name| KeyPath::in_table::<Mapping>(index, name);
     let Some(subject) = mapping.subject.as_deref() else { return };

@@ -23,8 +23,8 @@ use tidegate_common::security::local_token;
 use tidegate_common::sys::files::{self, LockHolder};
 use tidegate_common::sys::tasks;
 use tidegate_config::edge::Secret;
-use tidegate_config::{EdgeConfig, diff};
 use tidegate_ingest::http::paths;
+use tidegate_config::{EdgeConfig, settings};
 use tidegate_storage::service_user;
 
 /// Maximum number of bytes included from the end of a log.
@@ -125,11 +125,8 @@ fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> Proce
         // Writing to a string cannot fail.
         let _ = writeln!(text, "# {note}");
     }
-    for change in diff::configurations(&EdgeConfig::default(), &running.config) {
-        // The arguments of a command line may contain secrets.
-        let is_program = change.key == "downlink.health_command";
-        let value = if is_program { "(a command line; not shown)" } else { &change.new };
-        let _ = writeln!(text, "{} = {value}", change.key);
+    for (key, value) in settings::non_default_values(&running.config) {
+        let _ = writeln!(text, "{key} = {value}");
     }
     let secrets = [edge_secrets(&running.config), edge_secrets(local)].concat();
     ProcessInfo {

@@ -157,7 +157,7 @@ fn read(name: &'static str, base_topic: Option<&str>) -> Option<Vec<Mapping>> {
     Some(mappings.collect())
 }
 
-/// Formats a mapping for the output of `tidegate doctor config`.
+/// Formats a mapping for the output of `tidegate config check`.
 ///
 /// Mappings from a preset include their settings, which are not visible in the configuration file. `only_lane` is
 /// the name of the gateway's lane, if it has just one.

@@ -25,7 +25,7 @@ use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::EdgeConfig;
-use tidegate_config::{ConfigErrors, diff, layers};
+use tidegate_config::{ConfigErrors, layers, settings};
 use tidegate_downlink::agent::ConfigStore;
 use tidegate_downlink::link::Link;
 use tidegate_downlink::trial::ConfigSource;
@@ -373,7 +373,7 @@ async fn effective_configuration(
         document = layers::parse_merged(&String::from_utf8_lossy(&text));
     }
     let mut rows = Vec::new();
-    for (key, value) in diff::values(running) {
+    for (key, value) in settings::values(running) {
         let local_origin = local.current().source_of(&key);
         let origin = match document.as_ref().and_then(|document| document.source_in(running, &key)) {
             // A document overrides the local file, but no environment variable.

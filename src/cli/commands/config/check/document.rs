@@ -1,77 +1,82 @@
-//! `tidegate config check`: validates a document and lists the keys that it sets.
+//! Validates a document, and lists the keys that it sets.
 
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use super::DocumentFile;
+use super::Args;
+use super::signed::{self, SignedContent};
+use crate::commands::config::difference::{Difference, reordered_tables};
+use crate::commands::config::{DocumentFile, invalid_document};
 use crate::installation::service::service_env;
 use crate::terminal::error::CliError;
-use crate::terminal::text::pluralize;
 use tidegate_config::layers::LayerDocument;
 use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
-use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
+use tidegate_config::{Changes, EdgeConfig, Env};
 
-pub(super) const AFTER: &str = "\
-A document is the part of a gateway's configuration (edge.toml) that can be pushed: everything except the gateway's
-identity ([gateway]), what documents may do ([downlink]), its tenant and the log format. A key in the document replaces the
-local value; tables such as [[alert]] merge by name, except for [[lane]]. Settings that need a restart, such as
-[commands] and [tls], must match the local configuration. Other files, and other addresses for a local token or
-password, need downlink.allowed_files or downlink.allowed_servers on the gateway.
-
-Without --config, the document is validated as in the cloud, which cannot see the gateway's files. With --config, it is
-applied to that local configuration and validated as on the gateway.
-
-  [uplink]
-  pulsar = [\"pulsar+ssl://broker.example\"]
-  [log]
-  level = \"warn\"
-
-  tidegate config check press.toml
-  tidegate config check press.toml --config edge.toml
-  tidegate config check press.toml --policy policy.rego
-
-Exit codes: 0 valid; 64 invalid.";
-
-#[derive(clap::Args, Clone, Debug)]
-pub struct Args {
-    /// Document to validate, as plain TOML or signed
-    file: PathBuf,
-    /// Local configuration of the gateway to apply the document to
-    #[arg(short, long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    #[cfg(feature = "cloud")]
-    /// Rego policy that the document must satisfy, such as config/policy.rego; can be repeated
-    #[arg(long, value_name = "FILE")]
-    policy: Vec<PathBuf>,
+/// Runs every check that `args` asks for, and returns the report.
+pub(super) fn check(file: &Path, args: &Args) -> Result<String, CliError> {
+    let name = file.display().to_string();
+    let env = service_env(args.config.as_deref());
+    let content = DocumentFile::read(file)?;
+    let signature = match (&content, &args.config) {
+        (DocumentFile::Signed(envelope), Some(config)) => {
+            match signed::verify(&name, envelope.clone(), config, &env)? {
+                SignedContent::Document { signer, sha256 } => format!("  signed by {signer}\n  sha256 {sha256}\n"),
+                SignedContent::Message(description) => return Ok(format!("{name}: ok ({description})\n")),
+            }
+        }
+        (DocumentFile::Signed(_), None) => "  the signature is not verified; --config does that\n".to_owned(),
+        (DocumentFile::Text(_), Some(_)) => "  not signed; a push or `tidegate config sign` signs it\n".to_owned(),
+        (DocumentFile::Text(_), None) => String::new(),
+    };
+    let text = content.into_text(file)?;
+    let document = parse(&name, &text)?;
+    let mut out = check_settings(&name, &text, &document, args, &env)? + &signature;
+    if let Some(base) = &args.base {
+        out += &compare(base, &document)?;
+    }
+    Ok(out)
 }
 
-pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let text = DocumentFile::document(&args.file)?;
-    let name = args.file.display().to_string();
-    let document = LayerDocument::parse(&name, &text).map_err(|errors| invalid_document(&name, &errors))?;
-    if !document.scope.variables.is_empty() || !document.scope.needs.is_empty() && args.config.is_none() {
-        document.check(&name).map_err(|errors| invalid_document(&name, &errors))?;
+fn parse(name: &str, text: &str) -> Result<LayerDocument, CliError> {
+    LayerDocument::parse(name, text).map_err(|errors| invalid_document(name, &errors))
+}
+
+fn check_settings(
+    name: &str,
+    text: &str,
+    document: &LayerDocument,
+    args: &Args,
+    env: &Env,
+) -> Result<String, CliError> {
+    let local_file = args.config.as_deref();
+    if !document.scope.variables.is_empty() || !document.scope.needs.is_empty() && local_file.is_none() {
+        document.check(name).map_err(|errors| invalid_document(name, &errors))?;
         return Ok(format!("{name}: ok so far; a push checks the result and the policy for each gateway\n"));
     }
-    let local_file = args.config.as_deref();
-    let env = service_env(local_file);
-    let overlaid = validate(&name, &text, local_file, &env)?;
-    overlaid.check_in_effect().map_err(|errors| invalid_document(&name, &errors))?;
-    check_no_restart(local_file, &env, &name, &overlaid)?;
+    let overlaid = validate(name, text, local_file, env)?;
+    overlaid.check_in_effect().map_err(|errors| invalid_document(name, &errors))?;
+    check_no_restart(local_file, env, name, &overlaid)?;
     #[cfg(feature = "cloud")]
-    check_policies(args, &name, &overlaid)?;
+    check_policies(args, name, &overlaid)?;
     overlaid.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    Ok(summary(&name, &overlaid))
+    Ok(summary(name, &overlaid))
+}
+
+fn compare(base: &Path, new: &LayerDocument) -> Result<String, CliError> {
+    let name = base.display().to_string();
+    let old = parse(&name, &DocumentFile::document(base)?)?;
+    let mut lines = Difference::between(old.settings(), new.settings()).text;
+    lines += &reordered_tables(old.settings(), new.settings());
+    if lines.is_empty() {
+        return Ok(format!("no setting differs from {name}\n"));
+    }
+    Ok(format!("compared with {name}\n{lines}"))
 }
 
 /// Validates a configuration document. If `local_file` is given, first merges the document with that gateway
 /// configuration.
-pub(super) fn validate(
-    name: &str,
-    text: &str,
-    local_file: Option<&Path>,
-    env: &Env,
-) -> Result<OverlaidConfig, CliError> {
+fn validate(name: &str, text: &str, local_file: Option<&Path>, env: &Env) -> Result<OverlaidConfig, CliError> {
     let document = PushedDocument { name, text };
     let overlaid = match local_file {
         Some(path) => OverlaidConfig::load(path, document, env),
@@ -83,7 +88,7 @@ pub(super) fn validate(
 /// Checks that the document changes no key that needs a restart, because gateways reject such documents.
 ///
 /// Without the local configuration, compares with the defaults and only prints a warning.
-pub(super) fn check_no_restart(
+fn check_no_restart(
     local_file: Option<&Path>,
     env: &Env,
     name: &str,
@@ -130,14 +135,12 @@ fn check_policies(args: &Args, name: &str, overlaid: &OverlaidConfig) -> Result<
     if denied.is_empty() { Ok(()) } else { Err(CliError::usage(denied.join("\n"))) }
 }
 
-/// Builds an error that lists all problems, followed by their count.
-pub(super) fn invalid_document(name: &str, errors: &ConfigErrors) -> CliError {
-    CliError::usage(format!("{errors}\n{name}: {}", pluralize(errors.problems().len(), "error")))
-}
-
 /// Formats the output for a valid document: its version, its expiry and the keys that it sets.
-pub(super) fn summary(name: &str, overlaid: &OverlaidConfig) -> String {
-    let mut out = format!("{name}: ok (document, {}", diff::version(&overlaid.header));
+fn summary(name: &str, overlaid: &OverlaidConfig) -> String {
+    let mut out = match overlaid.header.version {
+        Some(version) => format!("{name}: ok (document, version {version}"),
+        None => format!("{name}: ok (document, without a version"),
+    };
     if let Some(expires) = overlaid.header.expires {
         // Writing to a string cannot fail.
         let _ = write!(out, ", until {expires}");

@@ -1,21 +1,15 @@
-//! `tidegate doctor config`: validates a configuration and prints its errors or its effective settings.
-
-pub mod outage;
-mod traffic;
+//! Validates a local configuration, and prints its errors or its effective settings.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-
-use clap::Args;
 
 use crate::installation::config_file::{self, LoadedConfig, process_env};
 use crate::installation::effective_config::{self, EffectiveConfig};
 use crate::installation::identity_files::{FileProblems, check_identity_files};
 use crate::installation::installed;
 use crate::installation::service::SERVICE_ENV_HINT;
-use crate::installation::standalone_files;
-use crate::terminal::args::ModeArgs;
+use crate::installation::{outage, standalone_files, traffic};
 use crate::terminal::error::{EXIT_TEMPORARY, EXIT_USAGE};
 use crate::terminal::output::{print, print_error};
 use crate::terminal::text::pluralize;
@@ -28,23 +22,8 @@ use tidegate_identity::devices_file;
 use tidegate_identity::subject_warnings;
 use tidegate_ingest::mqtt::memory_bytes_max;
 
-#[derive(Args, Clone, Debug)]
-pub struct CheckArgs {
-    /// Configuration file to check; variables from edge.env or cloud.env in the same directory apply [default: the
-    /// files of a standalone in this directory, or else the installed ones, or else the built-in defaults]
-    #[arg(env = "TIDEGATE_CONFIG")]
-    file: Option<PathBuf>,
-    /// The same as FILE, as in the other commands
-    #[arg(short, long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    #[command(flatten)]
-    mode: ModeArgs,
-}
-
-/// Runs `tidegate doctor config`. The environment variables of this process and of the service apply.
-pub fn run(args: &CheckArgs) -> ExitCode {
-    let file = args.config.as_deref().or(args.file.as_deref());
-    let mode = args.mode.given();
+/// Checks `file`, or else the files in use. The environment variables of this process and of the service apply.
+pub(super) fn run(file: Option<&Path>, mode: Option<Mode>) -> ExitCode {
     let env = process_env();
     let found = if file.is_none() { find(Path::new("/"), mode) } else { Vec::new() };
     let mut reports: Vec<Report> = found.iter().map(|(file, mode)| check(Some(file), Some(*mode), &env)).collect();
@@ -135,8 +114,8 @@ fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> 
             only_files: false,
             out: String::new(),
             err: format!(
-                "{name}: cannot tell from the sections whether this is an edge or a cloud configuration; \
-                 add --edge or --cloud\n"
+                "{name}: cannot tell from the sections whether this configures a gateway or a server; \
+                 add --role edge or --role cloud\n"
             ),
         },
         Err(errors) => reject(name, &errors),
@@ -287,7 +266,7 @@ mod tests {
              a.toml: 2 errors\n"
         );
         let (ok, _, err) = on("[http]\n", None, &env);
-        assert!(!ok && err.ends_with("add --edge or --cloud\n"), "{err}");
+        assert!(!ok && err.ends_with("add --role edge or --role cloud\n"), "{err}");
         assert!(on("[http]\n", Some(Mode::Cloud), &env).0);
     }
 
@@ -362,7 +341,7 @@ mod tests {
         assert!(report.ok && report.err.contains("edge.env cannot be read: "), "{report:?}");
     }
 
-    /// Covers `tidegate doctor config <(make-config)`: a pipe can be read only once.
+    /// Covers `tidegate config check --config <(make-config)`: a pipe can be read only once.
     #[test]
     fn check_command_reads_configuration_from_a_pipe() {
         let dir = tempfile::tempdir().unwrap();
