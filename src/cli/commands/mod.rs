@@ -128,7 +128,7 @@ enum Command {
     #[cfg_attr(not(feature = "cloud"), doc = "Show or roll back the models of this gateway, or sign one")]
     #[command(subcommand)]
     Model(model::ModelCommand),
-    /// Show, pause, resume, approve or abort rollouts
+    /// Show, pause, resume, promote or abort rollouts
     #[cfg(feature = "cloud")]
     #[command(subcommand)]
     Rollout(rollout::RolloutCommand),

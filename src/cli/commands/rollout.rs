@@ -1,5 +1,7 @@
 //! `tidegate rollout`: shows and controls rollouts.
 
+use std::num::NonZeroUsize;
+
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
@@ -16,20 +18,29 @@ use tidegate_api::routes::Operation;
 
 const AFTER: &str = "\
 A rollout delivers a document or a model version to gateways in waves. The next wave starts once enough gateways of the
-current wave have run it for the soak time (90%, or fewer if --failures-share allows more failures) and few enough have
+current wave have run it for the soak time (90%, or fewer if --failures-max allows more failures) and few enough have
 failed. If too many fail, the rollout is aborted and every gateway that received it is reverted. A gateway that is
 online but rejects the message for five minutes counts as failed.
 
-  tidegate config push press.toml --sign anna.key --group plant-7     rolls out a document
-  tidegate model rollout press-anomaly 7 --group plant-7              rolls out a model
+  tidegate config push press.toml --group plant-7         rolls out a document
+  tidegate model rollout press-anomaly 7 --group plant-7  rolls out a model
   tidegate rollout list
   tidegate rollout show push-13-1f2e3d4c
   tidegate rollout pause push-13-1f2e3d4c --reason \"looking at press-7\"
+  tidegate rollout resume push-13-1f2e3d4c
   tidegate rollout promote push-13-1f2e3d4c     continues without the rest of this wave
 
 Exit codes: 0 success (with --wait: all target gateways run it); 1 with --wait: it failed, was aborted or is paused;
 2 with --wait: it completed, but the listed gateways were skipped, failed, are offline or have not reported; 64
 rejected; 75 the cloud is unreachable, or --timeout expired; 130 interrupted by Ctrl-C (the rollout continues).";
+
+const AFTER_RESUME: &str = "\
+  tidegate rollout resume push-13-1f2e3d4c            ends a pause, or starts a draft
+  tidegate rollout resume push-13-1f2e3d4c --yes      also if gateways have failed
+  tidegate rollout resume push-13-1f2e3d4c --wave 2   approves that wave (--require-approval)
+
+The end of a pause accepts the failures so far, so the command shows them and asks first. It approves no wave, and an
+approval ends no pause. Only \"tidegate rollout promote\" skips a wait.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
@@ -38,18 +49,15 @@ pub enum RolloutCommand {
     List(ListArgs),
     /// Show a rollout's progress, failures and pending gateways
     Show(ShowArgs),
-    /// Start a draft rollout
-    Start(ActionArgs),
     /// Stop sending a rollout to more gateways until it is resumed
     Pause(ActionArgs),
-    /// Resume a paused rollout, accepting the failures so far
-    Resume(ActionArgs),
+    /// Let a rollout go on that is paused, is a draft, or needs approval
+    #[command(after_long_help = AFTER_RESUME)]
+    Resume(ResumeArgs),
     /// Abort a rollout and revert every gateway that received it
     Abort(AbortArgs),
-    /// Approve the next wave of a rollout that requires approval
-    Approve(ActionArgs),
     /// Start the next wave without waiting for the rest of the current one
-    Promote(ActionArgs),
+    Promote(PromoteArgs),
     /// Close a rollout, so that gateways that join later do not receive it
     Close(ActionArgs),
 }
@@ -83,11 +91,29 @@ pub struct ActionArgs {
     /// Reason to record in the rollout log
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
-    /// Wave number, starting at 1 [default: the next wave for approve, the current wave for promote]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    wave: Option<u32>,
     #[command(flatten)]
     at: CloudArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ResumeArgs {
+    #[command(flatten)]
+    action: ActionArgs,
+    /// Approve this wave, counted from 1
+    #[arg(long, value_name = "N")]
+    wave: Option<NonZeroUsize>,
+    /// Accept the failures so far without asking
+    #[arg(long, conflicts_with = "wave")]
+    yes: bool,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct PromoteArgs {
+    #[command(flatten)]
+    action: ActionArgs,
+    /// Wave to stop waiting for, counted from 1 [default: the current one]
+    #[arg(long, value_name = "N")]
+    wave: Option<NonZeroUsize>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -103,13 +129,11 @@ pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
     match command {
         RolloutCommand::List(args) => list(args),
         RolloutCommand::Show(args) => show(args),
-        RolloutCommand::Start(args) => act(args, "start"),
-        RolloutCommand::Pause(args) => act(args, "pause"),
-        RolloutCommand::Resume(args) => act(args, "resume"),
+        RolloutCommand::Pause(args) => act(args, "pause", None),
+        RolloutCommand::Resume(args) => resume(args),
         RolloutCommand::Abort(args) => abort(args),
-        RolloutCommand::Approve(args) => act(args, "approve"),
-        RolloutCommand::Promote(args) => act(args, "pass"),
-        RolloutCommand::Close(args) => act(args, "retire"),
+        RolloutCommand::Promote(args) => act(&args.action, "pass", args.wave),
+        RolloutCommand::Close(args) => act(args, "retire", None),
     }
 }
 
@@ -150,19 +174,46 @@ fn show(args: &ShowArgs) -> Result<String, CliError> {
     Ok(if args.json { json_line(&cloud.get::<Value>(&call)?) } else { describe(&cloud.get(&call)?) })
 }
 
+fn resume(args: &ResumeArgs) -> Result<String, CliError> {
+    if args.wave.is_some() {
+        return act(&args.action, "approve", args.wave);
+    }
+    let rollout = fetch(&args.action)?;
+    match Phase::of(&rollout.progress) {
+        Phase::Draft => return act(&args.action, "start", None),
+        // A request could end a pause that has just begun, and accept failures that nobody has seen.
+        Phase::Running => return Ok(describe(&rollout)),
+        Phase::Paused if rollout.progress.failed > 0 && !args.yes => confirm_failures(&rollout)?,
+        Phase::Paused | Phase::Completed | Phase::Aborted => {}
+    }
+    act(&args.action, "resume", None)
+}
+
+fn confirm_failures(rollout: &RolloutView) -> Result<(), CliError> {
+    print_error(&describe(rollout));
+    if confirm("Accept these failures, and go on?")? {
+        return Ok(());
+    }
+    Err(CliError::usage("the rollout stays paused; to accept its failures, confirm it or pass --yes"))
+}
+
 fn abort(args: &AbortArgs) -> Result<String, CliError> {
-    let rollout: RolloutView = args.action.at.client()?.get(Operation::GetRollout.at(&[&args.action.id]))?;
+    let rollout = fetch(&args.action)?;
     for warning in &rollout.abort_warnings {
         print_error(&format!("{warning}\n"));
     }
     if !rollout.abort_warnings.is_empty() && !args.yes && !confirm("Abort the rollout?")? {
         return Err(CliError::usage("the rollout was not aborted; confirm it or pass --yes"));
     }
-    act(&args.action, "abort")
+    act(&args.action, "abort", None)
 }
 
-fn act(args: &ActionArgs, action: &str) -> Result<String, CliError> {
-    let wave = args.wave.map(|wave| wave as usize - 1);
+fn fetch(args: &ActionArgs) -> Result<RolloutView, CliError> {
+    args.at.client()?.get(Operation::GetRollout.at(&[&args.id]))
+}
+
+fn act(args: &ActionArgs, action: &str, wave: Option<NonZeroUsize>) -> Result<String, CliError> {
+    let wave = wave.map(|wave| wave.get() - 1);
     let request = RolloutActionRequest { reason: args.reason.clone(), wave, groups: Vec::new() };
     let call = Operation::ActOnRollout.at(&[&args.id, action]);
     let result: RolloutActionResult = args.at.client()?.post(&call, &request)?;

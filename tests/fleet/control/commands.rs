@@ -80,12 +80,35 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(&site.cli(0, &["rollout", "list"]), 0, &["slow", "running", "completed"]);
     told(&site.cli(0, &["rollout", "pause", "slow", "--reason", "lunch"]), 0, &["paused: lunch"]);
     told(&site.cli(0, &["rollout", "show", "slow", "--wait"]), 1, &["paused: lunch"]);
-    told(&site.cli(0, &["rollout", "resume", "slow"]), 0, &["running"]);
-    told(&site.cli(0, &["rollout", "approve", "slow"]), 0, &["slow"]);
+    told(&site.cli(0, &["rollout", "resume", "slow"]), 0, &["running", "rollout resume slow --wave 2"]);
+    told(&site.cli(0, &["rollout", "resume", "slow", "--wave", "2"]), 0, &["slow"]);
     told(&site.cli(0, &["rollout", "abort", "slow"]), 0, &["all are reverted"]);
     told(&site.cli(0, &["rollout", "show", "slower"]), 64, &["no rollout"]);
     let nobody = crate::support::process::run(binary(), &["gateways", "list", "--cloud", "http://127.0.0.1:1"]);
     told(&nobody, 75, &["cannot reach the cloud"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resume_starts_a_draft_and_accepts_failures_only_if_told() {
+    let site = start_site("resuming", "");
+    let fleet = FakeGateways::start(&site);
+    fleet.install(["press-1", "press-2"].map(str::to_owned), "plant-7");
+    site.wait(0, "/v1/gateways?state=present", |gateways| gateways["items"].as_array().is_some_and(|n| n.len() == 2));
+    site.wait_ready(0);
+    let run = |line: &str| site.cli(0, &line.split(' ').collect::<Vec<_>>());
+    let file = site.file("bad.toml", &document(1, BAD));
+    let push = format!("config push {} --sign {}", file.display(), site.path("anna.key").display());
+    told(&run(&format!("{push} --all --on-failure pause --id bad --wait")), 1, &["paused"]);
+    told(&run("rollout resume bad"), 64, &["not-connected", "--yes"]);
+    told(&run("rollout resume bad --wave 2"), 0, &["paused"]);
+    assert!(!run("config history").1.contains("resumed"));
+    told(&run("rollout resume bad --yes"), 0, &[]);
+    told(&run("config history"), 0, &["resumed"]);
+    told(&run("rollout abort bad"), 0, &[]);
+
+    assert_eq!(site.post(0, "/v1/rollouts", r#"{"id":"later","all":true,"start":false}"#).0, 201);
+    told(&run("rollout show later"), 0, &["a draft"]);
+    told(&run("rollout resume later"), 0, &["running"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

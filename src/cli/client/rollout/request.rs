@@ -59,15 +59,13 @@ pub struct RolloutArgs {
     /// Time that a wave must stay healthy before the next one starts, such as 10min
     #[arg(long, value_name = "TIME")]
     soak: Option<String>,
-    /// Require `tidegate rollout approve` before every wave after the first
+    /// Require `tidegate rollout resume --wave N` before every wave after the first
     #[arg(long)]
     require_approval: bool,
-    /// Maximum number of gateways that may fail
-    #[arg(long, value_name = "N", default_value_t = RolloutPlan::default().failures_max)]
-    failures_max: u32,
-    /// Maximum percentage of the updated gateways that may fail
-    #[arg(long, value_name = "SHARE", default_value = "5%")]
-    failures_share: String,
+    /// Limit on the updated gateways that may fail, as a share or a number; repeat it to change both [default: 5% and
+    /// 100]
+    #[arg(long, value_name = "LIMIT")]
+    failures_max: Vec<String>,
     /// Action when either failure limit is exceeded
     #[arg(long, value_name = "ACTION", value_enum, default_value_t = OnFailureArg::Abort)]
     on_failure: OnFailureArg,
@@ -104,8 +102,12 @@ impl RolloutArgs {
         let wave = |(i, share_ppm)| Wave { share_ppm, soak_ms, approval: self.require_approval && i > 0 };
         plan.waves = shares.into_iter().enumerate().map(wave).collect();
         plan.wait_for_all = !many;
-        plan.failures_max = self.failures_max;
-        plan.failures_share_max_ppm = parse_share("--failures-share", &self.failures_share)?;
+        for limit in &self.failures_max {
+            match limit.parse() {
+                Ok(count) => plan.failures_max = count,
+                Err(_) => plan.failures_share_max_ppm = parse_share("--failures-max", limit)?,
+            }
+        }
         // Lower the required success share to match: allowing 20% failures conflicts with waiting for 90% successes.
         plan.successes_share_min_ppm = plan.successes_share_min_ppm.min(ALL_PPM - plan.failures_share_max_ppm);
         plan.on_failure = match self.on_failure {

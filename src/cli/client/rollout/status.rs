@@ -48,9 +48,14 @@ pub fn describe(rollout: &RolloutView) -> String {
         out += &format!("  {}\n", escape_control(line));
     }
     if rollout.progress.waits_for_approval {
-        out += &format!("  the next wave needs approval: tidegate rollout approve {}\n", escape_control(&rollout.id));
+        out += &format!("  the next wave needs approval: {}\n", approval_command(rollout));
     }
     out
+}
+
+/// Returns the command that approves the next wave.
+pub fn approval_command(rollout: &RolloutView) -> String {
+    format!("tidegate rollout resume {} --wave {}", escape_control(&rollout.id), rollout.progress.wave + 2)
 }
 
 /// Returns the lines that say why the rollout is where it is.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::status::{Phase, describe, describe_pending, incomplete_count, progress_line};
+use super::status::{Phase, approval_command, describe, describe_pending, incomplete_count, progress_line};
 use crate::client::cloud::CloudClient;
 use crate::client::gateway_state::state as gateway_state;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
@@ -248,7 +248,7 @@ impl PrintedProgress {
         let mut lines = Vec::new();
         let mut line = progress_line(rollout);
         if rollout.progress.waits_for_approval {
-            line += &format!("; the next wave needs: tidegate rollout approve {}", rollout.id);
+            line += &format!("; the next wave needs: {}", approval_command(rollout));
         }
         if line != self.line {
             lines.push(line.clone());
@@ -331,7 +331,7 @@ mod tests {
         };
         let mut printed = PrintedProgress::default();
         let first = printed.new_lines(&rollout(None), Instant::now());
-        assert!(first.len() == 1 && first[0].contains("rollout approve r"), "{first:?}");
+        assert!(first.len() == 1 && first[0].contains("rollout resume r --wave 2"), "{first:?}");
         let refused = printed.new_lines(&rollout(Some("unknown-key: x")), Instant::now());
         assert!(
             refused.len() == 1 && refused[0].contains("press-7") && refused[0].contains("unknown-key"),

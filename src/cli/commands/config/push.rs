@@ -46,7 +46,7 @@ before it removes anything. Without a terminal, it then needs --yes. --dry-run s
 
 With --gateway, the gateways receive the document immediately. With --group or --all, they receive it in waves of 1%,
 10%, 50% and 100% that soak for ten minutes each, unless they have no gateway. If more than 5% fail, the rollout is
-aborted and every gateway that received the document is reverted, including healthy ones; \"--failures-share 100%\" lets
+aborted and every gateway that received the document is reverted, including healthy ones; \"--failures-max 100%\" lets
 those keep it. Gateways that join the group later receive it too.
 
 If neither --version nor the document sets a version, it gets the cloud's highest version plus one.
@@ -314,8 +314,10 @@ mod tests {
             of(plan(&["--group", "g", "--waves", "0.5%, 100%", "--soak", "1h", "--require-approval"]).unwrap()),
             [(5_000, 3_600_000, false), (ALL_PPM, 3_600_000, true)]
         );
-        let all_may_fail = plan(&["--all", "--failures-share", "100%", "--on-failure", "pause"]).unwrap();
+        let all_may_fail = plan(&["--all", "--failures-max", "100%", "--on-failure", "pause"]).unwrap();
         assert_eq!((all_may_fail.failures_share_max_ppm, all_may_fail.on_failure), (ALL_PPM, OnFailure::Pause));
+        let both = plan(&["--all", "--failures-max", "3", "--failures-max", "20%"]).unwrap();
+        assert_eq!((both.failures_max, both.failures_share_max_ppm), (3, 200_000));
     }
 
     /// Returns whether a rollout of `plan` continues after `failed` of its ten gateways fail in one wave.
@@ -354,7 +356,7 @@ mod tests {
     #[test]
     fn config_push_tolerates_the_configured_share_of_failures() {
         for (share, most) in [("10%", 1), ("20%", 2), ("50%", 5), ("100%", 9)] {
-            let plan = plan(&["--all", "--waves", "100%", "--failures-share", share]).unwrap();
+            let plan = plan(&["--all", "--waves", "100%", "--failures-max", share]).unwrap();
             assert_eq!([most, most + 1].map(|failed| goes_on(plan.clone(), failed)), [true, false], "{share}");
         }
     }

@@ -196,7 +196,7 @@ fn cluster_that_is_destroyed_in_a_rollout_and_built_again_loses_nothing() {
         site.server.wait_until(&page, |rollout| rollout["waits_for_approval"] == true);
         assert!(regions.promote(control).contains("has a complete copy"));
         regions.under_load(|regions| {
-            regions.plant.site.ok(&format!("rollout approve {rollout}"));
+            regions.plant.site.ok(&format!("rollout resume {rollout} --wave 2"));
             std::thread::sleep(Duration::from_millis(random.below(1500)));
             regions.clusters[victim].destroy();
             if round == 0 {
@@ -217,7 +217,7 @@ fn cluster_that_is_destroyed_in_a_rollout_and_built_again_loses_nothing() {
         let is_due = |rollout: &Value| rollout["stage"] == "completed" || rollout["waits_for_approval"] == true;
         // The approval may have been lost with its cluster.
         if site.server.wait_until(&page, is_due)["stage"] != "completed" {
-            site.ok(&format!("rollout approve {rollout}"));
+            site.ok(&format!("rollout resume {rollout} --wave 2"));
         }
         let finished = site.server.wait_until(&page, |rollout| rollout["stage"] == "completed");
         for name in site.gateways.iter().map(|gateway| gateway.name.clone()).collect::<Vec<_>>() {

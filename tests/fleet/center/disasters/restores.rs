@@ -153,14 +153,14 @@ fn rollout_finishes_after_a_restore_from_its_middle() {
     site.ok(&format!("config push {document} --all --yes --id fleet --waves 1%,100% --soak 0s --require-approval"));
     site.server.wait_until("/v1/rollouts/fleet", |rollout| rollout["waits_for_approval"] == true);
     plant.lose_server_with(|plant| {
-        plant.site.ok("rollout approve fleet");
+        plant.site.ok("rollout resume fleet --wave 2");
         plant.site.server.wait_until("/v1/rollouts/fleet", |rollout| rollout["stage"] == "completed");
     });
     let site = &mut plant.site;
     for gateway in ["gw-0", "gw-1", "gw-2"] {
         site.wait_returned(gateway);
     }
-    site.ok("rollout approve fleet");
+    site.ok("rollout resume fleet --wave 2");
     site.server.wait_until("/v1/rollouts/fleet", |rollout| rollout["stage"] == "completed");
     site.ok(&site.push_line("[http]\nmax_batch = 8\n", "--all"));
 }

@@ -25,7 +25,7 @@ impl Site {
 
     fn finish_caught(&mut self) {
         self.wait_caught(|rollout| rollout["succeeded"] == 1);
-        self.ok("rollout approve caught");
+        self.ok("rollout resume caught --wave 2");
         self.wait_caught(|rollout| rollout["stage"] == "completed" && rollout["succeeded"] == 2);
     }
 }
@@ -94,7 +94,7 @@ fn restored_rollout_does_not_spread_a_model_that_was_reverted_since() {
         plant.site.ok("rollout abort caught --yes");
         plant.site.wait_gateway(&canary, |gateway| gateway["models"]["reported"][0]["outcome"] == "off");
     });
-    plant.site.ok("rollout approve caught");
+    plant.site.ok("rollout resume caught --wave 2");
     plant.site.wait_caught(|rollout| rollout["paused"].is_string() && rollout["exposed"] == 1);
 }
 

@@ -23,8 +23,8 @@ use tidegate_common::security::local_token;
 use tidegate_common::sys::files::{self, LockHolder};
 use tidegate_common::sys::tasks;
 use tidegate_config::edge::Secret;
-use tidegate_ingest::http::paths;
 use tidegate_config::{EdgeConfig, settings};
+use tidegate_ingest::http::paths;
 use tidegate_storage::service_user;
 
 /// Maximum number of bytes included from the end of a log.
