@@ -39,7 +39,7 @@ def start(host, cloud, name, columns):
     program = TIDEGATE if columns else BEFORE
     gateway = Gateway(name, host, name, cloud, None, program, inference=[inference])
     wait(gateway.http, "/v1/status", lambda status: status["lanes"][0]["link"]["state"] == "up")
-    for command in ["publish", name, MODEL, *options], ["assign", name, "--version", 1, "--gateway", name]:
+    for command in ["publish", name, MODEL, *options], ["rollout", "--force", name, 1, "--gateway", name]:
         run(program, "model", *command, "--config", "cloud.toml", stderr=subprocess.STDOUT)
     return gateway
 

@@ -212,6 +212,6 @@ class Deployment:
             active = entry(gateway, "assigned", name=self.name, mode="active").get("version")
             # An aborted activation restores the shadow. A rollout of the old version ends it.
             if entry(gateway, "assigned", name=self.name, mode="shadow"):
-                tidegate("model", "rollout", self.name, active or "--off", "--rollback", *target, check=False)
+                tidegate("model", "rollout", self.name, active or "off", "--rollback", *target, check=False)
             if not active and not self.tables.get(gateway["gateway"]) and self.read_table(gateway):
                 tidegate("config", "unset", f"inference.{self.name}", *target, *self.sign, "--yes", check=False)

@@ -195,7 +195,7 @@ def compare(model, held_out, active, options):
     rivals = {"random": int(np.median([false_alarms(random.random(len(score))) for _ in range(21)]))}
     if active:
         rivals["active"] = false_alarms(rows.score)
-        versions = ask("model", "show", options.name)[0]["versions"]
+        versions = ask("model", "list", options.name)[0]["versions"]
         if not any(it["version"] == active and it.get("metadata", {}).get("held_out") == SPLIT for it in versions):
             print("warning: the active version may have trained on the held-out devices, which favors it")
     counts = ", ".join(f"{name} {count}" for name, count in {"new": false_alarms(score), **rivals}.items())

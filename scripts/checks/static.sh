@@ -106,7 +106,7 @@ fi
 if [ $name = tidegate-edge-inference ]; then
   quietly "${program[@]}" keys signing "$work/author.key"
   for model in tests/data/models/{logistic,regressor,isolation,forest,boosted}; do
-    quietly "${program[@]}" model manifest m "$model.onnx" --version 1 --sign "$work/author.key" --self-test "$model.json"
+    quietly "${program[@]}" model publish m --out - "$model.onnx" --version 1 --sign "$work/author.key" --self-test "$model.json"
   done
   ok "five kinds of models pass their self-tests"
 fi

@@ -257,7 +257,7 @@ impl Server {
         }
         wait_json(&mut new, "/v1/devices/valve/commands?wait=1s", |found| found["commands"][0]["id"] == "before");
         // The old gateway accepts this only if the assignment numbers continue.
-        self.operate("model assign press --version 1 --gateway press-7 --gateway press-8");
+        self.operate("model rollout press 1 --force --gateway press-7 --gateway press-8");
         let model = fs::read(self.path("model")).unwrap();
         for gateway in ["press-7", "press-8"] {
             let current = self.dir.path().join(gateway).join("data/models/press/current/model");

@@ -1,4 +1,4 @@
-"""Exports real models and checks what `tidegate model manifest --self-test` says about each. See model-exports.sh."""
+"""Exports real models and checks what `tidegate model publish --self-test` says about each. See model-exports.sh."""
 
 import json
 import subprocess
@@ -91,7 +91,7 @@ CASES = [
 def self_test(exported, inputs, outputs):
     Path("model.onnx").write_bytes(exported.SerializeToString())
     Path("self-test.json").write_text(json.dumps({"inputs": inputs.tolist(), "outputs": outputs}))
-    command = "model manifest m model.onnx --version 1 --sign anna.key --self-test self-test.json".split()
+    command = "model publish m --out - model.onnx --version 1 --sign anna.key --self-test self-test.json".split()
     return subprocess.run([sys.argv[1], *command], capture_output=True, text=True, check=False)
 
 

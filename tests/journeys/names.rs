@@ -100,7 +100,7 @@ fn mistyped_name_is_refused_and_leaves_no_gateway_behind() {
         "gateways remove prses-7",
         "gateways set prses-7 --name store-7",
         "config set log.level=warn --gateway prses-7",
-        "model assign anomaly --off --gateway prses-7",
+        "model rollout anomaly off --force --gateway prses-7",
         "alerts set warm --series temp --above 0 --gateway prses-7",
         "alerts silence gateway-offline --gateway prses-7 --for 1h",
         "devices add pump --gateway prses-7",

@@ -228,7 +228,8 @@ fn model_is_signed_only_if_its_self_test_passes() {
     fs::write(&key, SecretKey::pem_of_seed(&[ARTIFACT; 32]).as_bytes()).unwrap();
     let sign = |model: &str, more: &[&str]| {
         let file = format!("tests/data/models/{model}.onnx");
-        let command = ["model", "manifest", "anomaly", &file, "--version", "1", "--sign", key.to_str().unwrap()];
+        let command =
+            ["model", "publish", "--out", "-", "anomaly", &file, "--version", "1", "--sign", key.to_str().unwrap()];
         run(binary(), &[&command[..], more].concat())
     };
     let tested = |model, test: &str| sign(model, &["--self-test", &format!("tests/data/models/{test}.json")]);

@@ -141,7 +141,20 @@ fn install(server: &Server, data_dir: &Path, link: &str, version: &str, columns:
     fs::create_dir_all(&dir).unwrap();
     fs::copy(MODEL_FILE, dir.join("model")).unwrap();
     let key = path("offline-keys/artifact.key");
-    let sign = ["model", "manifest", "pick", MODEL_FILE, "--version", version, "--inputs", &inputs, "--sign", &key];
+    let sign = [
+        "model",
+        "publish",
+        "--out",
+        "-",
+        "pick",
+        MODEL_FILE,
+        "--version",
+        version,
+        "--inputs",
+        &inputs,
+        "--sign",
+        &key,
+    ];
     let (code, manifest, error) = run(binary(), &sign);
     assert_eq!(code, 0, "{error}");
     fs::write(dir.join("manifest"), manifest.trim()).unwrap();

@@ -281,7 +281,6 @@ mod tests {
         "devices rotate",
         "config check",
         "config sign",
-        "model manifest",
         "model status",
         "outbox verify",
         "outbox peek",

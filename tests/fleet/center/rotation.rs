@@ -67,7 +67,7 @@ fn replacement_gateway_gets_devices_documents_and_models_after_the_artifact_key_
     site.ok(&format!("keys rotate artifact --yes --skip {}", id_in(&list, "model planted")));
     assert_ne!(site.artifact_key_id(), old_id);
     site.fails(&format!("devices add other --gateway gw-0 --sign {old_key}"), 64, "revoked-key");
-    site.fails("model assign planted --version 1 --gateway gw-0", 64, "revoked key");
+    site.fails("model rollout planted 1 --force --gateway gw-0", 64, "revoked key");
     site.wait_has_bundle("gw-0");
     assert_eq!(post(&site.gateways[0].url(), "pump", Some(&token), "{}"), Some(202));
 

@@ -64,7 +64,7 @@ impl Operator {
         let file = self.server.path("press.bin");
         fs::write(&file, model).unwrap();
         self.server.succeed(&["model", "publish", "press", file.to_str().unwrap(), "--format", "opaque"]);
-        self.server.succeed(&["model", "assign", "press", "--version", &version.to_string(), "--gateway", GATEWAY]);
+        self.server.succeed(&["model", "rollout", "--force", "press", &version.to_string(), "--gateway", GATEWAY]);
     }
 
     /// Returns the highest version that the gateway has reported as active, or 0.

@@ -35,15 +35,15 @@ fn wait(site: &Site, gateway: &str, models: &[(&str, u64, &str)]) -> Assignment 
 }
 
 #[test]
-fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() {
+fn forced_model_rollout_sends_gateway_an_assignment_for_the_published_version() {
     let site = start_site("models-assigning", "");
     for (name, version) in [("press", 1), ("press", 2), ("saw", 1)] {
         let file = weights(50_000, version);
         assert_eq!(site.upload(name, &signed(name, version, &file), &file).0, 201);
     }
     site.reserve("press-7");
-    let assign = |args: &[&str]| site.model_cli(&[&["assign"], args].concat());
-    let (code, _, err) = assign(&["press", "--version", "1", "--gateway", "press-7"]);
+    let assign = |args: &[&str]| site.model_cli(&[&["rollout", "--force"], args].concat());
+    let (code, _, err) = assign(&["press", "1", "--gateway", "press-7"]);
     assert!(code == 0 && err.contains("1 of the gateways have never reported: press-7;"), "{code} {err}");
     let first = wait(&site, "press-7", &[("press", 1, "active")]);
     let digest = |version: u64| {
@@ -54,18 +54,18 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
     };
     assert_eq!((first.models[0].digest, first.documents.is_empty()), (digest(1), true));
 
-    assert_eq!(assign(&["press", "--version", "2", "--gateway", "press-7", "--shadow"]).0, 0);
-    assert_eq!(assign(&["saw", "--version", "1", "--gateway", "press-7", "--reason", "a test"]).0, 0);
+    assert_eq!(assign(&["press", "2", "--gateway", "press-7", "--shadow"]).0, 0);
+    assert_eq!(assign(&["saw", "1", "--gateway", "press-7", "--reason", "a test"]).0, 0);
     let with_shadow = [("press", 1, "active"), ("press", 2, "shadow"), ("saw", 1, "active")];
     let second = wait(&site, "press-7", &with_shadow);
     assert!(second.number > first.number);
     // Repeating an assignment sends nothing new.
-    assert_eq!(assign(&["press", "--version", "2", "--gateway", "press-7", "--shadow"]).0, 0);
+    assert_eq!(assign(&["press", "2", "--gateway", "press-7", "--shadow"]).0, 0);
     assert_eq!(newest(&site, "press-7").unwrap().number, second.number);
 
-    assert_eq!(assign(&["press", "--version", "2", "--gateway", "press-7"]).0, 0);
+    assert_eq!(assign(&["press", "2", "--gateway", "press-7"]).0, 0);
     wait(&site, "press-7", &[("saw", 1, "active"), ("press", 2, "active")]);
-    assert_eq!(assign(&["saw", "--off", "--gateway", "press-7"]).0, 0);
+    assert_eq!(assign(&["saw", "off", "--gateway", "press-7"]).0, 0);
     wait(&site, "press-7", &[("press", 2, "active"), ("saw", 1, "off")]);
 
     let gateway = site.clouds[0].get("/v1/gateways/press-7").unwrap();
@@ -78,11 +78,12 @@ fn model_assign_command_sends_gateway_an_assignment_for_the_published_version() 
     assert!(reasons.contains(&"saw version 1 active: a test"), "{reasons:?}");
 
     for (args, code, words) in [
-        (&["press", "--version", "3", "--gateway", "press-7"][..], 64, "was never published"),
-        (&["none", "--version", "1", "--gateway", "press-7"], 64, "there is no model"),
-        (&["press", "--version", "1", "--group", "nobody"], 64, "selects no gateway"),
-        (&["press", "--version", "1", "--gateway", "a/b"], 64, "invalid gateway name"),
-        (&["press", "--gateway", "press-7"], 64, "--version"),
+        (&["press", "3", "--gateway", "press-7"][..], 64, "was never published"),
+        (&["press", "off", "--shadow", "--gateway", "press-7"], 64, "cannot be used with"),
+        (&["none", "1", "--gateway", "press-7"], 64, "there is no model"),
+        (&["press", "1", "--group", "nobody"], 64, "selects no gateway"),
+        (&["press", "1", "--gateway", "a/b"], 64, "invalid gateway name"),
+        (&["press", "--gateway", "press-7"], 64, "<VERSION>"),
     ] {
         let (found, _, err) = assign(args);
         assert!(found == code && err.contains(words), "{args:?}: {found} {err}");

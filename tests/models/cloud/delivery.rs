@@ -19,15 +19,15 @@ fn gateway_runs_assigned_model_and_reports_it_to_cloud() {
     }
     let current = site.gateways[0].models_dir().join("press/current/model");
     let steps = [
-        (&["--version", "1"][..], "active", Some(0)),
-        (&["--version", "2", "--shadow"], "shadowing", Some(0)),
-        (&["--version", "2"], "active", Some(1)),
-        (&["--version", "1"], "active", Some(0)),
-        (&["--off"], "off", None),
+        (&["1"][..], "active", Some(0)),
+        (&["2", "--shadow"], "shadowing", Some(0)),
+        (&["2"], "active", Some(1)),
+        (&["1"], "active", Some(0)),
+        (&["off"], "off", None),
     ];
     for (how, outcome, uses) in steps {
         let before = site.get(0, "/v1/gateways/press-7")["assignment"]["number"].as_u64();
-        let (code, out, err) = site.model_cli(&[&["assign", "press", "--group", "plant-7"], how].concat());
+        let (code, out, err) = site.model_cli(&[&["rollout", "--force", "press", "--group", "plant-7"], how].concat());
         assert_eq!(code, 0, "{out}{err}");
         let begun = Instant::now();
 

@@ -66,7 +66,7 @@ fn publishing_a_new_model_version_sends_only_changed_parts_to_pulsar() {
 
     let (code, out, _) = site.model_cli(&["list"]);
     assert!(code == 0 && out.contains("press-anomaly") && out.contains('9'), "{out}");
-    let (code, out, _) = site.model_cli(&["show", "press-anomaly"]);
+    let (code, out, _) = site.model_cli(&["list", "press-anomaly"]);
     assert!(code == 0 && out.lines().count() == 4 && out.contains("recall=0.91"), "{out}");
 }
 

@@ -85,6 +85,6 @@ fn model_with_revoked_key_can_be_republished_under_higher_version() {
     let (status, stored) = site.upload("press", &anew(6), &file);
     assert!(status == 201 && stored["pack"]["bytes"].as_u64() < Some(100_000), "nothing travels again: {stored:#}");
     site.reserve("press-7");
-    let (code, _, err) = site.model_cli(&["assign", "press", "--version", "6", "--gateway", "press-7"]);
+    let (code, _, err) = site.model_cli(&["rollout", "--force", "press", "6", "--gateway", "press-7"]);
     assert_eq!(code, 0, "{err}");
 }

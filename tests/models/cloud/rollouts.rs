@@ -152,7 +152,7 @@ fn good_model_rolls_out_and_unhealthy_model_is_reverted() {
     for (args, words) in [
         (&["9"][..], "never published"),
         (&["2", "--gate-disagreement", "1%"], "shadow"),
-        (&["--off", "--gate-alarms", "1%"], "removes a model version"),
+        (&["off", "--gate-alarms", "1%"], "removes a model version"),
     ] {
         let (code, said) = rollouts.roll_out(args);
         assert!(code == 64 && said.contains(words), "{args:?}: {code} {said}");
@@ -226,7 +226,7 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
         let scores = &gateway["models"]["present"][0]["scores"];
         assert!(scores["active"]["scored"].as_u64() > Some(100) && scores["disagreed"].is_null(), "{scores:#}");
     }
-    let (code, out, _) = rollouts.site.model_cli(&["show", "press", "--gateways"]);
+    let (code, out, _) = rollouts.site.model_cli(&["list", "press", "--gateways"]);
     assert!(code == 0 && out.contains("press-1") && out.contains("SCORED"), "{out}");
 }
 
@@ -255,7 +255,7 @@ fn failed_self_test_blocks_model_publication_and_rollout() {
     let (code, _, err) = publish("tests/data/models/gaps-dropped.onnx");
     assert!(code == 64 && err.contains(mismatch), "{code} {err}");
     assert_eq!(rollouts.site.versions("press"), [1]);
-    assert!(rollouts.site.model_cli(&["show", "press"]).1.contains("8 rows"));
+    assert!(rollouts.site.model_cli(&["list", "press"]).1.contains("8 rows"));
     let (code, said) = rollouts.roll_out(&["1", "--waves", "100%"]);
     assert_eq!(code, 0, "{said}");
 

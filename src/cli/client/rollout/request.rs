@@ -71,7 +71,7 @@ pub struct RolloutArgs {
     on_failure: OnFailureArg,
     /// Reason to record in the rollout log
     #[arg(long, value_name = "TEXT", default_value = "")]
-    reason: String,
+    pub reason: String,
     /// ID of the rollout; repeating the command with the same ID does not start a second rollout
     #[arg(long)]
     id: Option<String>,

@@ -1,9 +1,9 @@
-//! `tidegate model list` and `show`: print the model catalog, and how versions score on gateways.
+//! `tidegate model list`: prints the model catalog, and how versions score on gateways.
 
 use serde_json::Value;
 
 use super::parse_name;
-use crate::client::cloud::CloudArgs;
+use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::terminal::error::CliError;
 use crate::terminal::table::table;
 use crate::terminal::text::{json_line, or_dash};
@@ -14,21 +14,12 @@ use tidegate_fleet::manifest::{Format, ModelName};
 use tidegate_fleet::report::VersionScores;
 
 #[derive(clap::Args, Clone, Debug)]
-pub struct ListArgs {
-    /// Print the cloud's response as JSON
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    at: CloudArgs,
-}
-
-#[derive(clap::Args, Clone, Debug)]
-pub struct ShowArgs {
-    /// Name of the model, as shown by `tidegate model list`
+pub struct Args {
+    /// Model whose versions to list, with their publisher, date and parent version
     #[arg(value_parser = parse_name)]
-    name: ModelName,
+    name: Option<ModelName>,
     /// Also list the gateways that have the model, with their scoring statistics
-    #[arg(long)]
+    #[arg(long, requires = "name")]
     gateways: bool,
     /// Print the cloud's response as JSON
     #[arg(long, conflicts_with = "gateways")]
@@ -37,8 +28,15 @@ pub struct ShowArgs {
     at: CloudArgs,
 }
 
-pub(super) fn list(args: &ListArgs) -> Result<String, CliError> {
+pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let cloud = args.at.client()?;
+    match &args.name {
+        Some(name) => list_versions(&cloud, name, args),
+        None => list_models(&cloud, args),
+    }
+}
+
+fn list_models(cloud: &CloudClient, args: &Args) -> Result<String, CliError> {
     if args.json {
         return Ok(json_line(&cloud.get_all::<Value>(Operation::ListModels)?));
     }
@@ -62,9 +60,8 @@ pub(super) fn list(args: &ListArgs) -> Result<String, CliError> {
     Ok(table(&["MODEL", "VERSION", "FORMAT", "SIZE", "PUBLISHED"], &models.iter().map(row).collect::<Vec<_>>()))
 }
 
-pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
-    let cloud = args.at.client()?;
-    let call = Operation::GetModel.at(&[args.name.as_str()]);
+fn list_versions(cloud: &CloudClient, name: &ModelName, args: &Args) -> Result<String, CliError> {
+    let call = Operation::GetModel.at(&[name.as_str()]);
     if args.json {
         return Ok(json_line(&cloud.get::<Value>(&call)?));
     }
@@ -75,7 +72,7 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
         out += &format!("version {version} is being published: {messages} of {of} messages\n");
     }
     if args.gateways {
-        let rows: Vec<_> = cloud.all_gateways()?.iter().flat_map(|gateway| score_rows(gateway, &args.name)).collect();
+        let rows: Vec<_> = cloud.all_gateways()?.iter().flat_map(|gateway| score_rows(gateway, name)).collect();
         if rows.is_empty() {
             out += "no gateway has reported this model\n";
         } else {

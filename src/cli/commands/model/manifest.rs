@@ -1,4 +1,4 @@
-//! `tidegate model manifest`: creates the signed manifest of a model version.
+//! Creates the signed manifest of a model version.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,52 +7,19 @@ use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 
-use super::{parse_name, self_test};
-use crate::credentials::key_file::secret_key;
+use super::self_test;
 use crate::terminal::error::CliError;
-use crate::terminal::files::{model_inputs, write_output};
+use crate::terminal::files::model_inputs;
 use crate::terminal::progress::ProgressGuard;
 use tidegate_config::overlay::VERSION_MAX;
-use tidegate_fleet::artifact::Envelope;
+use tidegate_fleet::artifact::{Envelope, SecretKey};
 use tidegate_fleet::chunks::MODEL_BYTES_MAX;
 use tidegate_fleet::hash::{Hash, Hasher};
 use tidegate_fleet::manifest::{Format, Manifest, ModelName};
 
-pub(super) const AFTER: &str = "\
-The manifest contains the model's name and version and the file's size and BLAKE3 hash. It is signed, so anyone who has
-it can verify the file. Each version can be published only once, and versions must increase.
-
-  tidegate model manifest press-anomaly model.onnx --version 7 --sign anna.key --out model.signed \\
-      --parent 6 --meta trained_on=lake/2026-10 --meta recall=0.91
-  tidegate model publish press-anomaly model.onnx --manifest model.signed
-
-This lets you keep the key on a different machine than the one that publishes. The envelope is DSSE
-(github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create it; docs/how-to/ship-models.md has a
-Python example.";
-
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
-#[derive(clap::Args, Clone, Debug)]
-pub struct Args {
-    /// Name of the model: lowercase letters, digits and hyphens
-    #[arg(value_parser = parse_name)]
-    name: ModelName,
-    /// Model file to describe in the manifest
-    file: PathBuf,
-    /// Version of the model; must be higher than all earlier versions
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
-    version: u64,
-    /// File with the secret key to sign the manifest with
-    #[arg(long, value_name = "FILE")]
-    sign: PathBuf,
-    #[command(flatten)]
-    about: ManifestArgs,
-    /// Output file [default: standard output]
-    #[arg(short, long, value_name = "FILE")]
-    out: Option<PathBuf>,
-}
-
-/// Optional manifest fields, shared by `model manifest` and `model publish`.
+/// Optional manifest fields.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ManifestArgs {
     /// Format of the model file [default: onnx if the name ends in .onnx, otherwise opaque]
@@ -91,25 +58,19 @@ fn pair(text: &str) -> Result<(String, String), MetadataError> {
     }
 }
 
-pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let envelope = sign_manifest(&args.name, args.version, &args.file, &args.about, &args.sign)?;
-    write_output(&envelope.encode(), args.out.as_deref(), &format!("version {} of model {}", args.version, args.name))
-}
-
 /// Hashes and tests the model file, and returns its signed manifest.
 pub(super) fn sign_manifest(
     name: &ModelName,
     version: u64,
     file: &Path,
     about: &ManifestArgs,
-    key: &Path,
+    key: &SecretKey,
 ) -> Result<Envelope, CliError> {
     if let Some(parent) = about.parent.filter(|parent| *parent >= version) {
         let text =
             format!("--parent {parent} is not lower than version {version}; the parent must be an earlier version");
         return Err(CliError::usage(text));
     }
-    let key = secret_key(key)?;
     let (size, blake3) = hash_file(file)?;
     let metadata: BTreeMap<String, String> = about.meta.iter().cloned().collect();
     if metadata.len() < about.meta.len() {
@@ -125,7 +86,7 @@ pub(super) fn sign_manifest(
     let self_test = about.self_test.as_deref().map(self_test::read_file).transpose()?;
     let inputs = about.inputs.as_deref().map(model_inputs).transpose()?;
     let manifest = Manifest { name: name.clone(), version, format, size, blake3, parent, metadata, inputs, self_test };
-    let envelope = manifest.sign(&key).map_err(|e| CliError::usage(format!("{}: {e}", file.display())))?;
+    let envelope = manifest.sign(key).map_err(|e| CliError::usage(format!("{}: {e}", file.display())))?;
     self_test::run(&manifest, file)?;
     Ok(envelope)
 }
@@ -158,16 +119,16 @@ pub(super) fn hash_file(path: &Path) -> Result<(u64, Hash), CliError> {
 mod tests {
     use super::*;
     use tidegate_config::edge::Downlink;
-    use tidegate_fleet::artifact::{SecretKey, TrustStore};
+    use tidegate_fleet::artifact::TrustStore;
     use tidegate_fleet::manifest::SignedManifest;
 
     #[test]
     fn signed_manifest_has_size_and_hash_of_model_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, key) = (dir.path().join("m.ONNX"), dir.path().join("k"));
+        let file = dir.path().join("m.ONNX");
         let model = include_bytes!("../../../../tests/data/models/sum.onnx");
         std::fs::write(&file, model).unwrap();
-        std::fs::write(&key, SecretKey::pem_of_seed(&[1; 32]).as_bytes()).unwrap();
+        let key = SecretKey::from_seed(&[1; 32]).unwrap();
         let about = ManifestArgs {
             format: None,
             parent: Some(2),
@@ -177,7 +138,7 @@ mod tests {
         };
         let name = ModelName::parse("press").unwrap();
         let envelope = sign_manifest(&name, 3, &file, &about, &key).unwrap();
-        let artifact_keys = vec![SecretKey::from_seed(&[1; 32]).unwrap().public().to_string()];
+        let artifact_keys = vec![key.public().to_string()];
         let trust = TrustStore::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap();
         let manifest = SignedManifest::verify(envelope.encode().as_bytes(), &trust).unwrap().manifest().clone();
         assert_eq!((manifest.size, manifest.blake3), (model.len() as u64, Hash::of(model)));

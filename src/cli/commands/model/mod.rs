@@ -1,6 +1,5 @@
 //! `tidegate model`: signs models, publishes them to the catalog, and rolls them out to gateways.
 
-mod assign;
 mod list;
 mod local;
 mod manifest;
@@ -12,7 +11,6 @@ use clap::Subcommand;
 
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
-use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 
@@ -20,10 +18,9 @@ const AFTER: &str = "\
 The author of a model signs it with an artifact key of the trust bundle. Neither the cloud nor anyone in between can
 forge or modify a model.
 
-  tidegate keys signing anna.key
-  tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key
-  tidegate model show press-anomaly
-  tidegate model assign press-anomaly --version 7 --gateway press-7   immediately, as a test
+  tidegate model publish press-anomaly model.onnx --version 7
+  tidegate model list press-anomaly
+  tidegate model rollout press-anomaly 7 --gateway press-7 --wait     immediately, as a test
   tidegate model rollout press-anomaly 7 --group plant-7 --wait       in waves, to a group
 
 docs/how-to/ship-models.md shows how to publish from a Python training pipeline.";
@@ -31,27 +28,17 @@ docs/how-to/ship-models.md shows how to publish from a Python training pipeline.
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum ModelCommand {
-    /// Create a signed manifest with the size and hash of a model version
-    #[command(after_long_help = manifest::AFTER)]
-    Manifest(manifest::Args),
-    /// Sign a model version and upload it to the cloud, so that gateways can fetch it
-    #[cfg(feature = "cloud")]
+    #[cfg_attr(feature = "cloud", doc = "Sign a model version and upload it, so that gateways can fetch it")]
+    #[cfg_attr(not(feature = "cloud"), doc = "Test and sign a model version, with --out")]
     #[command(after_long_help = publish::AFTER)]
-    Publish(publish::Args),
-    /// Deploy a model version immediately, without a rollout
-    #[cfg(feature = "cloud")]
-    #[command(after_long_help = assign::AFTER)]
-    Assign(assign::Args),
+    Publish(Box<publish::Args>),
     /// Roll out a model version in waves, and revert it if it fails
     #[cfg(feature = "cloud")]
     #[command(after_long_help = rollout::AFTER)]
     Rollout(Box<rollout::Args>),
-    /// List the models in the catalog with their latest versions
+    /// List the models in the catalog, or the versions of one
     #[cfg(feature = "cloud")]
-    List(list::ListArgs),
-    /// Show the versions of a model with their publisher, date and parent version
-    #[cfg(feature = "cloud")]
-    Show(list::ShowArgs),
+    List(list::Args),
     /// On a gateway: show the stored, active and downloading model versions
     Status(local::StatusArgs),
     /// On a gateway: switch back to the previous version immediately, even offline
@@ -61,41 +48,16 @@ pub enum ModelCommand {
 
 pub fn run(command: &ModelCommand) -> Result<(), CliError> {
     let out = match command {
-        ModelCommand::Manifest(args) => manifest::run(args)?,
-        #[cfg(feature = "cloud")]
         ModelCommand::Publish(args) => publish::run(args)?,
         #[cfg(feature = "cloud")]
         ModelCommand::Rollout(args) => rollout::run(args)?,
         #[cfg(feature = "cloud")]
-        ModelCommand::Assign(args) => assign::run(args)?,
-        #[cfg(feature = "cloud")]
-        ModelCommand::List(args) => list::list(args)?,
-        #[cfg(feature = "cloud")]
-        ModelCommand::Show(args) => list::show(args)?,
+        ModelCommand::List(args) => list::run(args)?,
         ModelCommand::Status(args) => local::status(args)?,
         ModelCommand::Rollback(args) => local::rollback(args)?,
     };
     print(&out);
     Ok(())
-}
-
-/// The options that say how gateways run a version. Without one, it is active.
-#[derive(Clone, Copy)]
-struct ModeFlags {
-    shadow: bool,
-    off: bool,
-}
-
-impl ModeFlags {
-    fn mode(self) -> Mode {
-        if self.shadow {
-            Mode::Shadow
-        } else if self.off {
-            Mode::Off
-        } else {
-            Mode::Active
-        }
-    }
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! `tidegate model publish`: signs a model version and uploads it to the cloud.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use crate::client::cloud::CloudArgs;
 use crate::client::upload;
 use crate::credentials::server_files::ARTIFACT_KEY;
 use crate::terminal::error::CliError;
-use crate::terminal::files::read;
+use crate::terminal::files::{read, write_output};
 use crate::terminal::text::json_line;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
@@ -19,11 +19,16 @@ use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
 pub(super) const AFTER: &str = "\
 The file is signed on this machine and uploaded. The cloud verifies the signature, content and version, splits the file
 into chunks, and publishes the chunks that no earlier version has. Once the command succeeds, gateways can fetch the
-version; use \"tidegate model assign\" or \"tidegate model rollout\" to select them.
+version; use \"tidegate model rollout\" to select them.
 
-  tidegate model publish press-anomaly model.onnx --sign anna.key
+  tidegate model publish press-anomaly model.onnx
   tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key \\
       --parent 6 --meta recall=0.91 --self-test self-test.json
+
+To keep the key on a machine without a network, write the signed manifest there, and upload it from another one. The
+envelope is DSSE (github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create it too.
+
+  tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key --out model.signed
   tidegate model publish press-anomaly model.onnx --manifest model.signed
 
 Without --version, every run publishes a new version: the cloud's highest plus one. Published versions are immutable:
@@ -50,7 +55,10 @@ pub struct Args {
     /// machine]
     #[arg(long, value_name = "FILE", conflicts_with = "manifest")]
     sign: Option<PathBuf>,
-    /// Signed manifest from `tidegate model manifest`, instead of --sign
+    /// Upload nothing, and write the signed manifest to this file, or with - to standard output
+    #[arg(short, long, value_name = "FILE", requires = "version", conflicts_with_all = ["manifest", "json"])]
+    out: Option<PathBuf>,
+    /// Signed manifest from --out, instead of --sign
     #[arg(long, value_name = "FILE", conflicts_with_all = ["format", "parent", "meta", "inputs", "self_test"])]
     manifest: Option<PathBuf>,
     #[command(flatten)]
@@ -63,12 +71,23 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
+    match args.out.as_deref().zip(args.version) {
+        Some((out, version)) => {
+            let file = Some(out).filter(|out| *out != Path::new("-"));
+            write_output(&sign(args, version)?, file, &format!("version {version} of model {}", args.name))
+        }
+        None if cfg!(feature = "cloud") => publish(args),
+        None => Err(CliError::usage("the program for gateways can only sign; pass --out, or use the full program")),
+    }
+}
+
+fn publish(args: &Args) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     let known = upload::catalog_entry(&cloud, args.name.as_str())?;
     let highest = known.as_ref().map_or(0, |model| model.highest);
     let envelope = envelope(args, highest)?;
     let manifest = Manifest::unverified(envelope.as_bytes())
-        .ok_or_else(|| CliError::usage("cannot parse the manifest; create one with `tidegate model manifest`"))?;
+        .ok_or_else(|| CliError::usage("cannot parse the manifest; create one with --out"))?;
     let mut published = known.iter().flat_map(|model| &model.versions);
     let is_repeated = published.any(|known| known.version == manifest.version && known.blake3 == manifest.blake3);
     // Fail early to avoid a long upload. The cloud makes the final decision.
@@ -97,9 +116,7 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
         let bytes = read(path, ENVELOPE_BYTES_MAX)?;
         let manifest_file = path.display();
         let manifest = Manifest::unverified(&bytes).ok_or_else(|| {
-            CliError::usage(format!(
-                "{manifest_file} is not a signed model manifest; create one with `tidegate model manifest`"
-            ))
+            CliError::usage(format!("{manifest_file} is not a signed model manifest; create one with --out"))
         })?;
         if manifest.name != args.name {
             return Err(CliError::usage(format!(
@@ -117,9 +134,10 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
         let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         return Ok(json.to_string());
     }
-    let Some(key) = args.sign.clone().or(args.at.offline_key(ARTIFACT_KEY)?) else {
-        return Err(CliError::usage(format!("no signing key for {shown}; pass one with --sign FILE")));
-    };
-    let version = args.version.unwrap_or(highest + 1);
+    sign(args, args.version.unwrap_or(highest + 1))
+}
+
+fn sign(args: &Args, version: u64) -> Result<String, CliError> {
+    let key = args.at.signing_key(args.sign.as_deref(), ARTIFACT_KEY)?;
     Ok(sign_manifest(&args.name, version, &args.file, &args.about, &key)?.encode())
 }

@@ -1,14 +1,16 @@
 //! `tidegate model rollout`: delivers a model version to gateways in waves.
 
-use clap::ArgGroup;
-
-use super::{ModeFlags, parse_name};
-use crate::client::cloud::CloudArgs;
+use super::parse_name;
+use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::client::inference::warn_before_rollout;
-use crate::client::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, parse_share};
+use crate::client::rollout::request::{Change, NewRollout, RolloutArgs, TargetArgs, parse_share, print_cloud_warnings};
 use crate::terminal::error::CliError;
+use crate::terminal::text::pluralize;
+use tidegate_api::models::{AssignRequest, AssignResult};
+use tidegate_api::routes::Operation;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_config::units::{parse_duration, parse_size};
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::gates::Gates;
 use tidegate_fleet::manifest::ModelName;
 
@@ -26,30 +28,34 @@ Run a new version as a shadow first, then activate it:
   tidegate model rollout press-anomaly 8 --group plant-7 --gate-alarms 5% --gate-errors 1% --wait
   tidegate model rollout press-anomaly 8 --all --waves 1%,10%,100% --soak 1h --require-approval
   tidegate model rollout press-anomaly 7 --group plant-7 --rollback --reason \"8 misses too much\"
-  tidegate model rollout press-anomaly --off --group plant-7
+  tidegate model rollout press-anomaly off --group plant-7
 
 Gates apply to versions that built-in inference runs ([[inference]]). Each gateway is evaluated separately, on its
 measurements since it started using the version. It succeeds once the version has scored --gate-events events within all
 gates. It fails as soon as a gate can no longer be met, even after it succeeded, until the rollout ends. A gateway with
 few events delays its wave; \"tidegate rollout promote\" continues without it.
 
+With --force, all selected gateways get the version at once, and the server does not wait for their results. Only a
+gateway on which the version is unhealthy reverts. Gateways that are in an unfinished rollout, or join later, do not get
+it. \"tidegate gateways list --json\" shows each outcome under \"models\".
+
 Exit codes: see \"tidegate config push --help\".";
 
 #[derive(clap::Args, Clone, Debug)]
-#[command(group(ArgGroup::new("what").required(true).args(["version", "off"])))]
 pub struct Args {
     /// Name of the model, as shown by `tidegate model list`
     #[arg(value_parser = parse_name)]
     name: ModelName,
-    /// Published version to roll out
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
-    version: Option<u64>,
+    /// Published version to roll out, or "off" to turn the model off
+    #[arg(value_parser = parse_version)]
+    version: VersionArg,
     /// Run the version in shadow mode: it scores events alongside the active version, but only for comparison
-    #[arg(long, conflicts_with = "off")]
-    shadow: bool,
-    /// Turn the model off on the selected gateways
     #[arg(long)]
-    off: bool,
+    shadow: bool,
+    /// Assign the version at once, without waves, gates or failure limits
+    #[arg(long, conflicts_with_all = ["GateArgs", "waves", "soak", "require_approval", "failures_max", "on_failure"])]
+    #[arg(conflicts_with_all = ["id", "rollback", "skip_busy", "wait", "timeout"])]
+    force: bool,
     #[command(flatten)]
     to: TargetArgs,
     #[command(flatten)]
@@ -61,6 +67,35 @@ pub struct Args {
     how: RolloutArgs,
     #[command(flatten)]
     at: CloudArgs,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum VersionArg {
+    Number(u64),
+    Off,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("expected a version from 1 to {VERSION_MAX}, or \"off\"")]
+struct VersionError;
+
+fn parse_version(text: &str) -> Result<VersionArg, VersionError> {
+    match text.parse() {
+        Ok(number @ 1..=VERSION_MAX) => Ok(VersionArg::Number(number)),
+        _ if text == "off" => Ok(VersionArg::Off),
+        _ => Err(VersionError),
+    }
+}
+
+impl Args {
+    fn version_and_mode(&self) -> Result<(Option<u64>, Mode), CliError> {
+        match self.version {
+            VersionArg::Number(number) if self.shadow => Ok((Some(number), Mode::Shadow)),
+            VersionArg::Number(number) => Ok((Some(number), Mode::Active)),
+            VersionArg::Off if self.shadow => Err(CliError::usage("--shadow cannot be used with off; give a version")),
+            VersionArg::Off => Ok((None, Mode::Off)),
+        }
+    }
 }
 
 /// Health thresholds, such as error rate and latency, that a new model version must meet on each gateway during a
@@ -109,17 +144,35 @@ impl GateArgs {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let Args { name, version, shadow, off, to, rollback, how, .. } = args;
+    let Args { name, to, rollback, how, .. } = args;
     // Validate the options before contacting the cloud.
+    let (version, mode) = args.version_and_mode()?;
     let mut plan = how.plan(to.is_many())?;
     plan.gates = args.gates.gates()?;
+    let cloud = args.at.client()?;
+    warn_before_rollout(&cloud, name.as_str(), version, to)?;
+    if args.force {
+        return assign(&cloud, args, version, mode);
+    }
     let label = version.map_or_else(|| "off".to_owned(), |version| version.to_string());
     let id = how.id(&format!("{name}-{label}"));
-    let mode = ModeFlags { shadow: *shadow, off: *off }.mode();
     let rollout = NewRollout { id: &id, to, plan: &plan, how, rollback: *rollback, yes: false };
-    let cloud = args.at.client()?;
-    warn_before_rollout(&cloud, name.as_str(), *version, to)?;
-    rollout.run(&cloud, Change::Model { name: name.as_str(), version: *version, mode })
+    rollout.run(&cloud, Change::Model { name: name.as_str(), version, mode })
+}
+
+fn assign(cloud: &CloudClient, args: &Args, version: Option<u64>, mode: Mode) -> Result<String, CliError> {
+    let TargetArgs { gateway: gateways, group: groups, all } = args.to.clone();
+    let request = AssignRequest { version, mode, gateways, groups, all, reason: args.how.reason.clone() };
+    let call = Operation::AssignModel.at(&[args.name.as_str()]);
+    let AssignResult { name, version, mode, gateways, warnings, .. } = cloud.post(&call, &request)?;
+    print_cloud_warnings(&warnings);
+    // The gateways report the outcome later.
+    Ok(format!(
+        "model {name} version {version} is assigned ({}) to {}; see the outcome with `tidegate gateways show GATEWAY \
+         --json`\n",
+        mode.text(),
+        pluralize(gateways, "gateway"),
+    ))
 }
 
 #[cfg(test)]
@@ -156,7 +209,10 @@ mod tests {
             (&["--gate-latency=soon"], "--gate-latency"),
             (&["--gate-backlog=much"], "--gate-backlog"),
             (&["--gate-events=0"], "--gate-events"),
-            (&["--off"], "cannot be used with"),
+            (&["off"], "unexpected argument"),
+            (&["--force", "--gate-alarms=5%"], "cannot be used with"),
+            (&["--force", "--soak=1h"], "cannot be used with"),
+            (&["--force", "--wait"], "cannot be used with"),
         ] {
             let error = gates(args).unwrap_err().message;
             assert!(error.contains(words), "{args:?}: {error}");
