@@ -101,7 +101,7 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     let signed = desk.ok(&[
         "sign",
         "./press.toml",
-        "--key",
+        "--sign",
         "./anna.key",
         "--version",
         "12",
@@ -115,7 +115,7 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     assert!(verified.starts_with("press.signed: ok (document, version 12, until "), "{verified}");
     assert!(verified.contains(&format!("  signed by {anna_id}\n  sha256 ")), "{verified}");
     // To standard output as well, for pipes.
-    let json = desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "12"]);
+    let json = desk.ok(&["sign", "./press.toml", "--sign", "./anna.key", "--version", "12"]);
     assert!(json.starts_with("{\"payloadType\":\"application/vnd.tidegate.config.v1+toml\",\"payload\":\""), "{json}");
 
     assert!(desk.ok(&["check", "./press.signed"]).contains("the signature is not verified"));
@@ -157,7 +157,7 @@ fn document_of_a_revoked_key_is_accepted_once_another_key_has_signed_it() {
     desk.key("./root.key");
     desk.gateway_revoking("ben.key", "cloud.key", "root.key", &[PublicKey::parse(&anna).unwrap()]);
     desk.write("press.toml", PRESS);
-    desk.ok(&["sign", "./press.toml", "--key", "./anna.key", "--version", "1", "-o", "./press.signed"]);
+    desk.ok(&["sign", "./press.toml", "--sign", "./anna.key", "--version", "1", "-o", "./press.signed"]);
     let verify = |file: &'static str| ["check", file, "--config", "./edge.toml"];
     assert_eq!(
         desk.refused(&verify("./press.signed")),
@@ -167,7 +167,7 @@ fn document_of_a_revoked_key_is_accepted_once_another_key_has_signed_it() {
         )
     );
     // Ben's signature is added next to Anna's.
-    desk.ok(&["sign", "./press.signed", "--key", "./ben.key", "-o", "./press.both"]);
+    desk.ok(&["sign", "./press.signed", "--sign", "./ben.key", "-o", "./press.both"]);
     assert!(desk.ok(&verify("./press.both")).contains(&format!("signed by {ben_id}")));
 }
 
@@ -204,7 +204,7 @@ fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
     desk.gateway("anna.key", "cloud.key", "root.key");
     desk.write("press.toml", PRESS);
     let sign = |key: &str, more: &[&str]| {
-        let words: Vec<&str> = ["sign", "./press.toml", "--key", key, "--version", "1", "-o", "./out"]
+        let words: Vec<&str> = ["sign", "./press.toml", "--sign", key, "--version", "1", "-o", "./out"]
             .into_iter()
             .chain(more.iter().copied())
             .collect();
@@ -238,7 +238,7 @@ fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
     // Signed or not, a document cannot set local-only keys, and errors include the line.
     desk.write("press.toml", "[log]\nlevel = \"warm\"\n[uplink]\ntenant = \"other\"\n[downlink]\nroot_keys = []\n");
     for words in
-        [["check", "./press.toml"].as_slice(), &["sign", "./press.toml", "--key", "./anna.key", "--version", "1"]]
+        [["check", "./press.toml"].as_slice(), &["sign", "./press.toml", "--sign", "./anna.key", "--version", "1"]]
     {
         let err = desk.refused(words);
         let lines: Vec<&str> = err.lines().collect();
@@ -278,21 +278,21 @@ fn config_and_key_command_usage_errors_include_remedies() {
     desk.write("d.toml", "[document]\nversion = 3\nexpires = 2099-01-01T00:00:00Z\n");
     for (words, answer) in [
         (
-            ["sign", "./d.toml", "--key", "./d.toml"].as_slice(),
+            ["sign", "./d.toml", "--sign", "./d.toml"].as_slice(),
             "d.toml: the file does not contain an Ed25519 secret key",
         ),
         (
-            &["sign", "./d.toml", "--key", "./a.key", "--version", "4"],
+            &["sign", "./d.toml", "--sign", "./a.key", "--version", "4"],
             "the version in [document] differs from --version 4",
         ),
-        (&["sign", "./d.toml", "--key", "./a.key", "--expires", "1d"], "the expiry in [document] differs"),
-        (&["sign", "./e.toml", "--key", "./a.key"], "e.toml has no version; pass --version"),
+        (&["sign", "./d.toml", "--sign", "./a.key", "--expires", "1d"], "the expiry in [document] differs"),
+        (&["sign", "./e.toml", "--sign", "./a.key"], "e.toml has no version; pass --version"),
         (
-            &["sign", "./e.toml", "--key", "./a.key", "--version", "1", "--expires", "soon"],
+            &["sign", "./e.toml", "--sign", "./a.key", "--version", "1", "--expires", "soon"],
             "--expires: \"soon\" is not a valid duration",
         ),
-        (&["sign", "./e.toml", "--key", "./a.key", "--version", "0"], "0 is not in 1..=9007199254740991"),
-        (&["sign", "./none.toml", "--key", "./a.key"], "cannot read none.toml: No such file"),
+        (&["sign", "./e.toml", "--sign", "./a.key", "--version", "0"], "0 is not in 1..=9007199254740991"),
+        (&["sign", "./none.toml", "--sign", "./a.key"], "cannot read none.toml: No such file"),
         (&["check", "--base", "./d.toml"], "required arguments were not provided"),
     ] {
         desk.write("e.toml", "");

@@ -1,8 +1,10 @@
 //! A change of the configuration does what it says: "completed" means that it is in effect.
 
 use serde_json::json;
+use tidegate_support::binary;
 use tidegate_support::gateway::post_event;
 use tidegate_support::mqtt::Options;
+use tidegate_support::process::run;
 
 use crate::plant::{Plant, wait, words};
 
@@ -154,4 +156,31 @@ fn run_beside(plant: &Plant, line: &str, send: impl Fn()) {
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
     });
+}
+
+#[test]
+fn change_prints_each_warning_once_and_no_hash_or_single_wave() {
+    let plant = Plant::start();
+    let open = "[mqtt]\nlisten = '0.0.0.0:1883'\n[identity]\nmode = 'open'\n";
+    let plain = plant.file("plain.toml", open);
+    let signed = plant.file("layer.signed", format!("{open}[document]\nversion = 9\ngateways = ['c']\n"));
+    let key = plant.server.path("offline-keys/artifact.key");
+    let sign = format!("config sign {signed} --sign {} --out {signed}", key.display());
+    assert_eq!(run(binary(), &words(&sign)).0, 0);
+    // These gateways never join, so no port is opened.
+    for (gateway, change) in [
+        ("a", "set mqtt.listen=0.0.0.0:1883 identity.mode=open".to_owned()),
+        ("b", format!("push {plain}")),
+        ("c", format!("push {signed}")),
+    ] {
+        plant.ok(&format!("gateways set {gateway} --reserve"));
+        let (code, said) = plant.run(&format!("config {change} --gateway {gateway}"));
+        let warnings = said.lines().filter(|line| line.starts_with("warning: ") && line.contains("mqtt.listen"));
+        assert_eq!((code, warnings.count()), (0, 1), "{said}");
+        assert!(!said.contains("sha256") && !said.contains("wave"), "{said}");
+    }
+    for targets in [TO_GATEWAY, "--all --soak 0s --wait"] {
+        let (_, said) = plant.run(&format!("config set log.level=warn {targets}"));
+        assert!(said.contains("completed") && !said.contains("wave"), "{said}");
+    }
 }

@@ -159,7 +159,7 @@ def set_up_laptop(program, server_directory, login):
     Path("bin/tidegate").chmod(0o755)
     os.environ["PATH"] = f"{home}/bin:{PACKAGES}/bin:{os.environ['PATH']}"
     os.environ.update(XDG_CONFIG_HOME=str(home), PYTHONDONTWRITEBYTECODE="1", OMP_NUM_THREADS="1")
-    run(f"tidegate operators login {login}")
+    run(f"tidegate operators login {login} --sign offline-keys/artifact.key")
 
 
 def bad_inputs_change_nothing():

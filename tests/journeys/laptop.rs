@@ -9,7 +9,7 @@ use tidegate_support::binary;
 use tidegate_support::process::{output_file, run_as};
 use tidegate_support::server::Server;
 
-use crate::plant::{wait, words};
+use crate::plant::{Plant, wait, words};
 
 /// Returns the exit code, and all that the command printed.
 fn on_laptop(server: &Server, line: &str) -> (i32, String) {
@@ -35,6 +35,46 @@ fn doctor_examines_the_cloud_after_a_login() {
     );
     server.stop();
     wait(|| on_laptop(&server, "doctor"), |(code, said)| *code == 1 && said.contains("cannot reach the cloud"));
+}
+
+#[test]
+fn login_remembers_the_key_for_every_command_that_signs() {
+    let plant = Plant::start();
+    let server = &plant.server;
+    let expect = |line: &str, code: i32, text: &str| {
+        let (found, said) = on_laptop(server, line);
+        assert!(found == code && said.contains(text), "{line}: {found} {said}");
+    };
+    let set = "config set log.level=warn --gateway press-7 --wait";
+    let model = plant.file("limits.json", "{}");
+    expect("operators login --sign anna.key", 64, "needs a token");
+    expect(&format!("operators login {}", server.token()), 0, "Logged in");
+    expect(set, 64, "no signing key");
+    expect(&format!("operators login --sign {model}"), 64, "secret key");
+
+    // The later commands run in another directory.
+    let mut login = Command::new(binary());
+    login.current_dir(server.path("offline-keys")).env("XDG_CONFIG_HOME", server.path("laptop"));
+    let output = login.args(words("operators login --sign artifact.key")).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    // The next command saves the login again, with the new trust bundle.
+    server.succeed(&words("keys rotate controller --yes"));
+
+    fs::create_dir(server.path("layers")).unwrap();
+    let document = plant.file("layers/fleet.toml", "[http]\nmax_batch = 5\n");
+    expect(&format!("config apply {} --soak 0s", server.path("layers").display()), 0, "1 layer changed");
+    expect(set, 0, "completed");
+    expect(&format!("config sign {document} --version 9"), 0, "signed by");
+    expect("devices add pump-3 --gateway press-7 --wait", 0, "pump-3");
+    let manifest = server.path("limits.signed").display().to_string();
+    expect(&format!("model publish limits {model} --version 1 --out {manifest}"), 0, "version 1");
+    expect("model list", 0, "no model");
+    expect(&format!("model publish limits {model} --manifest {manifest}"), 0, "version 1 is published");
+    expect(&format!("model publish limits {model}"), 0, "version 2 is published");
+    expect(&format!("release publish 9.0.1 x86_64={model}"), 0, "published 9.0.1");
+
+    expect(&format!("{set} --sign nowhere.key"), 64, "cannot read nowhere.key");
+    expect(&format!("release publish 9.0.2 x86_64={model} --cloud {}", server.url()), 64, "no signing key");
 }
 
 #[test]

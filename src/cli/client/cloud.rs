@@ -187,23 +187,30 @@ impl CloudArgs {
         Ok(self.resolve()?.client())
     }
 
-    /// Returns the signing key `name` that `tidegate init` or a standalone created, if it is still on this machine.
-    pub fn offline_key(&self, name: &str) -> Result<Option<PathBuf>, CliError> {
-        if self.login()?.is_some() || self.cloud.is_some() && self.config.is_none() {
+    /// Returns the login's signing key `name`, or without a login the one that `tidegate init` or a standalone has left
+    /// on this machine.
+    fn default_key(&self, name: &str) -> Result<Option<PathBuf>, CliError> {
+        if let Some(login) = self.login()? {
+            return Ok(login.key_file(name));
+        }
+        if self.cloud.is_some() && self.config.is_none() {
             return Ok(None);
         }
         let config = Target::resolve(self.config.as_deref(), Some(Mode::Cloud)).file;
         Ok(config.and_then(|config| server_files::offline_key(&config, name)))
     }
 
-    /// Reads the signing key in the `given` file, or else [`Self::offline_key`].
+    /// Reads the signing key in the `given` file, or else [`Self::default_key`].
     pub fn signing_key(&self, given: Option<&Path>, name: &str) -> Result<SecretKey, CliError> {
         let missing = || {
-            CliError::usage(format!("no signing key; pass one with --sign FILE, such as the {name} of `tidegate init`"))
+            CliError::usage(format!(
+                "no signing key; pass one with --sign FILE, such as the {name} of `tidegate init`, or see `tidegate \
+                 operators login --help` to name it once"
+            ))
         };
         match given {
             Some(file) => key_file::secret_key(file),
-            None => key_file::secret_key(&self.offline_key(name)?.ok_or_else(missing)?),
+            None => key_file::secret_key(&self.default_key(name)?.ok_or_else(missing)?),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The address, token and CAs that `tidegate operators login` saves for an operator.
+//! The address, token, CAs and path of the signing key that `tidegate operators login` saves for an operator.
 
 use std::io;
 use std::path::PathBuf;
@@ -32,16 +32,19 @@ pub struct Login {
     cas: Vec<CaCertificate>,
     /// The bundle that a newer one must follow from. `None` if the operator named the CAs.
     bundle: Option<TrustBundle>,
+    /// The absolute path of the operator's artifact key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub artifact_key: Option<PathBuf>,
 }
 
 impl Login {
     pub fn with_cas(url: String, token: String, cas: Vec<CaCertificate>) -> Self {
-        Self { format: FORMAT, url, token, cas, bundle: None }
+        Self { format: FORMAT, url, token, cas, bundle: None, artifact_key: None }
     }
 
     /// `bundle` must be verified.
     pub fn with_bundle(url: String, token: String, bundle: TrustBundle) -> Self {
-        Self { format: FORMAT, url, token, cas: bundle.cas.clone(), bundle: Some(bundle) }
+        Self { format: FORMAT, url, token, cas: bundle.cas.clone(), bundle: Some(bundle), artifact_key: None }
     }
 
     /// Returns `None` if this user has not logged in.
@@ -74,6 +77,15 @@ impl Login {
         Ok(file)
     }
 
+    /// Returns the file of the key that `tidegate init` calls `name`. Other keys lie beside the artifact key.
+    pub fn key_file(&self, name: &str) -> Option<PathBuf> {
+        let artifact_key = self.artifact_key.as_ref()?;
+        if name == server_files::ARTIFACT_KEY {
+            return Some(artifact_key.clone());
+        }
+        Some(artifact_key.with_file_name(name)).filter(|file| file.exists())
+    }
+
     /// Returns how to verify the cloud, or `None` for the system's CAs.
     pub fn trust(&self) -> Option<TlsConfigBuilder> {
         (!self.cas.is_empty()).then(|| server_files::trusting(&self.cas))
@@ -82,7 +94,7 @@ impl Login {
     /// Takes over the CAs of a newer trust bundle, if the cloud has one that a known root key has signed.
     pub fn refreshed(self) -> Self {
         let Some(bundle) = self.newer_bundle() else { return self };
-        let newer = Self::with_bundle(self.url, self.token, bundle);
+        let newer = Self { cas: bundle.cas.clone(), bundle: Some(bundle), ..self };
         if let Err(e) = newer.save() {
             eprintln!("tidegate: warning: {e}");
         }

@@ -69,5 +69,5 @@ fn long_commands_say_what_they_are_doing() {
 
     let document = site.file("document.toml", "[http]\nmax_batch = 5\n");
     let said = site.run(&format!("config push {document} --all --waves 100% --soak 1h --wait --timeout 1s")).1;
-    assert!(said.contains("waiting for the result from 1 gateway in 1 wave"), "{said}");
+    assert!(said.contains("waiting for the result from 1 gateway; "), "{said}");
 }

@@ -174,25 +174,31 @@ fn describe_scored(scored: u64, needed: u64) -> String {
     format!("{count}; it needs an [[inference]] table, a device that sends the model's inputs, and full windows")
 }
 
+/// Returns whether the gateways can get the change at different times. Otherwise the waves say nothing.
+pub fn has_waves(progress: &Progress) -> bool {
+    progress.waves > 1 && progress.members > 1
+}
+
 pub fn progress_line(rollout: &RolloutView) -> String {
     let progress = &rollout.progress;
     let Progress { waves, members, exposed, succeeded, failed, absent, .. } = progress;
     let target = target_label(rollout);
-    let wave = progress.wave + 1;
+    let in_wave =
+        if has_waves(progress) { format!(" in wave {} of {waves}", progress.wave + 1) } else { String::new() };
     match Phase::of(progress) {
         Phase::Draft => format!("{target}, a draft for {members} gateways"),
         Phase::Completed => format!("{target}, completed: {succeeded} of {members} gateways"),
         Phase::Aborted => {
             let result = if is_upgrade(progress) { "only committed upgrades stay" } else { "all are reverted" };
             format!(
-                "{target}, aborted in wave {wave} of {waves}: {exposed} of {members} gateways received it, {failed} \
+                "{target}, aborted{in_wave}: {exposed} of {members} gateways received it, {failed} \
                  failed, {result}"
             )
         }
         phase @ (Phase::Running | Phase::Paused) => {
             let soaking = if progress.soaks_until_ms.is_some() { ", soaking" } else { "" };
             format!(
-                "{target}, {}, wave {wave} of {waves}: {exposed} of {members} gateways, {succeeded} ok, {failed} \
+                "{target}, {}{in_wave}: {exposed} of {members} gateways, {succeeded} ok, {failed} \
                  failed, {absent} offline, {} pending{soaking}",
                 phase.text(),
                 rollout.waiting_for,

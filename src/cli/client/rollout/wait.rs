@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::status::{Phase, approval_command, describe, describe_pending, incomplete_count, progress_line};
+use super::status::{Phase, approval_command, describe, describe_pending, has_waves, incomplete_count, progress_line};
 use crate::client::cloud::CloudClient;
 use crate::client::gateway_state::state as gateway_state;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
@@ -214,11 +214,8 @@ fn runs_target(gateway: &GatewayView, rollout: &RolloutView) -> bool {
 /// Says when the waiting will end.
 fn goal(rollout: &RolloutView) -> String {
     let Progress { members, waves, .. } = rollout.progress;
-    format!(
-        "waiting for the result from {} in {}; Ctrl-C stops only the waiting",
-        pluralize(members, "gateway"),
-        pluralize(waves, "wave")
-    )
+    let in_waves = if has_waves(&rollout.progress) { format!(" in {waves} waves") } else { String::new() };
+    format!("waiting for the result from {}{in_waves}; Ctrl-C stops only the waiting", pluralize(members, "gateway"))
 }
 
 /// Returns `None` while the rollout goes on.
@@ -240,7 +237,9 @@ impl PrintedProgress {
             return None;
         }
         let left = rough_duration(left_ms.div_ceil(1000));
-        Some(format!("  waiting for the soak: wave {} must stay healthy for about {left} more (--soak)", wave + 1))
+        let subject =
+            if has_waves(&rollout.progress) { format!("wave {}", wave + 1) } else { "each gateway".to_owned() };
+        Some(format!("  waiting for the soak: {subject} must stay healthy for about {left} more (--soak)"))
     }
 
     /// Returns the progress lines that have changed since the previous call.

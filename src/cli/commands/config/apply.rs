@@ -48,7 +48,7 @@ pub struct Args {
     /// Remove settings and layers, and end watches, without asking
     #[arg(long)]
     yes: bool,
-    /// File with the secret key to sign with [default: the one from `tidegate init`, while it is on this machine]
+    /// File with the secret key to sign with [default: the login's, or that of `tidegate init`]
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
     #[command(flatten)]

@@ -30,7 +30,7 @@ A rollout then delivers it to the selected gateways. Each gateway runs it on tri
 reachable, and otherwise reverts on its own.
 
   tidegate config push press.toml --gateway press-7 --wait
-  tidegate config push press.toml --sign anna.key --group plant-7 --reason \"larger batches\"
+  tidegate config push press.toml --group plant-7 --reason \"larger batches\"
   tidegate config push press.toml --sign anna.key --all --waves 1%,10%,100% --require-approval
   tidegate config push press.signed --all         already signed with \"tidegate config sign\"
 
@@ -73,8 +73,7 @@ pub struct Args {
 /// The options of every command that pushes one layer.
 #[derive(clap::Args, Clone, Debug)]
 pub(super) struct PushOptions {
-    /// File with the secret key to sign the document with [default: the one from `tidegate init`, while it is on this
-    /// machine]
+    /// File with the secret key to sign the document with [default: the login's, or that of `tidegate init`]
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
     /// Time after which gateways reject the document: absolute (2027-01-31T12:00:00Z) or relative (90d)
@@ -211,11 +210,15 @@ impl<'o> Push<'o> {
     }
 }
 
-/// Uploads a signed document.
+/// Uploads a signed document, whose validation on this machine has printed its warnings.
 pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<StoredDocument, CliError> {
     let stored: StoredDocument = cloud.post_envelope(Operation::StoreDocument, envelope)?;
-    print_cloud_warnings(&stored.warnings);
-    eprintln!("stored as version {}, sha256 {}", stored.version, stored.sha256);
+    // Only a server of another version finds more.
+    let (_, printed) = sign::validated("document", &String::from_utf8_lossy(envelope.unverified_payload()))?;
+    let mut warnings = stored.warnings.clone();
+    warnings.retain(|warning| !printed.iter().any(|known| warning.ends_with(&known.0.text)));
+    print_cloud_warnings(&warnings);
+    eprintln!("stored as version {}", stored.version);
     Ok(stored)
 }
 

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::{DocumentFile, invalid_document};
-use crate::credentials::key_file::secret_key;
+use crate::client::cloud::CloudArgs;
+use crate::credentials::server_files::ARTIFACT_KEY;
 use crate::terminal::error::CliError;
 use crate::terminal::files::write_output;
 use tidegate_common::event::time::Timestamp;
@@ -21,7 +22,7 @@ section, which the signature covers. It is the fleet layer unless that section h
 
 Signing an already signed file adds a signature, so the file stays valid if either key is revoked.
 
-  tidegate config sign press.toml --key anna.key --version 12 --expires 90d --out press.signed
+  tidegate config sign press.toml --sign anna.key --version 12 --expires 90d --out press.signed
   tidegate config check press.signed --config edge.toml
 
 The envelope is DSSE (github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create and verify it.";
@@ -30,9 +31,9 @@ The envelope is DSSE (github.com/secure-systems-lab/dsse) with Ed25519, so other
 pub struct Args {
     /// Document to sign, as plain TOML or already signed
     file: PathBuf,
-    /// File with the secret key to sign with
-    #[arg(short, long, value_name = "FILE")]
-    key: PathBuf,
+    /// File with the secret key to sign with [default: the login's, or that of `tidegate init`]
+    #[arg(long, value_name = "FILE")]
+    sign: Option<PathBuf>,
     /// Version of the document; must be higher than the previous version
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: Option<u64>,
@@ -45,7 +46,7 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let key = secret_key(&args.key)?;
+    let key = CloudArgs::new(None, None, None).signing_key(args.sign.as_deref(), ARTIFACT_KEY)?;
     let envelope = envelope(&args.file, args.version, args.expires.as_deref())?;
     finish(envelope, &key, args)
 }
@@ -64,7 +65,8 @@ pub(super) fn envelope(file: &Path, version: Option<u64>, expires: Option<&str>)
             if envelope.kind() != Some(PayloadKind::Config) {
                 return Err(CliError::usage(format!("{name} is not a configuration document")));
             }
-            validated(&name, text).map(|_| envelope)
+            validated(&name, text)?.1.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            Ok(envelope)
         }
         DocumentFile::Text(text) => {
             let expires = expires.map(parse_expiry).transpose()?;

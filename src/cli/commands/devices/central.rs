@@ -35,7 +35,7 @@ pub struct CentralArgs {
     /// Use this group's list in the cloud, which its future gateways get too
     #[arg(long, value_parser = gateway_name, conflicts_with = "file")]
     group: Option<String>,
-    /// File with the artifact key that signs the list [default: the one from `tidegate init`, if it is on this machine]
+    /// File with the artifact key that signs the list [default: the login's, or that of `tidegate init`]
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
     /// Public key of a colleague who has signed the list last; can be repeated

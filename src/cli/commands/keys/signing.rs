@@ -10,7 +10,7 @@ A colleague signs documents, device lists and models with this key, once the tru
 control.controller_key. The file is not encrypted, so never use it as a root or release key.
 
   tidegate keys signing anna.key
-  tidegate config sign press.toml --key anna.key --version 1 --out press.signed
+  tidegate operators login --sign anna.key
 
 The file is PKCS#8 in PEM format. It belongs to the owner of its directory, and only that user can read it. An existing
 file is never overwritten.";

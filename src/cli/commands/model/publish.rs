@@ -51,8 +51,7 @@ pub struct Args {
     /// Version of the model; must be higher than all earlier versions [default: the next one]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX), conflicts_with = "manifest")]
     version: Option<u64>,
-    /// File with the secret key to sign the manifest with [default: the one from `tidegate init`, while it is on this
-    /// machine]
+    /// File with the secret key to sign the manifest with [default: the login's, or that of `tidegate init`]
     #[arg(long, value_name = "FILE", conflicts_with = "manifest")]
     sign: Option<PathBuf>,
     /// Upload nothing, and write the signed manifest to this file, or with - to standard output

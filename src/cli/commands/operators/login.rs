@@ -1,12 +1,13 @@
 //! `tidegate operators login`: saves the cloud's address and an operator's token for the other commands.
 
 use std::io::{self, Read as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 
 use crate::client::cloud::{CloudClient, read_token, unreachable_error};
 use crate::client::login::{Login, fetch_bundle};
+use crate::credentials::key_file::secret_key;
 use crate::credentials::server_files::read_cas;
 use crate::terminal::args::http_url;
 use crate::terminal::error::CliError;
@@ -19,12 +20,16 @@ pub const AFTER: &str = "\
 \"tidegate init\" and \"tidegate operators add\" print a login token. It names the server and proves its identity, so
 nothing else has to be copied. The login also follows a replaced CA.
 
-  tidegate operators login tglogin1.…
+  tidegate operators login tglogin1.… --sign offline-keys/artifact.key
+  tidegate operators login --sign anna.key       changes only the key
   tidegate operators login - < anna.token        keeps the token out of the process list
   tidegate operators login --cloud https://cloud.example:8900 --ca-file ca.pem --token-file token
 
 The last form is for a server that was set up by hand. Commands use the login unless they get --config or --cloud, or
 run in the directory of a standalone. It is saved in ~/.config/tidegate/login.json; delete that file to log out.
+
+With --sign, the login remembers the path of your key, and commands that sign need no --sign. Releases are signed with
+the release.key in the same directory. No key is copied.
 
 Exit codes: 0 logged in; 64 the token or the server was rejected; 75 the cloud is unreachable.";
 
@@ -34,7 +39,7 @@ const INPUT_BYTES_MAX: u64 = 4096;
 #[derive(Args, Clone)]
 pub struct LoginArgs {
     /// Login token, or - to read it from standard input
-    #[arg(required_unless_present = "token_file")]
+    #[arg(required_unless_present_any = ["token_file", "sign"])]
     token: Option<String>,
     /// File with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
@@ -45,14 +50,35 @@ pub struct LoginArgs {
     /// PEM file with the CA certificates that verify the cloud [default: those of the login token, or the system's]
     #[arg(long, value_name = "FILE", requires = "cloud")]
     ca_file: Option<PathBuf>,
+    /// File with the artifact key with which later commands sign
+    #[arg(long, value_name = "FILE")]
+    sign: Option<PathBuf>,
 }
 
 pub fn run(args: &LoginArgs) -> Result<(), CliError> {
-    let login = login_of(args, token_of(args)?)?;
+    let has_token = args.token.is_some() || args.token_file.is_some();
+    let mut login = if has_token { login_of(args, token_of(args)?)? } else { saved_login(args)? };
+    login.artifact_key = args.sign.as_deref().map(checked_key_path).transpose()?;
     let Operator { name, role } = CloudClient::of_login(login.clone())?.get(Operation::GetOperator)?;
     let file = login.save()?;
     print(&format!("Logged in to {} as {name} ({}). Saved in {}.\n", login.url, role.text(), file.display()));
+    if let Some(key) = &login.artifact_key {
+        print(&format!("Changes are signed with {}.\n", key.display()));
+    }
     Ok(())
+}
+
+fn saved_login(args: &LoginArgs) -> Result<Login, CliError> {
+    match Login::load()? {
+        Some(login) if args.cloud.is_none() => Ok(login.refreshed()),
+        _ => Err(CliError::usage("a new login needs a token; pass the one that `tidegate operators add` printed")),
+    }
+}
+
+/// Returns a path to `file` that works in every directory. Fails unless the file holds a key.
+fn checked_key_path(file: &Path) -> Result<PathBuf, CliError> {
+    secret_key(file)?;
+    std::path::absolute(file).map_err(|e| CliError::cannot_read(file, &e))
 }
 
 fn token_of(args: &LoginArgs) -> Result<String, CliError> {

@@ -46,7 +46,7 @@ pub struct Args {
     /// Program or archive that gateways run now, to make a patch from; can be repeated
     #[arg(long, value_name = "FILE")]
     base: Vec<String>,
-    /// File with the release key [default: the one from `tidegate init`, while it is on this machine]
+    /// File with the release key [default: the login's, or that of `tidegate init`]
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
     #[command(flatten)]

@@ -45,8 +45,7 @@ pub struct UpgradeArgs {
     /// Change to the program that can run models, or back to the smaller one
     #[arg(long, value_enum, value_name = "STATE")]
     inference: Option<Switch>,
-    /// With --rollback or --inference: file with the release key [default: the one from `tidegate init`, while it is on
-    /// this machine]
+    /// With --rollback or --inference: file with the release key [default: the login's, or that of `tidegate init`]
     #[arg(long, value_name = "FILE", requires = "signed")]
     sign: Option<PathBuf>,
     #[command(flatten)]
