@@ -32,7 +32,7 @@ online but rejects the message for five minutes counts as failed.
 
 Exit codes: 0 success (with --wait: all target gateways run it); 1 with --wait: it failed, was aborted or is paused;
 2 with --wait: it completed, but the listed gateways were skipped, failed, are offline or have not reported; 64
-rejected; 75 the cloud is unreachable, or --timeout expired; 130 interrupted by Ctrl-C (the rollout continues).";
+rejected; 75 the server is unreachable, or --timeout expired; 130 interrupted by Ctrl-C (the rollout continues).";
 
 const AFTER_RESUME: &str = "\
   tidegate rollout resume push-13-1f2e3d4c            ends a pause, or starts a draft
@@ -64,7 +64,7 @@ pub enum RolloutCommand {
 
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    /// Print the cloud's response as JSON
+    /// Print the server's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -77,7 +77,7 @@ pub struct ShowArgs {
     id: String,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Print the cloud's response as JSON
+    /// Print the server's response as JSON
     #[arg(long, conflicts_with = "wait")]
     json: bool,
     #[command(flatten)]

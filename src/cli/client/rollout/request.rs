@@ -165,7 +165,7 @@ impl NewRollout<'_> {
         wait(cloud, &[self.id.to_owned()], &self.to.gateway, self.how.wait.timeout)
     }
 
-    /// Creates the rollout through the cloud's API and returns its initial state.
+    /// Creates the rollout through the server's API and returns its initial state.
     pub fn start(&self, cloud: &CloudClient, change: Change<'_>) -> Result<Option<RolloutView>, CliError> {
         let created: Result<CreatedRollout, CliError> = match change {
             Change::Document(sha256) => cloud.post_asking(
@@ -181,7 +181,7 @@ impl NewRollout<'_> {
             }
         };
         let created = created.map_err(|mut error| {
-            // The response may have been lost after the cloud accepted the request.
+            // The response may have been lost after the server accepted the request.
             if error.code == EXIT_TEMPORARY {
                 let id = self.id;
                 error.message += &format!(

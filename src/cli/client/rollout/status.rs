@@ -90,7 +90,7 @@ fn stage_details(rollout: &RolloutView) -> Vec<String> {
         && phase == Phase::Running
     {
         let until = Timestamp::from_unix_ms(i64::try_from(until_ms).unwrap_or(i64::MAX));
-        lines.push(format!("soaking until {until} (by the cloud's clock)"));
+        lines.push(format!("soaking until {until} (by the server's clock)"));
     }
     if rollout.retired.all {
         lines.push("closed: gateways that join later do not receive it".to_owned());

@@ -34,7 +34,7 @@ Running it again changes nothing, so a pipeline can run it on every commit.
   tidegate config apply fleet/ --sign ci.key --yes --reason \"$COMMIT\"
 
 Exit codes: 0 the fleet matches; 1 a rollout failed, and later layers were not pushed; 2 some gateways are offline or
-were skipped; 64 invalid files; 75 the cloud is unreachable, or --timeout expired.";
+were skipped; 64 invalid files; 75 the server is unreachable, or --timeout expired.";
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(mut_arg("wait", |wait| wait.hide(true)), mut_arg("id", |id| id.hide(true)))]
@@ -229,7 +229,7 @@ fn read_files(
     Ok(files)
 }
 
-/// Checks what `gateway` would run in the end. The cloud checks each step again, with its policy.
+/// Checks what `gateway` would run in the end. The server checks each step again, with its policy.
 fn check_result(files: &BTreeMap<Place, LayerFile>, gateway: &GatewayView) -> Result<(), CliError> {
     let documents: Vec<_> =
         files.iter().filter(|(place, _)| place.includes(gateway)).map(|(_, file)| &file.document).collect();

@@ -32,7 +32,7 @@ other keys. The result is signed and rolled out as by \"tidegate config push\", 
   tidegate config edit --all                                         opens $VISUAL or $EDITOR
 
 A value is TOML, but a string needs no quotes. The layer must have your signature, or that of a key in --trust, so that
-the cloud cannot slip a setting into what you sign.";
+the server cannot slip a setting into what you sign.";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct SetArgs {
@@ -185,7 +185,7 @@ fn verified_text(
     let names_all = gateways.iter().all(|gateway| scope.gateways.contains(&gateway.gateway));
     if scope.layer != *layer || *layer == Layer::Gateway && !names_all {
         return Err(CliError::usage(format!(
-            "the cloud has sent a document that was signed for other gateways as the {layer} layer; push the whole \
+            "the server has sent a document that was signed for other gateways as the {layer} layer; push the whole \
              layer"
         )));
     }

@@ -32,7 +32,7 @@ pub struct Args {
     /// Maximum number of entries to show
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
-    /// Print the cloud's response as JSON
+    /// Print the server's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -92,7 +92,7 @@ impl<'c> KeyChanges<'c> {
         Ok(Self { rollouts, stored, documents: Documents::new(cloud), gateway })
     }
 
-    /// Returns the lines below `entry`, if it has created a rollout of a document that the cloud still knows.
+    /// Returns the lines below `entry`, if it has created a rollout of a document that the server still knows.
     fn describe(&mut self, entry: &RolloutLogEntryView) -> Option<String> {
         let index = self.rollouts.iter().position(|rollout| rollout.number == entry.number)?;
         let rollout = &self.rollouts[index];

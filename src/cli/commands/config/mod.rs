@@ -108,7 +108,7 @@ fn invalid_document(name: &str, errors: &ConfigErrors) -> CliError {
     CliError::usage(format!("{errors}\n{name}: {}", pluralize(errors.problems().len(), "error")))
 }
 
-/// Fetches a stored document from the cloud, without verifying its signature.
+/// Fetches a stored document from the server, without verifying its signature.
 fn fetch(cloud: &CloudClient, sha256: Sha256Digest) -> Result<LayerDocument, CliError> {
     let envelope = cloud.envelope(Operation::GetDocument.at(&[&sha256.to_string()]))?;
     let text = String::from_utf8_lossy(envelope.unverified_payload());

@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 10;
 /// Remarks about other layers and the local file, each with the gateways that it concerns.
 type Notes<'g> = BTreeMap<String, BTreeSet<&'g str>>;
 
-/// The cloud's documents, each fetched once and not verified.
+/// The server's documents, each fetched once and not verified.
 pub(super) struct Documents<'c> {
     cloud: &'c CloudClient,
     fetched: BTreeMap<Sha256Digest, LayerDocument>,

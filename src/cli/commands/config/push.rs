@@ -1,4 +1,4 @@
-//! `tidegate config push`: signs a document, uploads it to the cloud, and starts its rollout.
+//! `tidegate config push`: signs a document, uploads it to the server, and starts its rollout.
 
 #![allow(rustdoc::broken_intra_doc_links)] // the help texts name TOML tables in brackets
 
@@ -25,7 +25,7 @@ use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey, Sha256Digest};
 use tidegate_fleet::plan::RolloutPlan;
 
 pub(super) const AFTER: &str = "\
-The document is validated and signed on this machine. The cloud validates it again, applies its policy, and stores it.
+The document is validated and signed on this machine. The server validates it again, applies its policy, and stores it.
 A rollout then delivers it to the selected gateways. Each gateway runs it on trial, commits it if the broker is still
 reachable, and otherwise reverts on its own.
 
@@ -49,14 +49,14 @@ With --gateway, the gateways receive the document immediately. With --group or -
 aborted and every gateway that received the document is reverted, including healthy ones; \"--failures-max 100%\" lets
 those keep it. Gateways that join the group later receive it too.
 
-If neither --version nor the document sets a version, it gets the cloud's highest version plus one.
+If neither --version nor the document sets a version, it gets the server's highest version plus one.
 
 A gateway can be in only one rollout at a time. If a gateway given with --gateway is in another rollout, the push is
 rejected unless you pass --skip-busy. With --group or --all, busy gateways are skipped with a warning.
 
 Exit codes: 0 stored and started (with --wait: all target gateways run it); 1 with --wait: it failed and was reverted,
 or is paused; 2 with --wait: it completed, but the listed gateways were skipped, failed, are offline or have not
-reported; 64 rejected; 75 the cloud is unreachable (repeat the command with the same --id to continue), or --timeout
+reported; 64 rejected; 75 the server is unreachable (repeat the command with the same --id to continue), or --timeout
 expired; 130 interrupted by Ctrl-C (the rollout continues).";
 
 #[derive(clap::Args, Clone, Debug)]
@@ -135,7 +135,7 @@ pub(super) struct Push<'o> {
 
 impl<'o> Push<'o> {
     pub fn prepare(options: &'o PushOptions) -> Result<Self, CliError> {
-        // Validate the options before contacting the cloud.
+        // Validate the options before contacting the server.
         let plan = options.how.plan(options.to.is_many())?;
         let cloud = options.at.client()?;
         let gateways = targets(&cloud, &options.to)?;
@@ -173,7 +173,7 @@ impl<'o> Push<'o> {
         let gateways: Vec<_> = self.gateways.iter().collect();
         let difference = match Documents::new(&self.cloud).preview(&gateways, &new.scope.layer, Some(new)) {
             Ok(difference) => difference,
-            // A push must be able to replace a document that the cloud has lost.
+            // A push must be able to replace a document that the server has lost.
             Err(error) if self.options.yes => {
                 print_error(&format!("warning: cannot show what changes: {error}\n"));
                 return Ok(());
@@ -227,7 +227,7 @@ fn targets(cloud: &CloudClient, to: &TargetArgs) -> Result<Vec<GatewayView>, Cli
     let mut gateways = if to.all { cloud.all_gateways()? } else { Vec::new() };
     for group in &to.group {
         let members = cloud.gateways_in_group(group)?;
-        // The cloud refuses such a rollout too, but only after it has stored the document.
+        // The server refuses such a rollout too, but only after it has stored the document.
         if members.is_empty() {
             return Err(unknown_group(group, &cloud.all_gateways()?));
         }
@@ -259,7 +259,7 @@ fn needed_layers(gateway: &GatewayView, pushed: &Layer) -> BTreeSet<Layer> {
     layers_of(gateway).into_iter().map(|(layer, _)| layer).filter(is_needed).collect()
 }
 
-/// Adds `header` to `text`, and validates the result. Without a version, it gets the cloud's next one.
+/// Adds `header` to `text`, and validates the result. Without a version, it gets the server's next one.
 ///
 /// If the text is that of the latest version, that version is used again, so that an interrupted push can resume.
 pub(super) fn complete(cloud: &CloudClient, header: Header, name: &str, text: &str) -> Result<Envelope, CliError> {

@@ -35,7 +35,7 @@ All gateways roll back at the same time unless you pass --waves and --soak. A ro
 concurrent rollouts is reached.
 
 Exit codes: 0 started (with --wait: all gateways run it); 1 with --wait: a rollout failed; 2 with --wait: it completed,
-but the listed gateways failed, are offline or have not reported; 64 rejected, or nothing to roll back to; 75 the cloud
+but the listed gateways failed, are offline or have not reported; 64 rejected, or nothing to roll back to; 75 the server
 is unreachable, or --timeout expired; 130 interrupted by Ctrl-C. With several rollouts, the worst result counts.";
 
 #[derive(clap::Args, Clone, Debug)]

@@ -21,7 +21,7 @@ pub struct Args {
     /// Also list the gateways that have the model, with their scoring statistics
     #[arg(long, requires = "name")]
     gateways: bool,
-    /// Print the cloud's response as JSON
+    /// Print the server's response as JSON
     #[arg(long, conflicts_with = "gateways")]
     json: bool,
     #[command(flatten)]

@@ -38,8 +38,8 @@ pub struct RollbackArgs {
 
 pub(super) const AFTER: &str = "\
 Run this on the gateway, as the gateway's user. A running gateway is contacted through the socket in its data directory;
-for a stopped gateway, the files are changed directly. The gateway reports the rollback to the cloud and keeps the older
-version until it receives a newer assignment.";
+for a stopped gateway, the files are changed directly. The gateway reports the rollback to the server and keeps the
+older version until it receives a newer assignment.";
 
 fn find_models(data_dir: &Path) -> Result<(), CliError> {
     let dir = data_dir.display();

@@ -15,7 +15,7 @@ use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::release;
 
 const AFTER: &str = "\
-The author of a model signs it with an artifact key of the trust bundle. Neither the cloud nor anyone in between can
+The author of a model signs it with an artifact key of the trust bundle. Neither the server nor anyone in between can
 forge or modify a model.
 
   tidegate model publish press-anomaly model.onnx --version 7

@@ -1,4 +1,4 @@
-//! `tidegate model publish`: signs a model version and uploads it to the cloud.
+//! `tidegate model publish`: signs a model version and uploads it to the server.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
 
 pub(super) const AFTER: &str = "\
-The file is signed on this machine and uploaded. The cloud verifies the signature, content and version, splits the file
+The file is signed on this machine and uploaded. The server verifies the signature, content and version, splits the file
 into chunks, and publishes the chunks that no earlier version has. Once the command succeeds, gateways can fetch the
 version; use \"tidegate model rollout\" to select them.
 
@@ -31,15 +31,15 @@ envelope is DSSE (github.com/secure-systems-lab/dsse) with Ed25519, so other too
   tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key --out model.signed
   tidegate model publish press-anomaly model.onnx --manifest model.signed
 
-Without --version, every run publishes a new version: the cloud's highest plus one. Published versions are immutable:
+Without --version, every run publishes a new version: the server's highest plus one. Published versions are immutable:
 the same file under the same version changes nothing, and a different file needs a higher version.
 
 An ONNX export can answer differently from the trained model, without an error. With --self-test, this command and every
 gateway compare its answers with those from training. docs/reference/inference.md shows how to write the file in Python.
 
-If the connection or the cloud fails midway, the file is uploaded again and publishing resumes where it stopped.
+If the connection or the server fails midway, the file is uploaded again and publishing resumes where it stopped.
 
-Exit codes: 0 published; 64 rejected; 75 the cloud or its broker is unreachable (repeat the command to resume).";
+Exit codes: 0 published; 64 rejected; 75 the server or its broker is unreachable (repeat the command to resume).";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
@@ -62,7 +62,7 @@ pub struct Args {
     manifest: Option<PathBuf>,
     #[command(flatten)]
     about: ManifestArgs,
-    /// Print the cloud's response as JSON
+    /// Print the server's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -89,7 +89,7 @@ fn publish(args: &Args) -> Result<String, CliError> {
         .ok_or_else(|| CliError::usage("cannot parse the manifest; create one with --out"))?;
     let mut published = known.iter().flat_map(|model| &model.versions);
     let is_repeated = published.any(|known| known.version == manifest.version && known.blake3 == manifest.blake3);
-    // Fail early to avoid a long upload. The cloud makes the final decision.
+    // Fail early to avoid a long upload. The server makes the final decision.
     if manifest.version <= highest && !is_repeated {
         return Err(CliError::usage(format!(
             "cannot publish version {} of model {}, because version {highest} is already published; pass a higher \

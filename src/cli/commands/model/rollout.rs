@@ -145,7 +145,7 @@ impl GateArgs {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let Args { name, to, rollback, how, .. } = args;
-    // Validate the options before contacting the cloud.
+    // Validate the options before contacting the server.
     let (version, mode) = args.version_and_mode()?;
     let mut plan = how.plan(to.is_many())?;
     plan.gates = args.gates.gates()?;

@@ -1,6 +1,6 @@
-//! The releases in the cloud's catalog of models.
+//! The releases in the server's catalog of models.
 //!
-//! The metadata of each file says which program it gives. This machine cannot verify what the cloud says about that,
+//! The metadata of each file says which program it gives. This machine cannot verify what the server says about that,
 //! but a gateway takes only files that a release key has signed, and checks the version that the program prints.
 
 use std::collections::{BTreeMap, BTreeSet};

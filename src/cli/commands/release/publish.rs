@@ -27,7 +27,7 @@ With --base, gateways that run that earlier program download only a patch.
 
 A published program cannot be replaced. Repeating the command adds the processors and patches that are new.
 
-Exit codes: 0 published; 64 rejected; 75 the cloud is unreachable (repeat the command to resume).";
+Exit codes: 0 published; 64 rejected; 75 the server is unreachable (repeat the command to resume).";
 
 /// Size from which compressing a program takes long enough to show its progress.
 const PROGRESS_BYTES_MIN: usize = 256 << 10;

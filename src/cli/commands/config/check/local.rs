@@ -155,7 +155,7 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     Report { ok: false, only_files: true, out: String::new(), err }
 }
 
-/// Adds warnings only, because a cloud with a wrong trust bundle still starts and stores events.
+/// Adds warnings only, because a server with a wrong trust bundle still starts and stores events.
 #[cfg(feature = "cloud")]
 fn with_bundle(mut report: Report, config: &CloudConfig) -> Report {
     report.err.extend(crate::credentials::bundle::problems(config).iter().map(|text| format!("warning: {text}\n")));
