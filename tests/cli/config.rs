@@ -121,8 +121,8 @@ fn cli_creates_key_and_signs_document_that_gateway_accepts() {
     assert!(desk.ok(&["check", "./press.signed"]).contains("the signature is not verified"));
 
     desk.write("next.toml", &PRESS.replace("2MiB", "3MiB").replace("[log]", "token = \"new-s3cret\"\n[log]"));
-    let difference = "compared with press.signed\n  - uplink.batch_bytes = \"2MiB\"\n  + uplink.batch_bytes = \"3MiB\"\n  \
-                      + uplink.token = (hidden)\n";
+    let difference = "compared with press.signed\n  - uplink.batch_bytes = \"2MiB\"\n  \
+                      + uplink.batch_bytes = \"3MiB\"\n  + uplink.token = (hidden)\n";
     let compared = desk.ok(&["check", "./next.toml", "--base", "./press.signed"]);
     assert!(compared.ends_with(difference), "{compared}");
     let compared = desk.ok(&["check", "./press.toml", "--base", "./press.toml"]);

@@ -161,15 +161,15 @@ fn run_beside(plant: &Plant, line: &str, send: impl Fn()) {
 #[test]
 fn change_prints_each_warning_once_and_no_hash_or_single_wave() {
     let plant = Plant::start();
-    let open = "[mqtt]\nlisten = '0.0.0.0:1883'\n[identity]\nmode = 'open'\n";
-    let plain = plant.file("plain.toml", open);
-    let signed = plant.file("layer.signed", format!("{open}[document]\nversion = 9\ngateways = ['c']\n"));
+    let without_tls = "[mqtt]\nlisten = '0.0.0.0:1883'\n[identity]\nmode = 'required'\n";
+    let plain = plant.file("plain.toml", without_tls);
+    let signed = plant.file("layer.signed", format!("{without_tls}[document]\nversion = 9\ngateways = ['c']\n"));
     let key = plant.server.path("offline-keys/artifact.key");
     let sign = format!("config sign {signed} --sign {} --out {signed}", key.display());
     assert_eq!(run(binary(), &words(&sign)).0, 0);
     // These gateways never join, so no port is opened.
     for (gateway, change) in [
-        ("a", "set mqtt.listen=0.0.0.0:1883 identity.mode=open".to_owned()),
+        ("a", "set mqtt.listen=0.0.0.0:1883 identity.mode=required".to_owned()),
         ("b", format!("push {plain}")),
         ("c", format!("push {signed}")),
     ] {

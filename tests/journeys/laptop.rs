@@ -6,14 +6,16 @@ use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
 use tidegate_support::binary;
-use tidegate_support::process::{output_file, run_as};
+use tidegate_support::process::{output_file, run_with_env};
 use tidegate_support::server::Server;
 
 use crate::plant::{Plant, wait, words};
 
 /// Returns the exit code, and all that the command printed.
 fn on_laptop(server: &Server, line: &str) -> (i32, String) {
-    let (code, out, err) = run_as(binary(), &server.path("laptop"), &words(line));
+    let home = server.path("laptop");
+    let env = [("XDG_CONFIG_HOME", home.to_str().unwrap()), ("TIDEGATE_PASSPHRASE", server.passphrase())];
+    let (code, out, err) = run_with_env(binary(), &env, &words(line));
     (code, out + &err)
 }
 

@@ -58,7 +58,9 @@ impl EffectiveConfig {
         match store::load(local, slots, &committed.source) {
             Ok((config, warnings)) => {
                 self.config = config;
-                self.warnings.extend(warnings.iter().map(ToString::to_string));
+                // Callers have the warnings of the local configuration already.
+                let added = warnings.iter().filter(|warning| !local.warnings().contains(warning));
+                self.warnings.extend(added.map(ToString::to_string));
                 match committed.source {
                     ConfigSource::Slot { .. } => self.notes.push(format!("overlaid with {}", name(slots, committed))),
                     ConfigSource::Local if !committed.number.is_none() => {
@@ -105,7 +107,8 @@ mod tests {
         let file = dir.path().join("edge.toml");
         let data = dir.path().join("data");
         std::fs::write(&file, format!("[gateway]\nid = \"press-7\"\ndata_dir = {data:?}\n")).unwrap();
-        let local = LocalConfig::load(Some(&file), Env::empty()).unwrap();
+        let local = LocalConfig::load(Some(&file), Env::of([("TIDEGATE_HTTP_LISTN", "x")])).unwrap();
+        assert_eq!(local.warnings().len(), 1);
         let look = || load(&local);
         assert!(look().notes.is_empty() && look().warnings.is_empty() && !data.exists());
         for (text, batch) in [("[uplink]\nbatch_events = 7\n[document]\nversion = 12\n", 7), ("[uplnk]\n", 1000)] {
@@ -118,6 +121,7 @@ mod tests {
             let said = [look().notes, look().warnings].concat().join("\n");
             let expected = if batch == 7 { "with the document version 12 (assignment 3, sha256 " } else { "uplnk" };
             assert!(said.contains(expected), "{said}");
+            assert!(!said.contains("LISTN"), "the local warning is repeated: {said}");
         }
         std::fs::write(data.join("downlink/trial"), "damaged").unwrap();
         assert!(look().warnings[0].contains("damaged"), "{:?}", look().warnings);

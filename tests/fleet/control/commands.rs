@@ -106,7 +106,7 @@ async fn resume_starts_a_draft_and_accepts_failures_only_if_told() {
     told(&run("config history"), 0, &["resumed"]);
     told(&run("rollout abort bad"), 0, &[]);
 
-    assert_eq!(site.post(0, "/v1/rollouts", r#"{"id":"later","all":true,"start":false}"#).0, 201);
+    assert_eq!(site.request(0, "POST", "/v1/rollouts", r#"{"id":"later","all":true,"start":false}"#).0, 201);
     told(&run("rollout show later"), 0, &["a draft"]);
     told(&run("rollout resume later"), 0, &["running"]);
 }
