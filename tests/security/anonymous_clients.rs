@@ -236,7 +236,7 @@ fn cloud_api_rejects_json_arrays_and_replay_requests_that_select_nothing() {
             });
         }
     });
-    assert_eq!(cloud.process.get("/v1/replays").unwrap()["items"], serde_json::json!([]));
+    assert_eq!(cloud.process.get("/trigger/consume").unwrap()["items"], serde_json::json!([]));
 }
 
 #[test]
