@@ -200,7 +200,7 @@ async fn tidegate(dir: PathBuf) {
     let journals = JournalMetricsFamily::new(&metrics);
     let commands =
         Commands::open(&config, &clock, &metrics, journals.of("commands"), Arc::new(router.clone())).unwrap();
-    let state = StateStore::open(&config, &clock, &metrics, journals.of("state")).unwrap();
+    let state = StateStore::open(&config, &clock, journals.of("state")).unwrap();
     let socket = BoundListener::bind("HTTP", "http.listen", config.http.listen).unwrap();
     println!("{}", socket.local_addr());
     let upstream = EventForwarder::new(&config, &router, clock.clone());

@@ -251,3 +251,44 @@ fn every_alert_is_documented_and_has_a_firing_test() {
     let tried: BTreeSet<&str> = goes_out.filter_map(|test| test.split([',', '\n']).next()).collect();
     assert_eq!(tried, alerts, "on the left: those that go out in rules_test.yml");
 }
+
+/// Returns the metrics that `code` declares: each name in quotes that a help text follows.
+fn declared_metrics(code: &str) -> Vec<&str> {
+    let is_name = |text: &str| text.contains('_') && text.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+    let pieces: Vec<&str> = code.split('"').collect();
+    let has_help = |rest: &[&str]| rest[0].starts_with(", help") || (rest[0].trim() == "," && rest[1].contains(' '));
+    pieces.windows(3).filter(|next| is_name(next[0]) && has_help(&next[1..])).map(|next| next[0]).collect()
+}
+
+#[test]
+fn every_metric_has_a_use() {
+    let places = [
+        ("docs", "md"),
+        ("config", "toml"),
+        ("deploy", "json"),
+        ("deploy", "yml"),
+        ("tests", "rs"),
+        ("benches", "rs"),
+        ("benches", "py"),
+    ];
+    let problems = ["src/edge/ingest/http/health.rs", "src/edge/ingest/losses/kinds.rs"].map(PathBuf::from);
+    let users = places.into_iter().flat_map(|(dir, extension)| files(dir, extension)).chain(problems);
+    let text: String = users.map(|path| fs::read_to_string(path).unwrap()).collect();
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.contains('_'));
+    let used: BTreeSet<&str> = words.map(|word| word.split_once("tidegate_").map_or(word, |(_, name)| name)).collect();
+    let is_used = |name: &str| {
+        ["", "_total", "_bucket", "_count", "_sum"].iter().any(|end| used.contains(format!("{name}{end}").as_str()))
+    };
+
+    let mut metrics = Vec::new();
+    for path in files("src", "rs") {
+        let code = fs::read_to_string(path).unwrap();
+        if has(&code, "prometheus_client") {
+            let product = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            metrics.extend(declared_metrics(product).into_iter().map(str::to_owned));
+        }
+    }
+    assert!(metrics.len() > 100, "only {} metrics were found: are they declared otherwise now?", metrics.len());
+    metrics.retain(|name| !is_used(name));
+    assert!(metrics.is_empty(), "no page, dashboard, rule, problem or end-to-end test names {metrics:?}; delete them");
+}

@@ -52,7 +52,7 @@ pub use listener::SharedPort;
 pub use store::GatewayObserver;
 
 use broker::Broker;
-use listener::{Listeners, PortUsage};
+use listener::Listeners;
 use metrics::BrokerCollector;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::metrics::Metrics;
@@ -87,7 +87,6 @@ pub struct RunningBroker {
     pub tls_address: Option<SocketAddr>,
     tasks: Tasks,
     broker: Arc<Broker>,
-    ports: Vec<PortUsage>,
 }
 
 /// Opens `broker.dir` and starts the broker on the current runtime. Reads only `[broker]` and `pulsar.clusters`.
@@ -125,10 +124,10 @@ async fn open(config: &CloudConfig, clock: &Clock, shared: Option<SharedPort>) -
     let opening = tokio::task::spawn_blocking(move || Broker::open(settings, cluster, clock));
     let broker = Arc::new(opening.await.map_err(unavailable)??);
     let tasks = Tasks::new();
-    let ports = listeners.serve(&broker, shared, &tasks)?;
+    listeners.serve(&broker, shared, &tasks)?;
     maintenance::start(&broker, &tasks);
     tracing::info!(%address, dir = %config.broker.dir.display(), "the embedded broker is listening");
-    Ok(RunningBroker { address, tls_address, tasks, broker, ports })
+    Ok(RunningBroker { address, tls_address, tasks, broker })
 }
 
 impl BrokerFiles {
@@ -167,7 +166,7 @@ impl RunningBroker {
     }
 
     pub fn register_metrics(&self, metrics: &Metrics) {
-        let collector = BrokerCollector { broker: self.broker.clone(), ports: self.ports.clone() };
+        let collector = BrokerCollector { broker: self.broker.clone() };
         metrics.register(|registry| registry.register_collector(Box::new(collector)));
     }
 

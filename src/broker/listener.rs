@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -64,15 +63,6 @@ pub struct Capacity {
     pub reserved: usize,
 }
 
-/// What the metrics show of a port.
-#[derive(Clone, Debug)]
-pub struct PortUsage {
-    /// The configuration key of its address.
-    pub key: &'static str,
-    pub capacity: Capacity,
-    pub limit: Arc<ConnectionLimit>,
-}
-
 pub struct Listeners {
     plain: BoundListener,
     secure: Option<(BoundListener, ServerTls)>,
@@ -103,12 +93,7 @@ impl Listeners {
     }
 
     /// Serves clients until `tasks` stops. Each port has its own limit, so strangers cannot lock out the local cloud.
-    pub fn serve(
-        self,
-        broker: &Arc<Broker>,
-        shared: Option<SharedPort>,
-        tasks: &Tasks,
-    ) -> Result<Vec<PortUsage>, AppError> {
+    pub fn serve(self, broker: &Arc<Broker>, shared: Option<SharedPort>, tasks: &Tasks) -> Result<(), AppError> {
         let others = if self.secure.is_some() { CONNECTIONS_MAX } else { 0 };
         let connections = listen::connections_max("broker.listen", CONNECTIONS_MAX, others);
         if let Some((_, tls)) = &self.secure {
@@ -116,13 +101,11 @@ impl Listeners {
         }
         let reserved = connections / RESERVED_ONE_IN;
         let capacity = Capacity { shared: connections - reserved, reserved };
-        let mut ports = Vec::new();
-        let secure = self.secure.map(|(listener, tls)| ("tls_listen", listener, Some(tls), shared));
-        for (key, listener, tls, shared) in secure.into_iter().chain([("listen", self.plain, None, None)]) {
+        let secure = self.secure.map(|(listener, tls)| (listener, Some(tls), shared));
+        for (listener, tls, shared) in secure.into_iter().chain([(self.plain, None, None)]) {
             let port = Arc::new(Port { broker: broker.clone(), tls, shared, capacity });
             let group = tasks.clone();
             let limit = ConnectionLimit::without_shares(connections);
-            ports.push(PortUsage { key, capacity, limit: limit.clone() });
             tasks.spawn("broker listener", async move {
                 let strangers = Strangers::default();
                 let on_connection = |stream, address: SocketAddr, permit: ConnectionPermit| {
@@ -141,11 +124,10 @@ impl Listeners {
                         }
                     });
                 };
-                let errors = Counter::default();
-                listener.accept(limit, Limit::BrokerConnections, group.stopping(), &errors, on_connection).await
+                listener.accept(limit, Limit::BrokerConnections, group.stopping(), on_connection).await
             });
         }
-        Ok(ports)
+        Ok(())
     }
 }
 

@@ -7,7 +7,6 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use prometheus_client::metrics::counter::Counter;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -108,7 +107,6 @@ impl BoundListener {
         limit: Arc<ConnectionLimit>,
         reported_as: Limit,
         stopping: &CancellationToken,
-        errors: &Counter,
         mut connection: impl FnMut(TcpStream, SocketAddr, ConnectionPermit),
     ) -> io::Result<()> {
         let socket = TcpListener::from_std(self.socket)?;
@@ -141,7 +139,6 @@ impl BoundListener {
                             connection(stream, peer, permit);
                         }
                         None => {
-                            errors.inc();
                             refusals::report(reported_as, peer.ip().to_canonical());
                         }
                     }
@@ -149,7 +146,6 @@ impl BoundListener {
                 // Unreachable in practice: the semaphore is never closed.
                 (Err(_), _) => return Ok(()),
                 (_, Err(e)) => {
-                    errors.inc();
                     if let Some(pause) = backoff.pause_after(&e, self.protocol) {
                         tokio::time::sleep(pause).await;
                     }
@@ -293,14 +289,14 @@ mod tests {
     #[tokio::test]
     async fn accepted_connections_time_out_when_peer_disappears() {
         let bound = BoundListener::bind("HTTP", "http.listen", SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
-        let (address, stopping, errors) = (bound.local_addr(), CancellationToken::new(), Counter::default());
+        let (address, stopping) = (bound.local_addr(), CancellationToken::new());
         let mut given_up = None;
         let accepted = |stream: TcpStream, _, _| {
             let socket = SockRef::from(&stream);
             given_up = Some((socket.tcp_user_timeout().unwrap(), socket.keepalive().unwrap()));
             stopping.cancel();
         };
-        let accepting = bound.accept(ConnectionLimit::new(1), Limit::HttpConnections, &stopping, &errors, accepted);
+        let accepting = bound.accept(ConnectionLimit::new(1), Limit::HttpConnections, &stopping, accepted);
         let (client, ended) = tokio::join!(TcpStream::connect(address), accepting);
         assert!(client.is_ok() && ended.is_ok());
         assert_eq!(given_up, Some((Some(Duration::from_secs(60)), true)));

@@ -353,9 +353,16 @@ async fn cloud_without_broker_is_live_but_not_ready_with_reason() {
 
     let (_, kind, body) = ask(address, "GET", "/metrics");
     assert!(kind.starts_with("application/openmetrics-text"));
-    for name in ["received", "stored", "duplicates", "acknowledged_entries", "raw_bytes", "consumer_restarts"] {
+    for name in [
+        "cloud_received",
+        "cloud_stored",
+        "cloud_duplicates",
+        "cloud_acknowledged_entries",
+        "cloud_raw_bytes",
+        "cloud_consumer_restarts",
+    ] {
         assert!(
-            body.contains(&format!("tidegate_cloud_{name}_total{{lane=\"telemetry\",sink=\"files\"}} 0")),
+            body.contains(&format!("tidegate_{name}_total{{lane=\"telemetry\",sink=\"files\"}} 0")),
             "{name}: {body}"
         );
     }

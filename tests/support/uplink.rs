@@ -80,7 +80,7 @@ impl InProcessUplink {
     /// Value of a counter of the lane.
     pub fn counter(&self, name: &str) -> u64 {
         let text = self.metrics.text().unwrap();
-        let start = format!("tidegate_uplink_{name}_total{{lane=\"telemetry\"}} ");
+        let start = format!("tidegate_{name}_total{{lane=\"telemetry\"}} ");
         text.lines().find_map(|l| l.strip_prefix(&start)).map_or(0, |v| v.parse().unwrap())
     }
 }

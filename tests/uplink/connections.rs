@@ -43,7 +43,7 @@ fn proxied_broker(conf: Vec<String>) -> Broker {
 async fn idle_gateway_is_not_pinged_by_the_embedded_broker() {
     let broker = proxied_broker(vec!["keepAliveIntervalSeconds=1".to_owned()]);
     let (proxy, edge) = (broker.proxy(), InProcessUplink::start(config(&broker.service_url(), "idle")));
-    eventually("a connection", SOON, || edge.counter("connects"), |connects| *connects == 1).await;
+    eventually("a connection", SOON, || edge.counter("uplink_connects"), |connects| *connects == 1).await;
     let before = proxy.forwarded();
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!((proxy.forwarded(), proxy.connections()), (before, 1));
@@ -56,7 +56,7 @@ async fn idle_gateway_finds_a_dead_connection_after_keep_alive() {
     let mut config = config(&broker.service_url(), "idle");
     config.uplink.keep_alive = Duration::from_secs(1);
     let edge = InProcessUplink::start(config);
-    eventually("a connection", SOON, || edge.counter("connects"), |connects| *connects == 1).await;
+    eventually("a connection", SOON, || edge.counter("uplink_connects"), |connects| *connects == 1).await;
     broker.proxy().silence(true);
     let is_found = |error: &Option<String>| error.as_ref().is_some_and(|e| e.contains("received nothing from"));
     eventually("the dead connection is found", SOON, || edge.link().last_error, is_found).await;

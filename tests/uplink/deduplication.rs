@@ -153,7 +153,7 @@ async fn uplink_loses_nothing_when_resent_batch_overlaps_stored_events() {
     config.uplink.pulsar = vec![broker.service_url()];
     edge.connect(&config);
     eventually("all confirmed", std::time::Duration::from_secs(30), || edge.confirmed(), |c| *c == 20).await;
-    assert_eq!((edge.counter("resumed_events"), edge.counter("duplicate_events")), (10, 10));
+    assert_eq!((edge.counter("uplink_resumed_events"), edge.counter("uplink_duplicate_events")), (10, 10));
     edge.disconnect().await;
     let counted = count(&broker.service_url(), "persistent://rule/telemetry/telemetry");
     assert_eq!((counted.messages, counted.distinct, counted.missing, counted.highest), (20, 20, 0, 20), "{counted:?}");
@@ -185,8 +185,8 @@ async fn event_over_topic_size_limit_is_dead_lettered_preserving_order() {
     edge.append(300, 20, 200).await;
     let told = |e: &Option<String>| e.as_deref().is_some_and(|e| e.contains("Exceed maximum message size"));
     eventually("the refusal", within, || edge.link().last_error, told).await;
-    let tries = edge.counter("connects");
-    eventually("more tries", within, || edge.counter("connects"), |n| *n > tries + 3).await;
+    let tries = edge.counter("uplink_connects");
+    eventually("more tries", within, || edge.counter("uplink_connects"), |n| *n > tries + 3).await;
     let letters = |edge: &InProcessUplink| edge.outbox.status()[0].dead_letters;
     assert_eq!((edge.confirmed(), letters(&edge)), (0, 0));
     // Now full batches are too large, and two events exceed the limit on their own.

@@ -107,7 +107,7 @@ async fn duplicate_gateway_connects_to_pulsar_and_reports_the_identity_conflict(
     eventually("the second delivers too", WITHIN, || second.link().state, |s| *s == LinkState::Up).await;
     assert!(second.link().duplicate_identity.unwrap().contains("shows how to give one its own ID"));
     assert!(second.metrics.text().unwrap().contains("tidegate_uplink_duplicate_identity{lane=\"telemetry\"} 1\n"));
-    assert_eq!((first.link().state, first.counter("connects")), (LinkState::Up, 1));
+    assert_eq!((first.link().state, first.counter("uplink_connects")), (LinkState::Up, 1));
     first.disconnect().await;
     second.disconnect().await;
 }

@@ -33,7 +33,7 @@ async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
             edge.append(1_000, 50, 200).await;
         }
         // Cut by progress rather than time, so that each cut hits a working connection even on a slow machine.
-        if cuts < cuts_max && edge.confirmed() >= cut_after && edge.counter("connects") > cuts {
+        if cuts < cuts_max && edge.confirmed() >= cut_after && edge.counter("uplink_connects") > cuts {
             proxy.cut();
             cuts += 1;
             cut_after = edge.confirmed() + EVENTS_PER_CUT / 2;
@@ -46,8 +46,11 @@ async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert!(begun.elapsed() < Duration::from_secs(240), "stuck at {}: {:?}", edge.confirmed(), edge.link());
     }
-    let (connects, resumed, recognised) =
-        (edge.counter("connects"), edge.counter("resumed_events"), edge.counter("duplicate_events"));
+    let (connects, resumed, recognised) = (
+        edge.counter("uplink_connects"),
+        edge.counter("uplink_resumed_events"),
+        edge.counter("uplink_duplicate_events"),
+    );
     println!("{cuts} cuts, {connects} connects, {resumed} sent alone, {recognised} of them recognised as stored");
     edge.disconnect().await;
     let counted = count(&broker.service_url(), &format!("persistent://faults/{TOPIC}"));

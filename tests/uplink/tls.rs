@@ -64,11 +64,11 @@ async fn uplink_reports_tls_and_token_errors_and_recovers_when_fixed() {
 
     // When the token expires, the broker challenges the client and gets the file's current content.
     std::fs::write(&token_file, token("gateway", 3600)).unwrap();
-    let connects = edge.counter("connects");
+    let connects = edge.counter("uplink_connects");
     tokio::time::sleep(Duration::from_secs(8)).await;
     edge.append(100, 5, 100).await;
     eventually("all confirmed", WITHIN, || (edge.confirmed(), edge.link()), |s| s.0 == 200).await;
-    assert!(edge.counter("connects") <= connects + 1, "the connection should have survived the token");
+    assert!(edge.counter("uplink_connects") <= connects + 1, "the connection should have survived the token");
     edge.disconnect().await;
 }
 

@@ -285,15 +285,14 @@ impl SinkStarter<'_> {
         for (lane, monitor) in self.config.lanes_of(sink).iter().zip(monitors) {
             let lock = LaneLock::default();
             let consume = self.lane_context(sink, lane, monitor);
-            uploaded_lanes.push((monitor.clone(), consume.metrics.clone(), lock.clone()));
+            uploaded_lanes.push((monitor.clone(), lock.clone()));
             self.start_lane(sink, lane, consume, lock)?;
         }
         retention::start(self.tasks, sink, self.monitors, self.retention_clock);
-        let locks = uploaded_lanes.iter().map(|(monitor, _, lock)| (&**monitor.lane(), lock.clone())).collect();
+        let locks = uploaded_lanes.iter().map(|(monitor, lock)| (&**monitor.lane(), lock.clone())).collect();
         eraser::start(self.tasks, sink, locks, &self.config.cloud.data_dir, self.erasures);
         if let Sink::Files(files) = sink {
-            let lanes = uploaded_lanes.iter().map(|(monitor, _, lock)| (monitor.clone(), lock.clone())).collect();
-            compaction::start(self.tasks, files, lanes, self.clock);
+            compaction::start(self.tasks, files, uploaded_lanes.clone(), self.clock);
             let uploader = Uploader { config: files.clone(), lanes: uploaded_lanes };
             self.tasks.spawn_contained("completed files", uploader.run(self.tasks.stopping().clone()));
         }

@@ -165,7 +165,7 @@ impl Control {
         Ok(Self {
             replica: topics.replica.clone(),
             senders: topics.keys.senders.clone(),
-            joining: Arc::new(Joining::new(&topics, secrets.clone(), permissions.clone(), approvals.clone(), metrics)),
+            joining: Arc::new(Joining::new(&topics, secrets.clone(), permissions.clone(), approvals.clone())),
             tokens: Arc::new(JoinTokens::new(&topics, secrets.clone(), permissions.clone())),
             operators: Arc::new(FleetOperators::new(&topics, secrets.clone(), config.http.listen.port())),
             gateways: Arc::new(GatewayChanges::new(&topics, secrets, permissions, approvals.clone(), lanes)),

@@ -36,10 +36,6 @@ tidegate_common::metrics! {
         /// Counts messages that were already stored when Pulsar redelivered them, which happens after a reconnect or a
         /// restart.
         pub redelivered: Counter = "cloud_redelivered", "Messages removed because the broker redelivered them";
-        /// Counts events that could not be deduplicated, because they come from a producer other than Tidegate or
-        /// exceed a size limit of the audit.
-        pub unchecked: Counter = "cloud_unchecked",
-            "Events stored without a reliable duplicate check";
         pub undecodable: Counter = "cloud_undecodable", "Messages skipped because they could not be decoded";
         pub erased: Counter = "cloud_erased", "Events not stored because an erasure covers them";
         pub forged: Counter = "cloud_forged", "Events not stored because they failed the check of their sender";
@@ -47,13 +43,11 @@ tidegate_common::metrics! {
         pub acknowledged: Counter = "cloud_acknowledged_entries", "Entries acknowledged to the broker";
         pub commit_seconds: Histogram = "cloud_commit_seconds", "Duration of a commit to the sink",
             Histogram::new(COMMIT_SECONDS);
-        pub files: Counter = "cloud_files", "Files completed";
         pub raw_bytes: Counter = "cloud_raw_bytes", "Bytes of NDJSON stored, before compression";
         pub compressed_bytes: Counter = "cloud_compressed_bytes", "Bytes written to the disk or the database";
         pub restarts: Counter = "cloud_consumer_restarts", "Consumer restarts after a failure";
         pub sink_failures: Counter = "cloud_sink_failures", "Failures to open or write to the sink";
         pub refused: Counter = "cloud_refused", "Events that the sink rejected and that are stored separately";
-        pub uploaded: Counter = "cloud_uploaded_files", "Files uploaded to the bucket";
         pub missing: Gauge = "cloud_missing", "Events that have not arrived and were not reported as lost";
     }
 }

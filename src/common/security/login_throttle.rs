@@ -98,7 +98,8 @@ impl LoginThrottle {
     }
 
     /// Returns the number of pairs of address and name with recorded failures.
-    pub fn tracked(&self) -> usize {
+    #[cfg(test)]
+    fn tracked(&self) -> usize {
         self.records.len()
     }
 

@@ -55,7 +55,6 @@ use tidegate_storage::persisted::{self, ChangeOutcome, PersistentState};
 
 pub use core::{AddResult, CommandRejection, CommandState, Counts};
 pub use fleet_configs::{FleetConfigs, FleetConfigsChange, StampedConfigs};
-pub use metrics::Transport;
 pub use mqtt_mirror::{Publisher, Retained};
 pub use topics::{TopicOwner, Topics};
 pub use watch::DeviceWatcher;
@@ -483,10 +482,6 @@ impl Commands {
         self.0.payload_bytes_max
     }
 
-    pub fn delivered(&self, via: Transport) {
-        self.0.metrics.delivered(via);
-    }
-
     /// Flushes and closes the journal.
     pub async fn close(&self) {
         self.0.queue.close("commands").await;
@@ -530,7 +525,6 @@ impl Inner {
     fn notify(&self, record: &CommandRecord) {
         match record {
             CommandRecord::Added(command) => {
-                self.metrics.added();
                 self.mirror.command(&command.device, &command.id);
                 self.watchers.notify(&command.device);
             }

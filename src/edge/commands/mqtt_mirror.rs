@@ -14,10 +14,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::Commands;
 use super::command::{Command, Config, Millis};
 use super::core::{CommandQueue, CommandState};
 use super::record::CommandRecord;
-use super::{Commands, Transport};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::BoxError;
 
@@ -215,7 +215,6 @@ async fn publish_one(
                 return publisher.retain(message);
             }
             publisher.publish(message).await?;
-            commands.delivered(Transport::Mqtt);
             record_published(commands, |core| core.mark_published(device, id));
             Ok(())
         }

@@ -81,11 +81,6 @@ impl LoginGuard {
         *self.throttle() = LoginThrottle::new(config.lockout_after, LOCKOUT_MAX);
     }
 
-    /// Returns the number of pairs of address and name with failed logins.
-    pub(super) fn tracked(&self) -> usize {
-        self.throttle().tracked()
-    }
-
     /// Counts a token or JWT that has been found wrong. Returns `denied`, or a lockout if the address keeps sending
     /// such credentials. That lockout only asks the sender to slow down: it affects no valid credential and no name.
     pub(super) fn deny_token(&self, peer: IpAddr, denied: Denied) -> Denied {

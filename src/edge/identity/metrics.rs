@@ -19,11 +19,6 @@ pub struct ReasonLabel {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct CredentialLabel {
-    credential: &'static str,
-}
-
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct FileLabel {
     file: &'static str,
 }
@@ -41,8 +36,6 @@ fn reasons() -> impl Iterator<Item = ReasonLabel> {
 
 tidegate_common::metrics! {
     pub struct IdentityMetrics {
-        admitted: Family<CredentialLabel, Counter> = "identity_admitted",
-            "Successful authentications by type of credential";
         refused: Family<ReasonLabel, Counter> = "identity_refused",
             "Denied logins and actions by reason", family(reasons());
         file_bad: Family<FileLabel, Gauge> = "identity_file_bad",
@@ -51,18 +44,11 @@ tidegate_common::metrics! {
         pub passwords_hashed: Counter = "identity_passwords_hashed", "Passwords checked with Argon2";
         pub audit_lost: Counter = "identity_audit_lost",
             "Audit log lines dropped because there were too many, or the disk was too slow or failed";
-        pub devices: Gauge = "identity_devices", "Devices in the devices file";
         pub revoked: Counter = "identity_revoked", "Devices changed or removed in the devices file since startup";
-        pub addresses_failed: Gauge = "identity_addresses_failed",
-            "Pairs of client address and user name with recent failed logins";
     }
 }
 
 impl IdentityMetrics {
-    pub fn admitted(&self, credential: &'static str) {
-        self.admitted.get_or_create(&CredentialLabel { credential }).inc();
-    }
-
     pub fn refused(&self, reason: &'static str) {
         self.refused.get_or_create(&ReasonLabel { reason }).inc();
     }

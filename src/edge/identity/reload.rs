@@ -189,7 +189,6 @@ impl Authenticator {
                 keys: state.keys.clone(),
                 policy: state.policy.clone(),
             });
-            self.0.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
             (replaced, directory)
         };
         // Revoke only after the swap, so that a client that reconnects immediately sees the new state.

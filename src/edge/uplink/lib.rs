@@ -371,22 +371,25 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
+    use tidegate_common::observe::status::LinkState;
     use tidegate_config::edge::Hours;
     use tidegate_storage::outbox::testing;
 
     /// A backlog caused by quiet hours must not trigger an alert.
     #[tokio::test]
-    async fn paused_metric_shows_lane_held_by_quiet_hours() {
+    async fn status_shows_lane_held_by_quiet_hours() {
         let (_dir, mut config) = testing::config(&["a"]);
         config.uplink.pulsar = vec!["pulsar://127.0.0.1:1".to_owned()];
         let (metrics, tasks, outbox) = (Metrics::default(), Tasks::new(), testing::open(&config));
-        let mut uplink = Uplink::new(Links::default(), Clock::set_to(1_800_000_000_000).0, &metrics);
-        for (hours, held) in [(vec![Hours::parse("00:00-24:00").unwrap()], 1), (Vec::new(), 0)] {
+        let links = Links::default();
+        let mut uplink = Uplink::new(links.clone(), Clock::set_to(1_800_000_000_000).0, &metrics);
+        for (hours, is_held) in [(vec![Hours::parse("00:00-24:00").unwrap()], true), (Vec::new(), false)] {
             config.uplink.quiet_hours = hours;
             uplink.configure(&tasks, &config, AddressAllowlist::All, &outbox).await.unwrap();
-            let (line, begun) = (format!("tidegate_uplink_paused{{lane=\"a\"}} {held}\n"), Instant::now());
-            while !metrics.text().unwrap().contains(&line) {
-                assert!(begun.elapsed() < Duration::from_secs(20), "no {line} in {}", metrics.text().unwrap());
+            let state = || links.snapshot().get("a").map(|link| link.state);
+            let begun = Instant::now();
+            while (state() == Some(LinkState::Paused)) != is_held {
+                assert!(begun.elapsed() < Duration::from_secs(20), "the lane stays {:?}", state());
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }

@@ -5,7 +5,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetri
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use tidegate_common::observe::status::Links;
@@ -29,7 +29,6 @@ pub struct LaneErrorLabels {
 
 tidegate_common::metrics! {
     pub struct LaneMetrics of LaneLabels in UplinkMetrics {
-        pub sent: Counter = "uplink_sent_events", "Events sent to the broker, including resends";
         /// Wire bytes of the sent batches, including Pulsar's frame headers.
         pub sent_bytes: Counter = "uplink_sent_bytes", "Bytes sent to the broker";
         pub confirmed: Counter = "uplink_confirmed_events", "Events that the broker confirmed as stored";
@@ -38,8 +37,6 @@ tidegate_common::metrics! {
         pub duplicates: Counter = "uplink_duplicate_events",
             "Resent events that the broker recognized as duplicates and dropped";
         pub connects: Counter = "uplink_connects", "Successful connections to the broker";
-        pub in_flight: Gauge = "uplink_in_flight_bytes", "Bytes sent and not yet confirmed";
-        pub paused: Gauge = "uplink_paused", "1 while quiet hours or a data limit pause delivery";
         pub duplicate_identity: Gauge = "uplink_duplicate_identity",
             "1 for five minutes after another gateway was found to deliver under the same identity";
         /// Histogram with buckets from 0.5 ms (a local broker) to 16 s (a slow link).
@@ -62,15 +59,7 @@ impl Collector for TrafficMetrics {
         let traffic = self.0.traffic(None);
         let help = "IP bytes of lanes, control link and model downloads, in both directions";
         let total = to.encode_descriptor("uplink_wire_bytes", help, None, MetricType::Counter)?;
-        ConstCounter::new(traffic.wire_bytes).encode(total)?;
-        for (name, help, bytes) in [
-            ("uplink_used_today_bytes", "IP bytes that count toward uplink.max_per_day", traffic.wire_bytes_today),
-            ("uplink_used_month_bytes", "IP bytes that count toward uplink.max_per_month", traffic.wire_bytes_month),
-        ] {
-            let Some(bytes) = bytes else { continue };
-            ConstGauge::new(bytes as i64).encode(to.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
-        }
-        Ok(())
+        ConstCounter::new(traffic.wire_bytes).encode(total)
     }
 }
 

@@ -19,9 +19,6 @@ pub struct Counts {
     ///
     /// Each connected client has a small allowance that is exempt. Offline clients have none.
     pub queue_budget_bytes: usize,
-    /// Memory used by subscriptions, wills and other session state apart from messages, in bytes. Each session's
-    /// guaranteed allowance is not counted.
-    pub session_state_bytes: usize,
     // Counters since startup.
     /// Number of PUBLISH packets received from clients. `received_bytes` counts their payloads.
     pub received: u64,

@@ -550,7 +550,6 @@ impl Broker {
             queued: self.sessions.queue_budget.messages,
             queued_bytes: self.sessions.queue_budget.bytes,
             queue_budget_bytes: self.sessions.queue_budget.charge,
-            session_state_bytes: self.sessions.queue_budget.state_bytes,
             ..self.sessions.counts
         }
     }

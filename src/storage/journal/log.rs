@@ -81,7 +81,6 @@ impl Log {
             }
             let (now, later) = frames.split_at_mut(bytes);
             segment.write(now)?;
-            self.metrics.written_bytes.inc_by(bytes as u64);
             if !self.settings.durable {
                 segment.assume_durable();
             }
@@ -189,7 +188,6 @@ impl Log {
         made?;
         self.compaction_from = None;
         self.remove_before(from);
-        self.metrics.compactions.inc();
         Ok(())
     }
 

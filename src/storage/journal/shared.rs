@@ -145,7 +145,6 @@ impl SharedJournal {
             return Ok(Position(state.appended));
         }
         if let Some(refused) = state.capacity_error(bytes) {
-            self.metrics.errors.inc();
             // The log now has a gap, which only a rewrite of all live records can close.
             state.phase = Phase::Incomplete(refused.to_string().into());
             self.wake(state);

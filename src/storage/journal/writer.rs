@@ -178,15 +178,12 @@ impl Writer {
         self.retry = RETRY_MIN;
         let bytes = self.log.bytes();
         self.shared.lock().on_compacted(bytes);
-        self.shared.metrics.failing.set(0);
         self.shared.capacity.notify_waiters();
         tracing::debug!(dir = %self.log.dir.display(), bytes, "compacted the journal");
     }
 
     fn fail(&mut self, reason: &str) {
         self.log.fail();
-        self.shared.metrics.errors.inc();
-        self.shared.metrics.failing.set(1);
         let wait = self.retry;
         self.retry = (wait * 2).min(RETRY_MAX);
         self.due = None;

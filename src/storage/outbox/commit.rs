@@ -128,10 +128,8 @@ impl Committer {
                 self.window.insert(fresh);
                 self.charge(first, &planned, &new);
                 self.lane.metrics.committed_events.inc_by(len.into());
-                self.lane.metrics.committed_bytes.inc_by(blocks.iter().map(|b| b.payload.len() as u64).sum());
+                self.lane.committed_bytes.inc_by(blocks.iter().map(|b| b.payload.len() as u64).sum());
                 self.lane.metrics.commit_seconds.observe(start.elapsed().as_secs_f64());
-                self.lane.metrics.group_size.observe(planned.len() as f64);
-                self.lane.metrics.repeated.inc_by(planned.iter().map(|reply| reply.receipt.repeated).sum());
                 planned
             }
             Err(error) => {

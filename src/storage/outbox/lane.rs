@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 
 use super::annotator::AnnotatorSlot;
@@ -107,6 +108,8 @@ pub struct OutboxLane {
     /// Disk usage per sender and device.
     pub usage: LaneUsage,
     pub metrics: LaneMetrics,
+    /// Bytes of the events that this process has written, from which the wear of the disk is computed.
+    pub committed_bytes: Counter,
     /// Suppresses repeated log lines about the same disk error.
     pub log_throttle: LogThrottle,
     /// Wakes waiting readers after every commit.
@@ -226,6 +229,7 @@ impl OutboxLane {
             budget,
             usage: LaneUsage::default(),
             metrics,
+            committed_bytes: Counter::default(),
             log_throttle: LogThrottle::default(),
             changed: Notify::new(),
             spare: Mutex::default(),

@@ -27,25 +27,16 @@ type FloatGauge = Gauge<f64, AtomicU64>;
 tidegate_common::metrics! {
     pub struct LaneMetrics of Label in OutboxMetrics {
         pub committed_events: Counter = "outbox_committed_events", "Events written to the outbox";
-        pub committed_bytes: Counter = "outbox_committed_bytes", "Bytes of events written to the outbox";
         /// Commit duration, in buckets from 50 µs (memory) to 13 s (a failing SD card).
         pub commit_seconds: Histogram = "outbox_commit_seconds", "Duration of outbox commits",
             Histogram::new(exponential_buckets(50e-6, 2.0, 19));
-        pub group_size: Histogram = "outbox_group_size", "Appends per commit",
-            Histogram::new(exponential_buckets(1.0, 2.0, 12));
         pub refused: Counter = "outbox_refused_events", "Events that the outbox rejected";
-        pub repeated: Counter = "outbox_repeated_events", "Duplicate events that were already stored";
         pub packed_segments: Counter = "outbox_packed_segments", "Segments of small commits that were compressed";
         lost: Counter = "outbox_lost_events", "Events lost to disk corruption or a power cut";
         backlog_events: Gauge = "outbox_backlog_events", "Events not yet confirmed by the broker";
-        backlog_bytes: Gauge = "outbox_backlog_bytes", "Bytes not yet confirmed by the broker";
         oldest_seconds: FloatGauge = "outbox_oldest_age_seconds",
             "Age of the oldest event not yet confirmed by the broker";
         disk_bytes: Gauge = "outbox_disk_bytes", "Disk space used by the lane";
-        largest_device_bytes: Gauge = "outbox_largest_device_bytes",
-            "Disk space used by the lane's largest device, which /v1/status names";
-        dead_letters: Gauge = "outbox_dead_letters",
-            "Events that the broker rejected permanently and that wait for an operator";
     } shared {
         discarded: Family<DiscardLabels, Counter> = "outbox_discarded_events",
             "Acknowledged events that were evicted for space or moved to the dead letters";
@@ -85,10 +76,7 @@ impl LaneMetrics {
     pub fn export(&self, status: &LaneStatus, now_ms: i64) {
         let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         self.backlog_events.set(gauge(status.backlog_events));
-        self.backlog_bytes.set(gauge(status.backlog_bytes));
         self.disk_bytes.set(gauge(status.disk_bytes));
-        self.largest_device_bytes.set(gauge(status.largest_devices.first().map_or(0, |(_, bytes)| *bytes)));
-        self.dead_letters.set(gauge(status.dead_letters));
         let age_ms = status.oldest_ms.map_or(0, |then| now_ms.saturating_sub(then).max(0));
         self.oldest_seconds.set(age_ms as f64 / 1000.0);
     }

@@ -125,7 +125,7 @@ impl WearTracker {
     }
 
     pub fn read(&self, lanes: &[Arc<OutboxLane>]) -> Wear {
-        let events = lanes.iter().map(|lane| lane.metrics.committed_bytes.get()).sum();
+        let events = lanes.iter().map(|lane| lane.committed_bytes.get()).sum();
         Wear::new(self.started.elapsed().as_secs(), events, self.written(), self.own_written())
     }
 

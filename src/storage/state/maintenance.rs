@@ -45,7 +45,6 @@ pub(super) fn sweep(inner: &Inner) -> Duration {
     let Some(first) = core.next_deadline() else { return PAUSE_MAX };
     let now = line.now();
     let more = core.sweep(now);
-    inner.metrics.export(core.counts());
     // An expiry has no record of its own. The saved time keeps the key from returning after a start in 1970.
     if let Some(time) = line.sample_after(if first <= now { 0 } else { TIME_EVERY_MS }) {
         // Ignore errors: a journal that rejects this is rewritten anyway, including the time.

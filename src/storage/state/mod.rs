@@ -9,7 +9,6 @@
 
 pub mod core;
 mod maintenance;
-mod metrics;
 pub mod record;
 
 use std::path::PathBuf;
@@ -24,7 +23,6 @@ use bytes::Bytes;
 use core::{Limits, StateTable, WriteError};
 use record::{RecordError, StateRecord};
 use tidegate_common::event::Timestamp;
-use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
@@ -81,18 +79,12 @@ pub struct StateStore(Arc<Inner>);
 
 struct Inner {
     keys: PersistentState<StateTable>,
-    metrics: metrics::StateMetrics,
     stores: Vec<String>,
 }
 
 impl StateStore {
     /// Opens or creates the store under `config.gateway.data_dir`. Performs blocking I/O.
-    pub fn open(
-        config: &EdgeConfig,
-        clock: &Clock,
-        metrics: &Metrics,
-        journal: JournalMetrics,
-    ) -> Result<Self, OpenError> {
+    pub fn open(config: &EdgeConfig, clock: &Clock, journal: JournalMetrics) -> Result<Self, OpenError> {
         let state = &config.state;
         let limits = Limits {
             keys_max: (state.max_bytes / core::KEY_BYTES) as usize,
@@ -115,10 +107,8 @@ impl StateStore {
             return Err(OpenError::Version { dir, reason });
         }
         let line = RunningTimeline::resume(&time, clock);
-        let meters = metrics::StateMetrics::new(metrics);
-        meters.export(core.counts());
         let keys = PersistentState::new(core, journal, line);
-        let inner = Inner { keys, metrics: meters, stores: state.stores.clone() };
+        let inner = Inner { keys, stores: state.stores.clone() };
         while maintenance::sweep(&inner).is_zero() {}
         Ok(Self(Arc::new(inner)))
     }
@@ -136,17 +126,13 @@ impl StateStore {
     /// Applies `writes` atomically and in order, and returns once they are on disk. Dropping the future does not undo
     /// them.
     pub async fn write(&self, writes: Vec<Write>) -> Result<(), StateError> {
-        let Inner { keys, metrics, .. } = &*self.0;
+        let keys = &self.0.keys;
         if !keys.journal().has_capacity() {
             let _ = tokio::time::timeout(CAPACITY_WAIT_MAX, keys.journal().wait_for_capacity()).await;
         }
-        let changed = keys.change(|core, now| {
-            let written = core.write(now, writes);
-            metrics.export(core.counts());
-            match written {
-                Ok(record) => (Ok(()), record.into_iter().collect()),
-                Err(refused) => (Err(refused), Vec::new()),
-            }
+        let changed = keys.change(|core, now| match core.write(now, writes) {
+            Ok(record) => (Ok(()), record.into_iter().collect()),
+            Err(refused) => (Err(refused), Vec::new()),
         });
         changed.result?;
         Ok(keys.journal().durable(changed.position?).await?)

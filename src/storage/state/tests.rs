@@ -12,6 +12,7 @@ use super::*;
 use crate::journal::running_timeline::Millis;
 use crate::journal::{JournalMetricsFamily, RECORD_BYTES_MAX, faults};
 use crate::persisted::JournaledState as _;
+use tidegate_common::observe::metrics::Metrics;
 
 const LIMITS: Limits = Limits { keys_max: 5, value_bytes_max: 6, bytes_max: 5 * KEY_BYTES + 25 };
 
@@ -273,7 +274,7 @@ fn open(dir: &std::path::Path, max_bytes: u64) -> StateStore {
     config.gateway.data_dir = dir.into();
     config.state.max_bytes = max_bytes;
     let metrics = Metrics::default();
-    StateStore::open(&config, &Clock::system(), &metrics, JournalMetricsFamily::new(&metrics).of("state")).unwrap()
+    StateStore::open(&config, &Clock::system(), JournalMetricsFamily::new(&metrics).of("state")).unwrap()
 }
 
 fn set(name: u8, value: Vec<u8>, ttl: Option<Millis>) -> Write {
@@ -338,7 +339,7 @@ async fn expired_state_key_stays_expired_after_start_with_unset_clock() {
     for (wall_ms, is_there) in [(WRITTEN_MS, true), (WRITTEN_MS + 7_200_000, false), (0, false)] {
         let metrics = Metrics::default();
         let journal = JournalMetricsFamily::new(&metrics).of("state");
-        let store = StateStore::open(&config, &Clock::set_to(wall_ms).0, &metrics, journal).unwrap();
+        let store = StateStore::open(&config, &Clock::set_to(wall_ms).0, journal).unwrap();
         if wall_ms == WRITTEN_MS {
             store.write(vec![set(1, vec![1], Some(3_600_000))]).await.unwrap();
         }

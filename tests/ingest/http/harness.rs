@@ -64,7 +64,7 @@ impl HttpServer {
         let journals = JournalMetricsFamily::new(&metrics);
         let commands =
             Commands::open(&config, &clock, &metrics, journals.of("commands"), Arc::new(router.clone())).unwrap();
-        let state = StateStore::open(&config, &clock, &metrics, journals.of("state")).unwrap();
+        let state = StateStore::open(&config, &clock, journals.of("state")).unwrap();
         let upstream = EventForwarder::new(&config, &router, clock.clone());
         let gateway = HttpContext {
             gateway: config.gateway.id.clone(),

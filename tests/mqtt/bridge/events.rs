@@ -93,7 +93,7 @@ async fn retained(version: &str) {
         broker.publish(&["-t", "devices/a/mode", "-m", "manual", "-q", "1"]);
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert_eq!(gateway.bridge_counter("sessions_lost"), 1, "{}", gateway.process.log_tail());
+    assert_eq!(gateway.bridge_counter("bridge_sessions_lost"), 1, "{}", gateway.process.log_tail());
     let events = gateway.stop_and_read_events().await;
     let times = events.iter().filter(|e| &e.data[..] == b"auto").count();
     // Once as a retained message, and again as a live one if the bridge reconnected before the publisher.

@@ -186,9 +186,9 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
     loop {
         gateway.wait_connected();
         gateway.wait_quiet();
-        let (stored, connects) = (gateway.stored(), gateway.bridge_counter("connects"));
+        let (stored, connects) = (gateway.stored(), gateway.bridge_counter("bridge_connects"));
         cut_resumed_session(&proxy, &gateway, &broker);
-        gateway.wait_bridge_counter("connects", connects);
+        gateway.wait_bridge_counter("bridge_connects", connects);
         gateway.wait_connected();
         gateway.wait_quiet();
         if gateway.stored() == stored {
@@ -196,7 +196,7 @@ async fn campaign(keys: &str, qos: u8, kill: bool) {
         }
         println!("{} more came with another connection", gateway.stored() - stored);
     }
-    let recognised = gateway.bridge_counter("repeated");
+    let recognised = gateway.bridge_counter("bridge_repeated");
     let verdict = Verdict::of(&sent, &gateway.stop_and_read_events().await);
     let published: u64 = sent.iter().sum();
     println!(

@@ -26,8 +26,8 @@ fn fill(mosquitto: &Mosquitto, gateway: &Gateway) -> u64 {
     // QoS 0 messages that do not fit are dropped and counted, without blocking others.
     publish(mosquitto, "0", "devices/a/t", MESSAGE_BYTES, FILLING);
     let begun = Instant::now();
-    while gateway.stored() + gateway.bridge_counter("dropped") < FILLING {
-        assert!(begun.elapsed() < PATIENCE, "{} and {}", gateway.stored(), gateway.bridge_counter("dropped"));
+    while gateway.stored() + gateway.bridge_counter("bridge_dropped") < FILLING {
+        assert!(begun.elapsed() < PATIENCE, "{} and {}", gateway.stored(), gateway.bridge_counter("bridge_dropped"));
         std::thread::sleep(Duration::from_millis(50));
     }
     let full = gateway.stored();
@@ -55,7 +55,7 @@ fn remote_broker_keeps_bridged_messages_while_outbox_is_full() {
     let status = gateway.bridge_status();
     assert_eq!((&status["connected"], status["waiting"].is_string()), (&true.into(), true), "{status}");
     assert!(status["unacknowledged"].as_u64().unwrap() > 0);
-    assert_eq!(gateway.bridge_counter("connects"), 1, "{}", gateway.process.log_tail());
+    assert_eq!(gateway.bridge_counter("bridge_connects"), 1, "{}", gateway.process.log_tail());
     assert!(gateway.stored() < full + WAITING);
     pulsar.restart();
     gateway.wait_stored(full + WAITING);
@@ -93,5 +93,5 @@ fn short_backpressure_does_not_make_bridge_reconnect() {
     publish(&mosquitto, "1", "devices/a/t", 10, 200);
     gateway.wait_stored(200);
     gateway.wait_quiet();
-    assert_eq!(gateway.bridge_counter("connects"), 1, "{}", gateway.process.log_tail());
+    assert_eq!(gateway.bridge_counter("bridge_connects"), 1, "{}", gateway.process.log_tail());
 }

@@ -65,7 +65,7 @@ impl Gateway {
     /// Returns the bridge counter `name` from the metrics page.
     pub fn bridge_counter(&self, name: &str) -> u64 {
         let text = self.process.metrics();
-        let start = format!("tidegate_bridge_{name}_total{{bridge=\"old\"}} ");
+        let start = format!("tidegate_{name}_total{{bridge=\"old\"}} ");
         text.lines().find_map(|line| line.strip_prefix(&start)).map_or(0, |value| value.parse().unwrap())
     }
 
@@ -73,7 +73,7 @@ impl Gateway {
     pub fn wait_bridge_counter(&self, name: &str, before: u64) {
         let begun = Instant::now();
         while self.bridge_counter(name) <= before {
-            assert!(begun.elapsed() < PATIENCE, "tidegate_bridge_{name}_total stays at {before}");
+            assert!(begun.elapsed() < PATIENCE, "tidegate_{name}_total stays at {before}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }

@@ -34,7 +34,7 @@ fn both_ways(theirs: &str, ours: &str) -> Gateway {
 #[ignore = "needs mosquitto"]
 fn mqtt_3_bridge_does_not_loop_messages() {
     let gateway = both_ways("mqttv311", "3.1.1");
-    assert_eq!(gateway.bridge_counter("looped"), 0);
+    assert_eq!(gateway.bridge_counter("bridge_looped"), 0);
 }
 
 /// With MQTT 5.0, mosquitto does not identify itself as a bridge, but forwards user properties.
@@ -42,5 +42,5 @@ fn mqtt_3_bridge_does_not_loop_messages() {
 #[ignore = "needs mosquitto"]
 fn mqtt_5_bridge_does_not_loop_messages() {
     let gateway = both_ways("mqttv50", "5.0");
-    assert_eq!(gateway.bridge_counter("looped"), 5);
+    assert_eq!(gateway.bridge_counter("bridge_looped"), 5);
 }

@@ -62,15 +62,15 @@ impl Gateway {
         let result = attack.await.unwrap();
         honest.exchange().await;
         let open =
-            || ["tcp", "tls", "ws"].map(|kind| self.mqtt_metric(&format!("connections_open{{kind=\"{kind}\"}}")));
+            || ["tcp", "tls", "ws"].map(|kind| self.metric(&format!("mqtt_connections_open{{kind=\"{kind}\"}}")));
         eventually("the attackers' connections are closed", RECOVERY, open, |open| *open == [1.0, 0.0, 0.0]).await;
-        let sessions = || self.mqtt_metric("sessions");
+        let sessions = || self.metric("mqtt_sessions");
         eventually("the attackers' sessions have ended", RECOVERY, sessions, |n| *n == 1.0).await;
         let queued = || {
-            (self.mqtt_metric("queued_messages"), self.mqtt_metric("queued_bytes"), self.mqtt_metric("memory_bytes"))
+            (self.metric("mqtt_queued_messages"), self.metric("mqtt_queued_bytes"), self.metric("mqtt_memory_bytes"))
         };
         eventually("nothing waits any more", RECOVERY, queued, |q| *q == (0.0, 0.0, 0.0)).await;
-        assert_eq!(self.mqtt_metric("subscriptions"), 1.0);
+        assert_eq!(self.metric("mqtt_subscriptions"), 1.0);
         honest.exchange().await;
         // HTTP connections and outbox segments may add a few files.
         assert!(self.open_files() <= files + 8, "{} files are open, {files} before", self.open_files());
@@ -82,9 +82,9 @@ impl Gateway {
         (result, honest.longest)
     }
 
-    /// The value of `tidegate_mqtt_…`.
-    pub fn mqtt_metric(&self, name: &str) -> f64 {
-        self.process.metric(&format!("tidegate_mqtt_{name}"))
+    /// The value of `tidegate_…`.
+    pub fn metric(&self, name: &str) -> f64 {
+        self.process.metric(&format!("tidegate_{name}"))
     }
 
     fn open_files(&self) -> usize {

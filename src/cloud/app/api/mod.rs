@@ -22,7 +22,6 @@ use hyper::service::{Service as _, service_fn};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -176,15 +175,7 @@ pub(super) fn serve(Listener { bound: listener, broker_port }: Listener, shared:
                 evicted.run_until_cancelled(work).await;
             });
         };
-        listener
-            .accept(
-                ConnectionLimit::new(CONNECTIONS_MAX),
-                Limit::ApiConnections,
-                &stopping,
-                &Counter::default(),
-                accepted,
-            )
-            .await
+        listener.accept(ConnectionLimit::new(CONNECTIONS_MAX), Limit::ApiConnections, &stopping, accepted).await
     });
 }
 

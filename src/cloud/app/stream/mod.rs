@@ -19,7 +19,6 @@ use bytes::Bytes;
 use futures_util::Stream;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -107,7 +106,6 @@ struct Inner {
 
 tidegate_common::metrics! {
     struct StreamMetrics {
-        listeners: Gauge = "cloud_listeners", "Subscribers connected to the live stream";
         dropped: Counter = "cloud_listeners_dropped", "Live stream subscribers disconnected for being too slow";
     }
 }
@@ -177,7 +175,6 @@ impl LiveStream {
         }
         let ring = self.ring_mut();
         self.0.is_active.store(true, Ordering::Relaxed);
-        self.0.metrics.listeners.inc();
         let resumed = after.filter(|position| ring.is_valid_position(*position));
         Ok(Subscription {
             peer: None,
@@ -394,12 +391,6 @@ impl Subscription {
             }
             out.pop_front().map(|bytes| (Ok(bytes), (feed, out, is_open)))
         })
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        self.live.0.metrics.listeners.dec();
     }
 }
 

@@ -12,7 +12,6 @@ mod admission;
 pub mod approval;
 mod broker_tokens;
 pub mod gateway_changes;
-mod metrics;
 pub mod operators;
 pub(super) mod permissions;
 mod rate_limits;
@@ -32,7 +31,6 @@ use parking_lot::Mutex;
 
 pub use self::admission::{Verdict, admit};
 use self::approval::KeyApprovals;
-use self::metrics::JoinMetrics;
 use self::permissions::{GrantFailure, Permissions};
 use self::rate_limits::{Client, RateLimits};
 use self::seal::Receipt;
@@ -42,7 +40,6 @@ use super::state::membership::Refused;
 use super::state::membership::record::{Change, Join, Permit};
 use super::topics::{ControlTopics, KeysTopic, Replica, RequestError, Topic};
 use tidegate_common::observe::log_throttle::LogThrottle;
-use tidegate_common::observe::metrics::Metrics;
 use tidegate_fleet::join::{Credentials, Greeting, JoinRefusal, JoinReply, JoinRequest, JoinRequestError, ServerTime};
 
 /// Time after which a gateway renews again if its permissions could not be checked. It renews earlier by itself if a
@@ -69,7 +66,6 @@ pub struct Joining {
     approvals: Arc<KeyApprovals>,
     limits: Mutex<RateLimits>,
     started: Instant,
-    metrics: JoinMetrics,
     log: LogThrottle,
 }
 
@@ -104,7 +100,6 @@ impl Joining {
         secrets: Option<Arc<JoinSecrets>>,
         permissions: Arc<Permissions>,
         approvals: Arc<KeyApprovals>,
-        metrics: &Metrics,
     ) -> Self {
         Self {
             replica: topics.replica.clone(),
@@ -114,7 +109,6 @@ impl Joining {
             approvals,
             limits: Mutex::new(RateLimits::new(RandomState::new())),
             started: Instant::now(),
-            metrics: JoinMetrics::new(metrics),
             log: LogThrottle::default(),
         }
     }
@@ -145,7 +139,6 @@ impl Joining {
     async fn respond(&self, body: &[u8], from: Option<IpAddr>) -> Result<JoinReply, JoinError> {
         let secrets = self.secrets.as_ref().ok_or(JoinError::Off)?;
         let answer = self.answer(secrets, body, from).await;
-        self.metrics.count(&answer);
         if let Err(JoinError::Unavailable(reason)) = &answer
             && self.log.should_log(reason)
         {

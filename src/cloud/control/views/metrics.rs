@@ -13,8 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::problems::problems;
 use crate::state::ControlState;
-use crate::state::membership::Members;
-use crate::state::reports::ReportedState;
 use crate::topics::Replica;
 use tidegate_common::observe::metrics::{Metrics, family};
 use tidegate_fleet::health::Problem;
@@ -22,7 +20,7 @@ use tidegate_fleet::health::Problem;
 /// Interval between updates of the fleet's gauges.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Maximum number of gateways that get the gauges of [`GATEWAY_GAUGES`], and of problems, in one scrape.
+/// Maximum number of gateways that get their own gauges, and of problems, in one scrape.
 const SERIES_MAX: usize = 5_000;
 
 /// The task that keeps the fleet's gauges up to date.
@@ -41,8 +39,6 @@ tidegate_common::metrics! {
         gateways: Family<PresenceLabel, Gauge> = "cloud_gateways",
             "Known gateways, by whether they are online (present) or offline (away)",
             family(["present", "away"].map(|state| PresenceLabel { state }));
-        pending: Gauge = "cloud_gateways_pending", "Gateways that wait for an operator's approval";
-        clones: Gauge = "cloud_clones", "Machines that use the key of another gateway";
         active: Gauge = "cloud_rollouts_active", "Rollouts that have not finished";
         paused: Gauge = "cloud_rollouts_paused", "Active rollouts that are paused";
         aborted_s: Gauge = "cloud_rollout_aborted_timestamp_seconds",
@@ -74,7 +70,6 @@ impl FleetGauges {
         self.metrics.gateways("present", present);
         self.metrics.gateways("away", state.fleet.len() - present + unreported);
         self.metrics.rollouts(state);
-        self.metrics.members(&state.members);
     }
 }
 
@@ -94,69 +89,10 @@ impl FleetMetrics {
         self.paused.set(paused);
         self.aborted_s.set(i64::try_from(state.aborted_ms / 1000).unwrap_or(i64::MAX));
     }
-
-    fn members(&self, members: &Members) {
-        let mut pending = 0;
-        let mut clones = 0;
-        for (_, gateway) in members.after(None) {
-            pending += i64::from(gateway.needs_approval());
-            clones += gateway.clones() as i64;
-        }
-        self.pending.set(pending);
-        self.clones.set(clones);
-    }
 }
 
 /// Exports what each gateway reports about itself, so that alerts need no scrape of a gateway.
 struct GatewayCollector(Arc<Replica>);
-
-/// A gauge that each gateway has.
-struct GatewayGauge {
-    name: &'static str,
-    help: &'static str,
-    /// Returns `None` if the gateway has not reported the value.
-    value: fn(&ReportedState) -> Option<i64>,
-}
-
-const GATEWAY_GAUGES: [GatewayGauge; 7] = [
-    GatewayGauge {
-        name: "cloud_gateway_backlog_events",
-        help: "Events that wait in a gateway's outbox",
-        value: |reported| {
-            reported.lanes.iter().fold(0_u64, |sum, lane| sum.saturating_add(lane.events)).try_into().ok()
-        },
-    },
-    GatewayGauge {
-        name: "cloud_gateway_free_bytes",
-        help: "Free space in a gateway's data directory",
-        value: |reported| reported.health.as_ref()?.free_bytes?.try_into().ok(),
-    },
-    GatewayGauge {
-        name: "cloud_gateway_flash_bytes_per_day",
-        help: "Bytes that reach a gateway's flash per day",
-        value: |reported| reported.health.as_ref()?.flash_bytes_per_day?.try_into().ok(),
-    },
-    GatewayGauge {
-        name: "cloud_gateway_link_bytes",
-        help: "Bytes on a gateway's link since its start",
-        value: |reported| reported.health.as_ref()?.link_bytes.try_into().ok(),
-    },
-    GatewayGauge {
-        name: "cloud_gateway_certificate_expiry_timestamp_seconds",
-        help: "When a gateway's first certificate expires",
-        value: |reported| reported.health.as_ref()?.certificate_expiry_s,
-    },
-    GatewayGauge {
-        name: "cloud_gateway_clock_offset_seconds",
-        help: "A gateway's clock minus the cloud's",
-        value: |reported| Some(reported.clock_offset_ms? / 1000),
-    },
-    GatewayGauge {
-        name: "cloud_gateway_restarts",
-        help: "Starts of a gateway after its first",
-        value: |reported| reported.health.as_ref()?.restarts.try_into().ok(),
-    },
-];
 
 impl Collector for GatewayCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
@@ -165,17 +101,17 @@ impl Collector for GatewayCollector {
         let present_ms = self.0.present_ms;
         let online = Gauges::default();
         let problem_gauges = Gauges::default();
-        let families = GATEWAY_GAUGES.map(|_| Gauges::default());
+        let restarts = Gauges::default();
         // While the reports are still being read, a gateway without one may well be online.
         let unreported_max = if self.0.lock().progress.is_all_read() { SERIES_MAX } else { 0 };
         self.0.with(|state| {
             for (gateway, reported) in state.fleet.after(None).take(SERIES_MAX) {
                 let labels = vec![("gateway", gateway.to_string())];
                 online.get_or_create(&labels).set(reported.is_online(now_ms, present_ms).into());
-                for (family, gauge) in families.iter().zip(GATEWAY_GAUGES) {
-                    if let Some(value) = (gauge.value)(reported) {
-                        family.get_or_create(&labels).set(value);
-                    }
+                if let Some(health) = &reported.health
+                    && let Ok(count) = health.restarts.try_into()
+                {
+                    restarts.get_or_create(&labels).set(count);
                 }
             }
             for gateway in state.unreported().take(unreported_max.saturating_sub(state.fleet.len())) {
@@ -195,10 +131,7 @@ impl Collector for GatewayCollector {
         };
         encode(&online, "cloud_gateway_online", "1 while a gateway reports")?;
         encode(&problem_gauges, "cloud_gateway_problem", "1 while a gateway that is online has this problem")?;
-        for (family, gauge) in families.iter().zip(GATEWAY_GAUGES) {
-            encode(family, gauge.name, gauge.help)?;
-        }
-        Ok(())
+        encode(&restarts, "cloud_gateway_restarts", "Starts of a gateway after its first")
     }
 }
 

@@ -335,10 +335,7 @@ impl LaneWriter {
                 self.metrics.redelivered.inc();
                 return Ok(());
             }
-            None => {
-                self.checkpoint.without_stream += 1;
-                self.metrics.unchecked.inc();
-            }
+            None => self.checkpoint.without_stream += 1,
             Some((stream, seq)) => {
                 // Clamp the producer's publish time to a range that every sink can store.
                 let published = i64::try_from(payload.metadata.publish_time).unwrap_or(i64::MAX);
@@ -353,7 +350,7 @@ impl LaneWriter {
                         self.metrics.redelivered.inc();
                         return Ok(());
                     }
-                    Verdict::Unchecked => _ = self.metrics.unchecked.inc(),
+                    Verdict::Unchecked => {}
                     Verdict::Duplicate => {
                         let counter = if is_redelivery { &self.metrics.redelivered } else { &self.metrics.duplicates };
                         counter.inc();
@@ -457,7 +454,6 @@ impl LaneWriter {
         self.metrics.stored.inc_by(begun.events.saturating_sub(committed.duplicates));
         self.metrics.raw_bytes.inc_by(begun.raw_bytes);
         self.metrics.compressed_bytes.inc_by(committed.bytes);
-        self.metrics.files.inc_by(committed.files);
         self.metrics.commit_seconds.observe(begun.at.elapsed().as_secs_f64());
         if committed.bytes > 0 || committed.files > 0 {
             self.monitor.clear_problem(self.monitor.sink());

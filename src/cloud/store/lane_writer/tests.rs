@@ -172,7 +172,7 @@ fn redelivery_is_stored_once_even_beyond_audit_stream_limit() {
     // Each run lacks its first event, and there is one run more than a stream may have with missing events.
     store.handle_chunk(chunk(&acks, (1..=1025).map(|n| message(&format!("a.{n}.c"), 2, n, 0, 1)).collect())).unwrap();
     store.commit().unwrap();
-    assert_eq!(bench.meters.unchecked.get(), 1);
+    assert_eq!(bench.board.audit(|_| true).0[0].1.unchecked, 1);
     drop(store);
 
     let mut store = bench.open();

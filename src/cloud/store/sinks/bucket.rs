@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use super::LaneLock;
 use super::s3::S3Client;
 use crate::lane_monitor::LaneMonitor;
-use crate::metrics::LaneMetrics;
 use crate::stored::inventory::{self, Verdict};
 use crate::stored::listing::{self, PARQUET, READY};
 use crate::stored::{FileError, FileKind, StoredFile, manifest};
@@ -60,7 +59,7 @@ pub struct Uploader {
     /// The event streams (lanes) whose files are uploaded.
     ///
     /// This process uploads a lane's files only while it holds the lock on the lane's directory.
-    pub lanes: Vec<(LaneMonitor, LaneMetrics, LaneLock)>,
+    pub lanes: Vec<(LaneMonitor, LaneLock)>,
 }
 
 impl Uploader {
@@ -86,8 +85,8 @@ impl Uploader {
     /// Uploads the completed files of all lanes that this process owns. Returns `false` if any upload failed.
     fn upload_all(&self, url: &str, stopping: &CancellationToken) -> bool {
         let mut is_done = true;
-        for (monitor, metrics, _) in self.lanes.iter().filter(|(_, _, claim)| claim.is_held()) {
-            match self.upload_lane(url, monitor.lane(), metrics, stopping) {
+        for (monitor, _) in self.lanes.iter().filter(|(_, claim)| claim.is_held()) {
+            match self.upload_lane(url, monitor.lane(), stopping) {
                 Ok(()) => monitor.clear_problem(PART),
                 Err(error) => {
                     monitor.set_problem(PART, error.to_string());
@@ -98,13 +97,7 @@ impl Uploader {
         is_done
     }
 
-    fn upload_lane(
-        &self,
-        url: &str,
-        lane: &str,
-        metrics: &LaneMetrics,
-        stopping: &CancellationToken,
-    ) -> Result<(), BucketError> {
+    fn upload_lane(&self, url: &str, lane: &str, stopping: &CancellationToken) -> Result<(), BucketError> {
         let dir = self.config.dir.join(lane);
         let mut completed = listing::all_parquet_files(&dir).map_err(|error| io("list", &error.path)(error.source))?;
         completed.retain(StoredFile::is_ready);
@@ -123,7 +116,6 @@ impl Uploader {
             let name = file.name.strip_suffix(READY).unwrap_or(&file.name);
             client.put(&object_key(lane, &day.folder(), name, &hash), &hash, file.bytes, body)?;
             inventory::remove(&file).map_err(|error| io("remove", &path)(error.into()))?;
-            metrics.uploaded.inc();
         }
         Ok(())
     }
@@ -157,10 +149,8 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::metrics::CloudMetrics;
     use crate::sinks::http;
     use tidegate_common::formats::Sample;
-    use tidegate_common::observe::metrics::Metrics;
 
     #[test]
     fn local_file_is_deleted_only_after_bucket_confirms_upload() {
@@ -176,15 +166,13 @@ mod tests {
             ..FilesSink::default()
         };
         let uploads = Uploader { config, lanes: Vec::new() };
-        let meters = CloudMetrics::new(&Metrics::default()).of(("lane", "files"));
         // A client that follows the redirect gets an HTML page.
         let stays = |answer: &'static str| {
             fs::write(&path, Sample::named("stored-events.parquet").bytes()).unwrap();
             let page = ("200 OK\r\netag: \"page\"", "<html>");
             let address =
                 http::testing::server(move |asked| if asked.starts_with("PUT") { (answer, "") } else { page });
-            let sent =
-                uploads.upload_lane(&format!("http://{address}/events"), "lane", &meters, &CancellationToken::new());
+            let sent = uploads.upload_lane(&format!("http://{address}/events"), "lane", &CancellationToken::new());
             assert_eq!(sent.is_err(), path.exists(), "{answer}: {sent:?}");
             path.exists()
         };
@@ -195,7 +183,7 @@ mod tests {
 
         fs::write(&path, "damaged").unwrap();
         let address = http::testing::server(|_| ("200 OK\r\netag: \"1\"", ""));
-        uploads.upload_lane(&format!("http://{address}/events"), "lane", &meters, &CancellationToken::new()).unwrap();
+        uploads.upload_lane(&format!("http://{address}/events"), "lane", &CancellationToken::new()).unwrap();
         assert!(path.exists(), "a damaged file is not uploaded");
     }
 }

@@ -3,8 +3,6 @@
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use super::failure::ScoreError;
 use tidegate_common::observe::metrics::Metrics;
@@ -32,11 +30,6 @@ tidegate_common::metrics! {
     /// Metrics of a model's active or shadow version. They are exported once the model is configured.
     pub struct RoleMetrics of RoleLabels in RoleMetricsFamily {
         pub scored: Counter = "inference_scored_events", "Events scored by the model";
-        /// Inference latency in seconds, with exponential buckets from 50 µs to 1.6 s.
-        pub seconds: Histogram = "inference_latency_seconds", "Time that events waited for their scores",
-            Histogram::new(exponential_buckets(50e-6, 2.0, 16));
-        pub version: Gauge = "inference_model_version", "Loaded model version, or 0 if there is none";
-        pub load_failures: Counter = "inference_load_failures", "Failed attempts to load a model version";
     } shared {
         unscored_events: Family<UnscoredLabels, Counter> = "inference_unscored_events",
             "Events stored without a score, by reason";
@@ -76,14 +69,6 @@ pub struct ScorerMetrics {
     pub active: RoleMetrics,
     pub shadow: RoleMetrics,
     pub both: ModelMetrics,
-}
-
-impl ScorerMetrics {
-    /// Resets the version gauges after the model was removed from the configuration.
-    pub fn clear_versions(&self) {
-        self.active.version.set(0);
-        self.shadow.version.set(0);
-    }
 }
 
 impl RoleMetrics {

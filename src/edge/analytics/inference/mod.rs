@@ -220,8 +220,6 @@ impl Inference {
         if loaded.is_err() {
             tracing::warn!("models are still loading; events are stored without inference results in the meantime");
         }
-        let is_gone = |scorer: &&Arc<Scorer>| scorers.iter().all(|new| new.config.model != scorer.config.model);
-        before.iter().filter(is_gone).for_each(|scorer| scorer.metrics.clear_versions());
         let has_models = !scorers.is_empty();
         *self.0.scorers.write() = Arc::new(scorers);
         if let Some(store) = self.0.store.get() {

@@ -94,12 +94,11 @@ impl VersionRequest {
         Self { version: worker.version, indexes, scores: worker.submit(job, place, part.started, deadline) }
     }
 
-    async fn wait(self, scorer: &Scorer, metrics: &RoleMetrics, started: Instant) -> VersionOutcome {
+    async fn wait(self, scorer: &Scorer, started: Instant) -> VersionOutcome {
         let outcomes = match self.scores {
             Err(why) => vec![Err(why); self.indexes.len()],
             Ok(answer) => {
                 let (outcomes, circuit_opened) = answer.outcomes().await;
-                metrics.seconds.observe(started.elapsed().as_secs_f64());
                 if circuit_opened {
                     let model = &scorer.config.model;
                     let version = self.version;
@@ -195,9 +194,8 @@ impl ScorerBatch {
 
     async fn wait(self) -> (FinishedBatch, Option<VersionOutcome>, Option<VersionOutcome>) {
         let Self { scorer, started, active, shadow, indexes } = self;
-        let metrics = &scorer.metrics;
-        let active: OptionFuture<_> = active.map(|request| request.wait(&scorer, &metrics.active, started)).into();
-        let shadow: OptionFuture<_> = shadow.map(|request| request.wait(&scorer, &metrics.shadow, started)).into();
+        let active: OptionFuture<_> = active.map(|request| request.wait(&scorer, started)).into();
+        let shadow: OptionFuture<_> = shadow.map(|request| request.wait(&scorer, started)).into();
         let (active, shadow) = tokio::join!(active, shadow);
         (FinishedBatch { scorer, indexes }, active, shadow)
     }

@@ -16,7 +16,7 @@ use super::engine::{self, EngineFactory, ModelShape};
 use super::error::{LoadError, NotScoringError, UnhealthyError};
 use super::failure::ScoreError;
 use super::features::FeatureError;
-use super::metrics::{InferenceMetrics, RoleMetrics, ScorerMetrics};
+use super::metrics::{InferenceMetrics, ScorerMetrics};
 use super::refill::Refill;
 use super::score_stats::{ScoreRecord, ScoreStats};
 use super::self_test;
@@ -132,9 +132,7 @@ impl Slot {
         self.worker.read().clone()
     }
 
-    fn set(&self, worker: Option<Arc<Worker>>, metrics: &RoleMetrics) {
-        let version = worker.as_ref().map_or(0, |worker| worker.version);
-        metrics.version.set(i64::try_from(version).unwrap_or(i64::MAX));
+    fn set(&self, worker: Option<Arc<Worker>>) {
         *self.worker.write() = worker;
     }
 }
@@ -295,8 +293,8 @@ impl Scorer {
     /// Loads a new model version if the active or shadow symlink has changed. The previous version keeps scoring during
     /// the load, and stays if the load fails.
     pub async fn poll(&self) {
-        self.poll_link(CURRENT, &self.active, &self.metrics.active).await;
-        self.poll_link(SHADOW, &self.shadow, &self.metrics.shadow).await;
+        self.poll_link(CURRENT, &self.active).await;
+        self.poll_link(SHADOW, &self.shadow).await;
     }
 
     /// Returns whether [`Scorer::poll`] has something to do. Performs blocking I/O.
@@ -351,12 +349,12 @@ impl Scorer {
         Ok(())
     }
 
-    async fn poll_link(&self, link: &str, slot: &Slot, metrics: &RoleMetrics) {
+    async fn poll_link(&self, link: &str, slot: &Slot) {
         let mut last_load = slot.last_load.lock().await;
         let Some(version) = self.link_target(link).await else {
             if last_load.take().is_some() {
                 tracing::info!(model = self.config.model, link, "unloaded the model because its symlink was removed");
-                slot.set(None, metrics);
+                slot.set(None);
             }
             return;
         };
@@ -367,7 +365,7 @@ impl Scorer {
         match self.load(version).await {
             Ok((worker, warnings)) => {
                 tracing::info!(model = self.config.model, version, link, "model loaded");
-                slot.set(Some(worker), metrics);
+                slot.set(Some(worker));
                 self.streak.lock().unscored.take_if(|(_, cause)| *cause == ScoreError::NoModel);
                 for warning in warnings {
                     tracing::warn!(model = self.config.model, version, link, "{warning}");
@@ -384,7 +382,6 @@ impl Scorer {
                     still_loaded = before,
                     "cannot load the model version"
                 );
-                metrics.load_failures.inc();
                 *last_load = Some(LoadResult { version, failed: Some((Instant::now(), Arc::new(error))) });
             }
         }

@@ -421,7 +421,7 @@ impl Components {
         let journals = JournalMetricsFamily::new(metrics);
         let results = Arc::new(router.clone());
         let commands = Commands::open(config, clock, metrics, journals.of("commands"), results).map_err(unavailable)?;
-        let state_store = StateStore::open(config, clock, metrics, journals.of("state")).map_err(unavailable)?;
+        let state_store = StateStore::open(config, clock, journals.of("state")).map_err(unavailable)?;
         let broker = SharedBroker::open(config, clock, &journals, authenticator).map_err(unavailable)?;
         let inference = Inference::new(config, metrics);
         let for_alarms = router.clone();

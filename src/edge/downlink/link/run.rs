@@ -246,13 +246,9 @@ impl Task {
                     self.status.update(|status| status.warning = None);
                 }
             }
-            Effect::Inbox(at, bytes) => {
-                self.metrics.message("inbox");
-                self.pending.set_inbox(at, Some(bytes));
-            }
+            Effect::Inbox(at, bytes) => self.pending.set_inbox(at, Some(bytes)),
             Effect::Empty(at) => self.pending.set_inbox(at, None),
             Effect::Command(bytes, key) => {
-                self.metrics.message("command");
                 let settle = self.settle.clone();
                 let core_id = self.core_id;
                 let ack = CommandAck::new(move |acknowledge| {
@@ -262,7 +258,6 @@ impl Task {
                 self.pending.push_command(bytes, ack);
             }
             Effect::Unreadable(channel, error) => {
-                self.metrics.message("unfit");
                 let reason = error.reason();
                 tracing::warn!(part = ?channel, reason, "skipping an unreadable message from the cloud: {error}");
                 self.pending.set_unreadable(error);
@@ -311,10 +306,6 @@ impl Task {
     }
 
     fn answer(&mut self, number: u64, outcome: Result<(), ReportError>) {
-        match outcome {
-            Ok(()) => self.metrics.report("sent"),
-            Err(_) => self.metrics.report("failed"),
-        };
         if let Some(answer) = self.answers.remove(&number) {
             // The caller may have stopped waiting.
             let _ = answer.send(outcome);

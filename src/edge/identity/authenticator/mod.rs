@@ -163,7 +163,6 @@ impl Authenticator {
             policy: Arc::new(IdentityPolicy::new(&config.identity)),
             ..AuthSnapshot::default()
         });
-        counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
         let dir = config.gateway.data_dir.join("audit");
         let lost = counters.audit_lost.clone();
         let audit = AuditLog::start(tasks, dir, AUDIT_BYTES_MAX, clock.clone(), lost);
@@ -247,7 +246,6 @@ impl Authenticator {
         let _loading = self.0.devices_file_guard.loading.lock();
         let state = reload::read(config, &self.0.devices_file_guard)?;
         let shared = &*self.0;
-        shared.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
         shared.logins.set(config);
         shared.quotas.set_total(Rates { events: config.total_events_per_second, bytes: config.total_bytes_per_second });
         *shared.file_errors.lock() = reload::FileErrors::default();
@@ -305,10 +303,7 @@ impl Authenticator {
             rounds += 1;
         };
         match result {
-            Ok(identity) => {
-                self.0.counters.admitted(identity.0.credential);
-                Ok(identity)
-            }
+            Ok(identity) => Ok(identity),
             Err(LoginDenied { denied, device }) => {
                 self.record_denial_metrics(denied.reason());
                 let device = device.as_deref();
@@ -657,8 +652,6 @@ impl AuthenticatorInner {
             }
             !is_stale
         });
-        let failed = self.logins.tracked();
-        self.counters.addresses_failed.set(i64::try_from(failed).unwrap_or(i64::MAX));
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use serde::Serialize;
 
@@ -67,15 +66,8 @@ impl From<&str> for BridgeLabels {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct BridgeErrorLabels {
-    bridge: String,
-    class: &'static str,
-}
-
 tidegate_common::metrics! {
     pub struct BridgeMetrics of BridgeLabels in AllBridgeMetrics {
-        messages: Counter = "bridge_messages", "Messages received from the remote broker";
         pub repeated: Counter = "bridge_repeated", "Redelivered messages that were recognized as duplicates";
         pub looped: Counter = "bridge_looped", "Messages dropped because they looped back to this gateway";
         refused: Counter = "bridge_refused", "Messages permanently rejected by the bridge";
@@ -86,20 +78,13 @@ tidegate_common::metrics! {
         sessions_lost: Counter = "bridge_sessions_lost",
             "Reconnects at which the remote broker had lost the bridge's session";
         connected: Gauge = "bridge_connected", "Whether the bridge is connected";
-        unacknowledged: Gauge = "bridge_unacknowledged",
-            "Messages received and not yet acknowledged to the remote broker";
-    } shared {
-        errors: Family<BridgeErrorLabels, Counter> = "bridge_errors",
-            "Failed or lost connections to the remote broker, by error class";
     }
 }
 
 impl AllBridgeMetrics {
-    /// Removes the gauges of a deleted bridge, so that it does not trigger alerts as disconnected.
+    /// Removes the gauge of a deleted bridge, so that it does not trigger alerts as disconnected.
     pub fn remove(&self, bridge: &str) {
-        let label = bridge.into();
-        self.connected.remove(&label);
-        self.unacknowledged.remove(&label);
+        self.connected.remove(&bridge.into());
     }
 }
 
@@ -132,7 +117,6 @@ impl BridgeReporter {
 
     /// Records a connection error. Consecutive identical errors are logged as a warning only once.
     pub fn failed(&self, error: &BridgeError) {
-        self.metrics.errors.get_or_create(&BridgeErrorLabels { bridge: self.name.clone(), class: error.class() }).inc();
         let text = error.to_string();
         if self.error(&text) {
             tracing::warn!(
@@ -159,7 +143,6 @@ impl BridgeReporter {
     }
 
     pub fn received(&self) {
-        self.metrics.messages.inc();
         self.bridges.update(&self.name, |b| b.messages += 1);
     }
 
@@ -174,7 +157,6 @@ impl BridgeReporter {
     }
 
     pub fn unacknowledged(&self, n: usize) {
-        self.metrics.unacknowledged.set(i64::try_from(n).unwrap_or(i64::MAX));
         self.bridges.update(&self.name, |b| b.unacknowledged = n as u64);
     }
 

@@ -15,7 +15,6 @@ use tidegate_config::edge::Protocol;
 /// The server behind all HTTP and HTTPS listeners.
 pub struct HttpServer {
     tasks: Tasks,
-    shared: Arc<ServerState>,
     server: connection::Server,
     tls: Option<ServerTls>,
     connections_max: usize,
@@ -31,12 +30,12 @@ impl HttpServer {
         let tls = gateway.tls.as_ref().map(|tls| tls.with_alpn(&[b"http/1.1"]));
         let shared = ServerState::new(gateway, tasks.stopping().clone());
         shared.history.clone().start(tasks, shared.gateway.clone());
-        let server = connection::Server::new(shared.clone());
+        let server = connection::Server::new(shared);
         // Each port holds a connection permit while it waits for the next client, so add one permit per extra port.
         // A port that is added later takes a client's slot until the next start.
         let ports = config.listeners().iter().filter(|listener| listener.protocol.is_http()).count();
         let limit = ConnectionLimit::new(connections_max + ports - 1);
-        Self { tasks: tasks.clone(), shared, server, tls, connections_max, limit }
+        Self { tasks: tasks.clone(), server, tls, connections_max, limit }
     }
 
     /// Accepts connections on `socket` until `port` is closed. That also ends its connections from other machines.
@@ -49,12 +48,10 @@ impl HttpServer {
             "listening for HTTP connections"
         );
         let group = self.tasks.clone();
-        let shared = self.shared.clone();
         let server = self.server.clone();
         let limit = self.limit.clone();
         let accepting = port.clone();
         port.tasks.spawn("http accept", async move {
-            let errors = &shared.counters.accept_errors;
             let connection = |stream, peer, permit| {
                 let connection = server.connection(stream, peer, tls.clone());
                 let closed = accepting.closed_for(peer);
@@ -67,7 +64,7 @@ impl HttpServer {
                     }
                 });
             };
-            socket.accept(limit, Limit::HttpConnections, accepting.tasks.stopping(), errors, connection).await
+            socket.accept(limit, Limit::HttpConnections, accepting.tasks.stopping(), connection).await
         });
     }
 }

@@ -123,7 +123,6 @@ impl Server {
             last_route: LastRoute::default(),
             unread,
         });
-        shared.counters.connections.inc();
         let open = GaugeGuard::new(&shared.counters.connections_open);
         // Use a child token, because with the shared token every request of every connection would take the same lock.
         let stopping = shared.stopping.child_token();

@@ -34,9 +34,7 @@ tidegate_common::metrics! {
             "Events stored on disk and acknowledged with 202, including duplicates";
         pub accepted_bytes: Counter = "http_accepted_data_bytes", "Data bytes of accepted events";
         pub repeated_events: Counter = "http_repeated_events", "Accepted events that were duplicates of stored ones";
-        pub connections: Counter = "http_connections", "Connections accepted";
         pub connections_open: Gauge = "http_connections_open", "Currently open connections";
-        pub accept_errors: Counter = "http_accept_errors", "Failures to accept a connection";
         pub tls_failed: Counter = "http_tls_failed", "Connections that closed before completing the TLS handshake";
         pub body_memory: Gauge = "http_body_memory_bytes",
             "Memory currently reserved for request bodies and their events";

@@ -65,8 +65,7 @@ impl MqttServer {
                     connection.await;
                 });
             };
-            let errors = shared.counters.accept_errors();
-            socket.accept(limit, Limit::MqttConnections, accepting.tasks.stopping(), errors, serve).await
+            socket.accept(limit, Limit::MqttConnections, accepting.tasks.stopping(), serve).await
         });
     }
 

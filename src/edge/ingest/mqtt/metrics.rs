@@ -99,15 +99,15 @@ struct Inner {
     packets_out: [Counter; 16],
     outcomes: [[Counter; OUTCOMES.len()]; 3],
     refused: [Counter; ForwardErrorKind::ALL.len()],
+    /// Only for `$SYS`.
+    bytes_out: Counter,
     registered: RegisteredMetrics,
 }
 
 tidegate_common::metrics! {
     struct RegisteredMetrics {
         bytes_in: Counter = "mqtt_received_bytes", "Bytes received from clients, excluding TLS and WebSocket overhead";
-        bytes_out: Counter = "mqtt_sent_bytes", "Bytes sent to clients, excluding TLS and WebSocket overhead";
         connects_refused: Counter = "mqtt_connects_refused", "Connections that closed before a session was established";
-        accept_errors: Counter = "mqtt_accept_errors", "Failures to accept a connection";
         ack_seconds: Histogram = "mqtt_ack_seconds", "Time from receiving a QoS 1 or 2 PUBLISH to its PUBACK or PUBREC",
             Histogram::new(ACK_BUCKETS_S);
         memory: Gauge = "mqtt_memory_bytes",
@@ -143,6 +143,7 @@ impl MqttMetrics {
             packets_out: each(&registered.packets_out, packet_type),
             outcomes: [0, 1, 2].map(|qos| each(&registered.messages, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
             refused: each(&registered.refused, |i| ReasonLabel { reason: ForwardErrorKind::ALL[i].name() }),
+            bytes_out: Counter::default(),
             registered,
         }))
     }
@@ -198,16 +199,12 @@ impl MqttMetrics {
     }
 
     pub fn bytes_out(&self, n: usize) {
-        self.0.registered.bytes_out.inc_by(n as u64);
+        self.0.bytes_out.inc_by(n as u64);
     }
 
     /// Counts a connection that closed before a session was established.
     pub fn connect_refused(&self) {
         self.0.registered.connects_refused.inc();
-    }
-
-    pub fn accept_errors(&self) -> &Counter {
-        &self.0.registered.accept_errors
     }
 
     /// Records the time from a PUBLISH to its acknowledgment.
@@ -228,7 +225,7 @@ impl MqttMetrics {
             messages_received: sum(&self.0.packets_in),
             messages_sent: sum(&self.0.packets_out),
             bytes_received: self.0.registered.bytes_in.get(),
-            bytes_sent: self.0.registered.bytes_out.get(),
+            bytes_sent: self.0.bytes_out.get(),
             sockets: sum(&self.0.connections),
             connects: self.0.packets_in[1].get(),
         }

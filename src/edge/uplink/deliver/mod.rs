@@ -479,7 +479,6 @@ impl<'a> DeliverySession<'a> {
         let bytes = (out.len() - before) as u64;
         self.compression_ratio = bytes as f64 / self.entries.len().max(1) as f64;
         self.entries.clear();
-        lane.metrics.sent.inc_by(batch.events as u64);
         lane.metrics.sent_bytes.inc_by(bytes);
         if self.sent.is_empty() {
             self.progress = now;

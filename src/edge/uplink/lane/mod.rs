@@ -431,7 +431,6 @@ impl LaneTask {
 
     pub fn set_state(&self, state: LinkState) {
         let now = self.clock.unix_ms();
-        self.metrics.paused.set(i64::from(state == LinkState::Paused));
         self.links.update(&self.name, |l| {
             // Consecutive failed attempts count as one outage.
             let waits = |s| matches!(s, LinkState::Down | LinkState::Connecting);
@@ -486,9 +485,8 @@ impl LaneTask {
         self.links.update(&self.name, |l| l.warning = warning.or(l.warning.take().filter(|w| w.starts_with(MIGRATED))));
     }
 
-    /// Exports the in-flight counts to the metrics and the link status.
+    /// Exports the number of events in flight to the link status.
     pub fn export_in_flight(&self, core: &Resume) {
-        self.metrics.in_flight.set(core.outstanding_bytes() as i64);
         self.links.update(&self.name, |l| l.in_flight = core.outstanding_events() as u64);
     }
 }

@@ -212,12 +212,8 @@ async fn journal_exports_its_metrics() {
     journal.close().await;
     let text = metrics.text().unwrap();
     for line in [
-        "tidegate_journal_written_bytes_total{journal=\"mqtt\"} 116",
         "tidegate_journal_sync_seconds_count{journal=\"mqtt\"} 1",
         "tidegate_journal_disk_bytes{journal=\"mqtt\"} 196", // includes the end marker
-        "tidegate_journal_compactions_total{journal=\"mqtt\"} 0",
-        "tidegate_journal_errors_total{journal=\"mqtt\"} 0",
-        "tidegate_journal_failing{journal=\"mqtt\"} 0",
         "tidegate_journal_damaged_total{journal=\"mqtt\"} 0",
     ] {
         assert!(text.contains(line), "{line} is not in\n{text}");

@@ -238,9 +238,12 @@ async fn journal_with_backpressure_never_rejects_an_append() {
         state[key] = vec![n; 1000];
         journal.append(&[&state[key]])
     };
+    let mut compactions = 0;
     let tidier = async {
         loop {
             journal.compaction_due().await;
+            // A failure lasts until a compaction ends it.
+            assert_eq!(journal.failure(), None);
             let Some(tidy) = journal.compact((alive * 1016) as u64) else { continue };
             for key in 0..alive {
                 {
@@ -251,6 +254,7 @@ async fn journal_with_backpressure_never_rejects_an_append() {
                 tokio::task::yield_now().await;
             }
             journal.durable(tidy.finish().unwrap()).await.unwrap();
+            compactions += 1;
         }
     };
     let writers = (0..8_usize).map(|writer| {
@@ -269,8 +273,8 @@ async fn journal_with_backpressure_never_rejects_an_append() {
         () = tidier => {}
         _ = futures_util::future::join_all(writers) => {}
     }
-    assert_eq!(journal.0.shared.metrics.errors.get(), 0);
-    assert!(journal.0.shared.metrics.compactions.get() > 10, "{:?}", journal.0.shared.metrics.compactions);
+    assert_eq!(journal.failure(), None);
+    assert!(compactions > 10, "{compactions}");
 }
 
 #[tokio::test]
@@ -281,8 +285,7 @@ async fn journal_reports_write_failure_until_a_compaction_completes() {
     let position = journal.append(&[b"bad"]).unwrap();
     assert!(journal.durable(position).await.is_err());
     assert!(journal.failure().is_some_and(|reason| reason.contains("refuses this")));
-    assert_eq!(journal.0.shared.metrics.failing.get(), 1);
     assert!(journal.has_capacity(), "nobody waits for it: the append says why");
     recover(&journal, &[b"alive".to_vec()]).await;
-    assert_eq!((journal.failure(), journal.0.shared.metrics.failing.get()), (None, 0));
+    assert_eq!(journal.failure(), None);
 }

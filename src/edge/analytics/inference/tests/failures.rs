@@ -7,6 +7,10 @@ use super::*;
 use crate::inference::UnhealthyError;
 use crate::inference::engine::FILE_BYTES_MAX;
 
+async fn has_failed_to_load(site: &Site, version: u64) -> bool {
+    matches!(site.inference.check("anomaly", version, Duration::ZERO).await, Err(UnhealthyError::Load(_)))
+}
+
 async fn with(file: &[u8], config: Config) -> Site {
     let site = Site::new(vec![config]);
     site.switch("current", 1, file);
@@ -92,9 +96,9 @@ async fn failed_model_load_keeps_previous_version_running() {
         site.switch("current", version, file);
         site.set().await;
         assert_eq!(said(&site.score_one(1.0, 2.0).await)[0], Some("anomaly@1"));
+        assert!(has_failed_to_load(&site, version).await);
     }
     fs::remove_file(site.path().join("models/anomaly/5/model")).unwrap();
-    assert_eq!(site.metric("load_failures_total{model=\"anomaly\",role=\"active\"}"), 4);
     site.switch("current", 6, b"times 2");
     site.set().await;
     assert_eq!(said(&site.score_one(1.0, 2.0).await)[..2], [Some("anomaly@6"), Some("6")]);
@@ -108,7 +112,7 @@ async fn inference_runs_only_verified_model_bytes() {
     site.switch("shadow", UNPROVEN + 1, b"times 3");
     site.set().await;
     assert_eq!(said(&site.score_one(1.0, 2.0).await), [Some("anomaly@1"), Some("3"), None, None]);
-    assert_eq!(site.metric("load_failures_total{model=\"anomaly\",role=\"active\"}"), 0, "it may be proven yet");
+    assert!(!has_failed_to_load(&site, UNPROVEN).await, "it may be proven yet");
     let unproven = site.inference.check("anomaly", UNPROVEN, Duration::ZERO).await.unwrap_err().to_string();
     assert!(unproven.contains("not verified"), "{unproven}");
     // The file was replaced after verification.
@@ -127,12 +131,13 @@ async fn inference_runs_only_verified_model_bytes() {
 async fn hanging_models_use_a_bounded_number_of_threads() {
     // A worker skips an event that is already late, and then the model never hangs. Give it time to start.
     let site = with(b"times 1", Config { latency_max: Duration::from_millis(500), ..anomaly() }).await;
+    let mut refused = 0;
     for version in 2..12 {
         site.switch("current", version, b"sleep 60000");
         site.set().await;
         site.score_one(1.0, 2.0).await;
+        refused += u32::from(has_failed_to_load(&site, version).await);
     }
-    let refused = site.metric("load_failures_total{model=\"anomaly\",role=\"active\"}");
     assert!((3..=6).contains(&refused), "{refused} of 10 versions were not loaded");
     assert_eq!(said(&site.score_one(1.0, 2.0).await), [None; 4], "and the event goes on");
 }

@@ -11,8 +11,7 @@ use tidegate_config::EdgeConfig;
 use tidegate_downlink::agent::metrics::ConfigMetrics;
 use tidegate_downlink::agent::{Inbox, status};
 use tidegate_downlink::trial::{
-    Action, AssignmentNumber, ConfigSource, DocumentDigest, Input, Machine, Millis, Outcome, Status, TrialPolicy,
-    TrialRecord,
+    Action, AssignmentNumber, ConfigSource, DocumentDigest, Input, Machine, Millis, Outcome, TrialPolicy, TrialRecord,
 };
 use tidegate_fleet::artifact::Sha256Digest;
 
@@ -102,7 +101,6 @@ impl TrialDriver {
 
     pub fn export_metrics(&self) {
         self.metrics.committed.set(i64::try_from(self.record().committed.number.n).unwrap_or(i64::MAX));
-        self.metrics.on_trial.set(i64::from(self.machine.status() != Status::Settled));
     }
 
     /// Returns the trial's and the inbox's part of the status page.
@@ -124,7 +122,6 @@ impl TrialDriver {
         for report in record.reports.iter().filter(|report| report.seq >= self.next_decision) {
             let number = report.number.to_string();
             let failure = report.failure.as_ref();
-            self.metrics.count_decision(report.outcome, failure.map_or("", |failure| failure.reason.code()));
             if failure.is_none() && report.outcome == Outcome::Committed {
                 tracing::info!(number, "the configuration pushed from the cloud is now permanent");
             } else {

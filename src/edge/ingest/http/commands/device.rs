@@ -12,7 +12,7 @@ use super::{ServerState, long_poll, parse_wait, query, read_small_body, whole, w
 use crate::command_json;
 use crate::http::problem::{self, FullResponse, HttpResponse};
 use tidegate_commands::result::{ANSWER_BYTES_MAX, parse};
-use tidegate_commands::{AnswerResult, CommandError, CommandState, Transport};
+use tidegate_commands::{AnswerResult, CommandError, CommandState};
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_identity::Identity;
 
@@ -50,7 +50,6 @@ pub async fn all(
             body.push(b',');
         }
         body.extend_from_slice(&command_json::waiting(&|at| commands.to_timestamp(at), command));
-        commands.delivered(Transport::Poll);
     }
     body.extend_from_slice(b"]}\n");
     Ok(whole(no_store(problem::json_response(StatusCode::OK, body))))

@@ -20,7 +20,7 @@ use super::device::no_store;
 use super::{ListenerPermit, ServerState, with_commit_timeout};
 use crate::command_json;
 use crate::http::problem::HttpResponse;
-use tidegate_commands::{Commands, DeviceWatcher, Transport};
+use tidegate_commands::{Commands, DeviceWatcher};
 use tidegate_decode::rejection::Rejection;
 use tidegate_identity::Identity;
 
@@ -86,7 +86,6 @@ impl Listener {
             let next = self.commands.waiting(self.watch.device(), self.after, 1);
             if let Some(command) = with_commit_timeout(next).await.ok()?.first() {
                 self.after = command.seq;
-                self.commands.delivered(Transport::Stream);
                 return Some(event(&command.id, &command_json::waiting(&|at| self.commands.to_timestamp(at), command)));
             }
             tokio::select! {

@@ -19,20 +19,12 @@ struct ReasonLabel {
 
 type Source = (&'static str, &'static str, fn(&Counts) -> usize);
 
-const GAUGES: [Source; 9] = [
+const GAUGES: [Source; 5] = [
     ("mqtt_sessions", "Sessions, both connected and offline", |c| c.sessions),
     ("mqtt_subscriptions", "Subscriptions, shared ones included", |c| c.subscriptions),
-    ("mqtt_shared_subscriptions", "Shared subscriptions", |c| c.shared_subscriptions),
     ("mqtt_retained_messages", "Retained messages", |c| c.retained),
-    ("mqtt_retained_bytes", "Bytes of retained messages", |c| c.retained_bytes),
     ("mqtt_queued_messages", "Messages queued in sessions", |c| c.queued),
     ("mqtt_queued_bytes", "Bytes of messages queued in sessions", |c| c.queued_bytes),
-    ("mqtt_queue_budget_used_bytes", "Queued bytes beyond each connection's guaranteed allowance", |c| {
-        c.queue_budget_bytes
-    }),
-    ("mqtt_session_state_bytes", "Bytes of session state other than messages, beyond each session's allowance", |c| {
-        c.session_state_bytes
-    }),
 ];
 
 impl std::fmt::Debug for Collector {
@@ -50,7 +42,6 @@ impl prometheus_client::collector::Collector for Collector {
         }
         for (name, help, n) in [
             ("mqtt_wills", "Wills published", counts.wills),
-            ("mqtt_sessions_expired", "Sessions that expired", counts.sessions_expired),
             (
                 "mqtt_sessions_evicted",
                 "Offline sessions that were ended to make room for new ones",

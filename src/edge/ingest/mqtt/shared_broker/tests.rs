@@ -1,7 +1,8 @@
 //! Tests the session store with an undersized journal.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU16;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use super::*;
 use crate::mqtt::event_forwarder::EventForwarder;
 use crate::mqtt::metrics::MqttMetrics;
 use crate::router::Router;
+use crate::samples::Samples;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
@@ -18,20 +20,26 @@ use tidegate_config::EdgeConfig;
 use tidegate_mqtt::broker::{ClientIdentity, PublishOutcome, TopicPermissions};
 use tidegate_mqtt::packet::{Connect, PacketId, Publish, QoS, Version, Will};
 use tidegate_mqtt::testing::{anonymous, connect};
-use tidegate_storage::journal::{JournalMetrics, JournalMetricsFamily, Settings};
+use tidegate_storage::journal::{JournalMetricsFamily, Settings};
 use tidegate_storage::outbox::{Outbox, testing};
 
 /// Journal limits; a third of the total is 128 KiB.
 const SETTINGS: Settings =
     Settings { durable: true, segment_bytes_max: 64 << 10, total_bytes_max: 384 << 10, commit_wait: Duration::ZERO };
 
-fn open(dir: &Path) -> (SharedBroker, JournalMetrics) {
-    let meter = JournalMetricsFamily::new(&Metrics::default()).of("mqtt");
+fn open(dir: &Path) -> (SharedBroker, Metrics) {
+    let metrics = Metrics::default();
+    let meter = JournalMetricsFamily::new(&metrics).of("mqtt");
     let mut broker =
         Broker::new(tidegate_mqtt::limits::limits(&EdgeConfig::default()), 1, Arc::new(Authenticator::open()));
     let restore = |record| broker.restore(record);
-    let shelf = SessionStore::open(dir, SETTINGS, meter.clone(), &Clock::system(), restore).unwrap();
-    (SharedBroker::new(broker, shelf, Authenticator::open()), meter)
+    let shelf = SessionStore::open(dir, SETTINGS, meter, &Clock::system(), restore).unwrap();
+    (SharedBroker::new(broker, shelf, Authenticator::open()), metrics)
+}
+
+fn file_sizes(dir: &Path) -> BTreeMap<PathBuf, u64> {
+    let files = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
+    files.map(|file| (file.path(), file.metadata().unwrap().len())).collect()
 }
 
 fn with_will(n: usize, payload: usize) -> Connect {
@@ -194,21 +202,25 @@ async fn stored_qos_2_message_is_recognized_after_deduplication_window() {
 #[tokio::test]
 async fn full_mqtt_session_journal_retries_compaction_only_after_broker_state_shrinks() {
     let dir = tempfile::tempdir().unwrap();
-    let (hub, meter) = open(dir.path());
+    let (hub, metrics) = open(dir.path());
+    for n in 0..20 {
+        hub.publish_nowait(Source::Gateway, retained(n, vec![n; 10_000]));
+    }
+    assert!(hub.journal().failure().is_some());
+    let mut progress = hub.journal().progress();
+    progress.wait_for(|progress| progress.failing.is_some()).await.unwrap();
+    let syncs = || Samples::take(&metrics).sum("journal_sync_seconds_count", "");
+    let syncs_before = syncs();
     let tidying = async {
         let Ok(()) = hub.clone().run_compactions().await;
     };
     let story = async {
-        for n in 0..20 {
-            hub.publish_nowait(Source::Gateway, retained(n, vec![n; 10_000]));
-        }
-        assert!(hub.journal().failure().is_some());
-        // The append and the rewrite each count twice: when they are refused, and when the writer has synced the rest.
-        eventually("a rewriting was tried", || meter.errors.get() >= 4).await;
-        let written = meter.written_bytes.get();
-        let errors = meter.errors.get();
+        // A rewrite that fails syncs what it has written, and then the next one is due.
+        eventually("a rewriting was tried", || syncs() > syncs_before && progress.borrow().compaction_due).await;
+        let written = || (syncs(), file_sizes(dir.path()));
+        let before = written();
         tokio::time::sleep(Duration::from_secs(3)).await;
-        assert_eq!((meter.written_bytes.get(), meter.errors.get()), (written, errors), "it writes for nothing");
+        assert_eq!(written(), before, "it writes for nothing");
         assert!(hub.journal().failure().is_some());
         for n in 0..15 {
             hub.publish_nowait(Source::Gateway, retained(n, Vec::new()));
