@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use tidegate_common::sys::hex::to_hex;
+
 /// Minimum length of a quoted fragment between two `…`; shorter ones match anywhere.
 const PIECE_MIN: usize = 6;
 
@@ -228,7 +230,7 @@ fn every_kind_of_state_file_has_a_sample() {
         for kind in product.split("StateFormat::new(\"").skip(1).filter_map(|rest| rest.split('"').next()) {
             kinds += 1;
             let header = format!("\"tidegate\":\"{kind}\"");
-            let hex: String = header.bytes().map(|byte| format!("{byte:02x}")).collect();
+            let hex = to_hex(header.as_bytes());
             assert!(samples.contains(&header) || samples.contains(&hex), "no sample has a state file of kind {kind}");
         }
     }

@@ -57,7 +57,7 @@ fn claim_readiness(name_file: &Path) {
 #[test]
 fn a_fleet_upgrades_and_goes_back_only_with_the_release_key() {
     let mut site = Site::start(2, SHORT_TRIAL);
-    let padding: String = crate::support::models::noise(1, 200_000).iter().map(|byte| format!("{byte:02x}")).collect();
+    let padding = tidegate_common::sys::hex::to_hex(&crate::support::models::noise(1, 200_000));
     let first = script("9.0.1", "") + &padding;
     site.publish("9.0.1", &first, "");
     site.ok(&format!("release rollout 9.0.1 --all --wait {WAVES}"));

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rusqlite::{Connection, OpenFlags};
 
 use super::VERSION;
@@ -55,9 +56,9 @@ pub fn connect(dir: &Path, verified_bytes_max: u64) -> Result<Connection, Histor
 
 /// Opens a database that nobody changes. Its log and its lock are ignored.
 pub fn open_unchanging(path: &Path) -> rusqlite::Result<Connection> {
-    let escaped: Vec<_> = path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
+    let escaped = percent_encode(path.as_os_str().as_encoded_bytes(), NON_ALPHANUMERIC);
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    Connection::open_with_flags(format!("file:{}?immutable=1", escaped.concat()), flags)
+    Connection::open_with_flags(format!("file:{escaped}?immutable=1"), flags)
 }
 
 /// Runs [`checksum::verify`] on a database that nobody changes.

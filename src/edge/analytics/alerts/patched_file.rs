@@ -165,6 +165,7 @@ mod tests {
     use super::*;
     use crate::alerts::store::FORMAT;
     use tidegate_common::formats::Sample;
+    use tidegate_common::sys::hex::HEXLOWER;
 
     fn open(dir: &Path) -> PatchedFile {
         PatchedFile::new(dir.join("state"), FORMAT, Codec::default())
@@ -247,7 +248,7 @@ mod tests {
     fn patches_keep_their_format() {
         let mut content = Vec::new();
         for part in Sample::named("alerts-patches.hex").text().lines() {
-            content.extend((0..part.len()).step_by(2).map(|at| u8::from_str_radix(&part[at..at + 2], 16).unwrap()));
+            content.extend(HEXLOWER.decode(part.as_bytes()).unwrap());
             content.resize(content.len().max(4096), b'\n');
         }
         let (json, _) = open(Path::new("unused")).decode(&content).unwrap();

@@ -8,6 +8,7 @@ use crate::ndjson;
 use crate::sinks::Event;
 use tidegate_audit::STREAM_BYTES_MAX;
 use tidegate_common::event::data::Data;
+use tidegate_common::sys::hex::to_hex;
 
 /// Column names, in the order in which each row lists its values.
 pub const COLUMNS: [&str; 12] =
@@ -120,12 +121,9 @@ impl Rows {
     }
 
     fn hex(&mut self, value: Option<&[u8]>) {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
         let Some(value) = value else { return self.field(None) };
         self.text.extend_from_slice(b"\\\\x");
-        for byte in value {
-            self.text.extend_from_slice(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]);
-        }
+        self.text.extend_from_slice(to_hex(value).as_bytes());
         self.text.extend_from_slice(b"\t");
     }
 }
@@ -266,7 +264,7 @@ mod tests {
             // Zero bytes at the end only terminate the text. Anywhere else, they make the data binary.
             let unterminated = text.trim_end_matches('\0');
             if unterminated.contains('\0') {
-                let hex: String = text.bytes().map(|byte| format!("{byte:02x}")).collect();
+                let hex = to_hex(text.as_bytes());
                 prop_assert_eq!((data, columns[10].clone()), (None, Some(format!("\\x{hex}"))));
             } else {
                 prop_assert_eq!(data.unwrap_or_default(), unterminated);
