@@ -125,9 +125,10 @@ pub struct Key {
     pub series: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "AlertState"))]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "kebab-case")]
 pub enum State {
     Pending,
     Firing,
@@ -140,12 +141,7 @@ pub enum State {
 impl State {
     /// Returns its name in the API.
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Pending => "pending",
-            Self::Firing => "firing",
-            Self::Resolved => "resolved",
-            Self::Unwatched => "unwatched",
-        }
+        self.into()
     }
 }
 

@@ -120,9 +120,10 @@ pub struct ForgedEvents {
     pub events: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum ForgeryReason {
     Untagged,
     WrongTag,
@@ -133,12 +134,7 @@ pub enum ForgeryReason {
 impl ForgeryReason {
     /// Returns the machine-readable reason.
     pub fn code(self) -> &'static str {
-        match self {
-            Self::Untagged => "untagged",
-            Self::WrongTag => "wrong-tag",
-            Self::Revoked => "revoked",
-            Self::NotJoined => "not-joined",
-        }
+        self.into()
     }
 
     /// Returns the cause and the remedy.

@@ -70,9 +70,10 @@ pub struct TokenView {
     pub at: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum TokenState {
     Valid,
     UsedUp,
@@ -83,12 +84,7 @@ pub enum TokenState {
 impl TokenState {
     /// Returns its name in the API.
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Valid => "valid",
-            Self::UsedUp => "used-up",
-            Self::Revoked => "revoked",
-            Self::Expired => "expired",
-        }
+        self.into()
     }
 }
 

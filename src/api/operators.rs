@@ -77,9 +77,10 @@ pub struct OperatorRemoval {
 }
 
 /// An API client's access level. From lowest to highest: guest, viewer, operator and admin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Role {
     /// An unauthenticated client, which may use only public routes.
     #[serde(skip_deserializing)]
@@ -96,12 +97,7 @@ pub enum Role {
 impl Role {
     /// Returns the role's name as written in the operators file.
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Guest => "guest",
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
+        self.into()
     }
 }
 

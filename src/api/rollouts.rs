@@ -275,9 +275,10 @@ pub struct ChangeView {
 }
 
 /// Whether a gateway succeeded or failed in applying the configuration or model assigned to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Verdict {
     /// The gateway is running the configuration or model assigned to it.
     Success,
@@ -289,9 +290,6 @@ pub enum Verdict {
 impl Verdict {
     /// Returns its name in the API.
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Success => "success",
-            Self::Failure => "failure",
-        }
+        self.into()
     }
 }

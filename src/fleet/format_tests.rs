@@ -1,6 +1,7 @@
 //! Checks the formats that cross the link against their frozen samples.
 
 use serde::de::DeserializeOwned;
+use strum::VariantArray as _;
 
 use crate::alerts::LocalRules;
 use crate::artifact::assignment::configuration_digest;
@@ -91,12 +92,15 @@ fn document_keeps_its_header_and_refuses_unknown_keys() {
 
 #[test]
 fn signed_messages_keep_their_formats() {
-    let envelopes = PayloadKind::ALL.map(|kind| Envelope::new(kind, b"{}".to_vec()).signed_by(&key(CONTROLLER)));
+    let envelopes: Vec<_> = PayloadKind::VARIANTS
+        .iter()
+        .map(|&kind| Envelope::new(kind, b"{}".to_vec()).signed_by(&key(CONTROLLER)))
+        .collect();
     let inbox = InboxMessage { assignment: envelopes[1].clone(), documents: vec![envelopes[0].clone()] };
     let request = JoinRequest { key: key(4).public().clone(), ..first("join-request.json") };
     let report: GatewayReport = first("report.json");
     let lines = [
-        BundleChain::from(envelopes.to_vec()).encode().trim_end().to_owned(),
+        BundleChain::from(envelopes.clone()).encode().trim_end().to_owned(),
         inbox.encode(),
         request.signed_by(&key(4)),
         String::from_utf8(report.message(Some(&key(4)))).unwrap(),
@@ -165,7 +169,7 @@ fn names_and_digests_never_change() {
         format!("times: {:?}", [time::SENT_TIME, time::CLOCK, time::ORIGINAL_TIME, time::RECEIVED_TIME, time::WINDOW]),
         format!("scores: {:?}", [content::MODEL, content::SCORE, content::SHADOW_MODEL, content::SHADOW_SCORE]),
         format!("series: {}", content::SERIES),
-        format!("reasons: {:?}", ConfigFailureReason::ALL.map(ConfigFailureReason::code)),
+        format!("reasons: {:?}", ConfigFailureReason::VARIANTS.iter().map(|reason| reason.code()).collect::<Vec<_>>()),
         format!("bundle: {}", first::<TrustBundle>("trust-bundle.json").full_version()),
         format!("configuration: {}", configuration_digest(&[Sha256Digest::of(b"")], &assignment.labels).unwrap()),
         format!("part: {:?}", parts::Body::of(&[1]).unwrap().digest()),

@@ -17,9 +17,10 @@ const TEXT_BYTES_MAX: usize = 600;
 /// Maximum length of the version of a trust bundle: two numbers of 16 digits and a short digest.
 const VERSION_BYTES_MAX: usize = 48;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Severity {
     /// Events are not accepted, not delivered or lost.
     Error,
@@ -30,10 +31,7 @@ pub enum Severity {
 
 impl Severity {
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Error => "error",
-            Self::Warning => "warning",
-        }
+        self.into()
     }
 }
 

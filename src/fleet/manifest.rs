@@ -42,9 +42,10 @@ pub const METADATA_KEY_BYTES_MAX: usize = 64;
 /// Maximum length of a metadata value in bytes, enough for a sentence or a URL.
 pub const METADATA_VALUE_BYTES_MAX: usize = 512;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ModelFormat"))]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Format {
     /// An ONNX model, which the gateway can run itself.
     Onnx,

@@ -1,6 +1,8 @@
 //! Reason codes that a gateway reports when it rejects or reverts a configuration. `[pure]`
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The order of the variants gives their numeric codes on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ConfigFailureReason {
     /// The gateway could not connect to Pulsar in time while trying out the new configuration.
     NotConnected,
@@ -26,35 +28,8 @@ pub enum ConfigFailureReason {
 }
 
 impl ConfigFailureReason {
-    /// All reasons, in the order of their numeric codes on disk.
-    pub const ALL: [Self; 11] = [
-        Self::NotConnected,
-        Self::NotAcknowledged,
-        Self::Unhealthy,
-        Self::NotApplied,
-        Self::TooManyStarts,
-        Self::SlotDamaged,
-        Self::NotStored,
-        Self::Invalid,
-        Self::LinkUnsteady,
-        Self::RecordDamaged,
-        Self::LinkLost,
-    ];
-
     /// Returns the machine-readable code used in reports.
     pub fn code(self) -> &'static str {
-        match self {
-            Self::NotConnected => "not-connected",
-            Self::NotAcknowledged => "not-acknowledged",
-            Self::Unhealthy => "unhealthy",
-            Self::NotApplied => "not-applied",
-            Self::TooManyStarts => "too-many-starts",
-            Self::SlotDamaged => "slot-damaged",
-            Self::NotStored => "not-stored",
-            Self::Invalid => "invalid",
-            Self::LinkUnsteady => "link-unsteady",
-            Self::RecordDamaged => "record-damaged",
-            Self::LinkLost => "link-lost",
-        }
+        self.into()
     }
 }

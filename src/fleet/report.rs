@@ -361,9 +361,23 @@ pub struct FetchProgress {
     pub of_bytes: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
+    strum::VariantArray,
+)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum ModelOutcome {
     /// The version is fully downloaded and verified.
     Fetched,
@@ -380,25 +394,17 @@ pub enum ModelOutcome {
 }
 
 impl ModelOutcome {
-    pub const ALL: [Self; 6] = [Self::Fetched, Self::Active, Self::Shadowing, Self::Off, Self::Reverted, Self::Refused];
-
     /// Returns the outcome's serialized name.
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Fetched => "fetched",
-            Self::Active => "active",
-            Self::Shadowing => "shadowing",
-            Self::Off => "off",
-            Self::Reverted => "reverted",
-            Self::Refused => "refused",
-        }
+        self.into()
     }
 }
 
 /// The result of a configuration change, as the gateway reports it to the cloud.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "AssignmentOutcome"))]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Outcome {
     /// The configuration passed its trial and stays in effect.
     Committed,
@@ -416,13 +422,7 @@ pub enum Outcome {
 impl Outcome {
     /// Returns the outcome's serialized name.
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Committed => "committed",
-            Self::Reverted => "reverted",
-            Self::Refused => "refused",
-            Self::Superseded => "superseded",
-            Self::Fallback => "fallback",
-        }
+        self.into()
     }
 }
 

@@ -90,9 +90,10 @@ pub struct Link {
     pub warning: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(serde::Serialize))]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum LinkState {
     Off,
     Connecting,
@@ -106,14 +107,7 @@ pub enum LinkState {
 
 impl LinkState {
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Off => "off",
-            Self::Connecting => "connecting",
-            Self::Up => "up",
-            Self::Down => "down",
-            Self::Held => "held",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 

@@ -8,9 +8,10 @@ use serde::Serialize;
 use tokio::sync::{Notify, watch};
 
 /// State of one lane's link to the broker.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum LinkState {
     /// No uplink is configured, so events are only buffered on disk.
     #[default]
@@ -22,6 +23,7 @@ pub enum LinkState {
     Down,
     /// Delivery is paused by quiet hours or a data limit.
     #[serde(rename = "held")]
+    #[strum(serialize = "held")]
     Paused,
 }
 

@@ -54,7 +54,9 @@ impl Command {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+/// The order of the variants gives their numeric codes on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Status {
     /// The device executed the command.
     Done,
@@ -69,17 +71,9 @@ pub enum Status {
 }
 
 impl Status {
-    pub const ALL: [Self; 5] = [Self::Done, Self::Failed, Self::Rejected, Self::Expired, Self::Cancelled];
-
     /// Returns the name used in JSON and in metric labels.
-    pub const fn text(self) -> &'static str {
-        match self {
-            Self::Done => "done",
-            Self::Failed => "failed",
-            Self::Rejected => "rejected",
-            Self::Expired => "expired",
-            Self::Cancelled => "cancelled",
-        }
+    pub fn text(self) -> &'static str {
+        self.into()
     }
 
     /// Parses a status that a device may report: `done`, `failed` or `rejected`.

@@ -4,6 +4,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use strum::VariantArray as _;
 
 use super::command::Status;
 use super::core::Counts;
@@ -19,7 +20,7 @@ tidegate_common::metrics! {
         waiting: Gauge = "commands_waiting", "Commands waiting for the device's answer";
         unreported: Gauge = "commands_unreported", "Finished commands whose result event is not in the outbox yet";
         ended: Family<StatusLabels, Counter> = "commands_ended", "Finished commands, by status",
-            family(Status::ALL.map(|status| StatusLabels { status: status.text() }));
+            family(Status::VARIANTS.iter().map(|&status| StatusLabels { status: status.text() }));
     }
 }
 

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use strum::VariantArray as _;
 
 use super::command::{Command, CommandHash, Config, FinishedCommand, Millis, Outcome, Status};
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
@@ -232,7 +233,7 @@ fn bytes(from: &mut FieldReader<'_>) -> Option<Bytes> {
 }
 
 fn outcome(from: &mut FieldReader<'_>) -> Option<(Outcome, bool)> {
-    let status = *Status::ALL.get(usize::from(from.u8()?))?;
+    let status = *Status::VARIANTS.get(usize::from(from.u8()?))?;
     let reported = from.bool()?;
     Some((Outcome { status, detail: bytes(from)? }, reported))
 }
@@ -310,7 +311,7 @@ mod tests {
             CommandRecord::Sender { device: device.clone(), id: id.clone(), sender: "boss".into() },
             CommandRecord::ConfigFetched { device: device.clone(), version: 4 },
         ];
-        let ended = Status::ALL.map(|status| CommandRecord::Ended {
+        let ended = Status::VARIANTS.iter().map(|&status| CommandRecord::Ended {
             device: device.clone(),
             id: id.clone(),
             outcome: Outcome::plain(status),

@@ -93,6 +93,8 @@ pub fn event(gateway: &str, subject: &CommandRef, outcome: &Outcome, time: Times
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray as _;
+
     use super::*;
     use crate::command::{DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
     use tidegate_common::formats::Sample;
@@ -131,12 +133,12 @@ mod tests {
     #[test]
     fn result_event_keeps_its_format() {
         let command = CommandRef { device: "pump 1".into(), id: "c1".into(), name: "open".into() };
-        let lines = Status::ALL.map(|status| {
+        let lines = Status::VARIANTS.iter().map(|&status| {
             let outcome = Outcome { status, detail: Bytes::from_static(b"7") };
             let Event { id, source, ty, extensions, data, .. } =
                 event("gw", &command, &outcome, Timestamp::from_unix_ms(0));
             format!("{id} {source} {ty} {extensions:?} {}\n", String::from_utf8_lossy(&data))
         });
-        Sample::named("command-result.txt").check_bytes(lines.concat());
+        Sample::named("command-result.txt").check_bytes(lines.collect::<String>());
     }
 }

@@ -8,7 +8,7 @@ use tidegate_storage::outbox::AppendError;
 
 /// The reason why a request was rejected. Each has a stable identifier that appears in the HTTP error response's `type`
 /// field and as a metric label.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::VariantArray)]
 pub enum RejectionKind {
     /// The request line, the query string or a header is invalid.
     BadRequest,
@@ -90,50 +90,6 @@ pub struct RejectionInfo {
 }
 
 impl RejectionKind {
-    /// All rejection kinds, used to initialize their counters to zero.
-    pub const ALL: [Self; 40] = [
-        Self::BadRequest,
-        Self::MalformedBody,
-        Self::InvalidEvent,
-        Self::Unauthorized,
-        Self::Forbidden,
-        Self::LockedOut,
-        Self::QuotaExceeded,
-        Self::TooManyConnections,
-        Self::TooManyLogins,
-        Self::SubjectMismatch,
-        Self::MixedLanes,
-        Self::NotFound,
-        Self::MethodNotAllowed,
-        Self::BodyTimeout,
-        Self::BodyTooLarge,
-        Self::InflatedTooLarge,
-        Self::TooManyEvents,
-        Self::EventTooLarge,
-        Self::UnsupportedMediaType,
-        Self::UnsupportedEncoding,
-        Self::IdConflict,
-        Self::CommandFinished,
-        Self::ReadOnlyDevice,
-        Self::PreconditionFailed,
-        Self::CommandTooLarge,
-        Self::TooManyCommands,
-        Self::CommandsFull,
-        Self::EtagMismatch,
-        Self::ValueTooLarge,
-        Self::StateFull,
-        Self::TooManyListeners,
-        Self::Busy,
-        Self::MemoryFull,
-        Self::OutboxFull,
-        Self::DiskFailed,
-        Self::DiskSlow,
-        Self::ShuttingDown,
-        Self::NotReady,
-        Self::NotSupported,
-        Self::Internal,
-    ];
-
     pub const fn info(self) -> RejectionInfo {
         let (status, slug, title, retry_after_s) = match self {
             Self::BadRequest => (400, "bad-request", "The request is invalid", None),
@@ -321,19 +277,21 @@ impl From<AppendError> for Rejection {
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray as _;
+
     use super::*;
     use std::collections::HashSet;
 
     #[test]
     fn every_request_rejection_kind_has_unique_name_and_http_error_status() {
-        let slugs: HashSet<_> = RejectionKind::ALL.iter().map(|k| k.info().slug).collect();
-        assert_eq!(slugs.len(), RejectionKind::ALL.len());
-        assert!(RejectionKind::ALL.iter().all(|k| (400..600).contains(&k.info().status)));
+        let slugs: HashSet<_> = RejectionKind::VARIANTS.iter().map(|k| k.info().slug).collect();
+        assert_eq!(slugs.len(), RejectionKind::VARIANTS.len());
+        assert!(RejectionKind::VARIANTS.iter().all(|k| (400..600).contains(&k.info().status)));
     }
 
     #[test]
     fn retryable_rejections_have_retry_after() {
-        for kind in RejectionKind::ALL {
+        for &kind in RejectionKind::VARIANTS {
             let facts = kind.info();
             assert_eq!(matches!(facts.status, 429 | 503), facts.retry_after_s.is_some(), "{}", facts.slug);
         }

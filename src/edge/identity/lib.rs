@@ -83,7 +83,8 @@ pub struct PresentedCredentials<'a> {
 }
 
 /// The reason why a login is denied. The message is safe to show to the client.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Denied {
     #[error("credentials are required: a token, a name and password, or a client certificate")]
     NoCredential,
@@ -92,6 +93,7 @@ pub enum Denied {
     BadCredential,
     /// A JWT or certificate was rejected for the given reason.
     #[error("{0}")]
+    #[strum(serialize = "credential-not-taken")]
     Rejected(String),
     /// The credentials are valid, but the device is disabled or was removed from the devices file.
     #[error("this device is disabled on this gateway")]
@@ -109,6 +111,7 @@ pub enum Denied {
     TooManyConnections { max: usize },
     /// The password hashing queue is full.
     #[error("too many concurrent logins; wait {} s", seconds(*wait))]
+    #[strum(serialize = "too-many-logins")]
     Busy {
         /// Suggested delay before the client retries.
         wait: Duration,
@@ -128,16 +131,7 @@ pub fn seconds(wait: Duration) -> u64 {
 impl Denied {
     /// Returns the stable identifier that is used as a metric label and in the audit log.
     pub fn reason(&self) -> &'static str {
-        match self {
-            Self::NoCredential => "no-credential",
-            Self::BadCredential => "bad-credential",
-            Self::Rejected(_) => "credential-not-taken",
-            Self::Disabled => "disabled",
-            Self::LockedOut { .. } => "locked-out",
-            Self::TooManyConnections { .. } => "too-many-connections",
-            Self::Busy { .. } => "too-many-logins",
-            Self::NotReady { .. } => "not-ready",
-        }
+        self.into()
     }
 
     /// Returns the limit that caused the denial, if one did.

@@ -38,34 +38,30 @@ const BASE64: GeneralPurpose = base64(&alphabet::STANDARD);
 const BASE64_URL: GeneralPurpose = base64(&alphabet::URL_SAFE);
 
 /// The kind of a signed payload, which determines the keys that may sign it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString, strum::VariantArray)]
 pub enum PayloadKind {
+    #[strum(serialize = "application/vnd.tidegate.config.v1+toml")]
     Config,
+    #[strum(serialize = "application/vnd.tidegate.assignment.v1+json")]
     Assignment,
+    #[strum(serialize = "application/vnd.tidegate.command.v1+json")]
     Command,
+    #[strum(serialize = "application/vnd.tidegate.trust-bundle.v1+json")]
     TrustBundle,
+    #[strum(serialize = "application/vnd.tidegate.device-list.v1+json")]
     DeviceList,
+    #[strum(serialize = "application/vnd.tidegate.request.v1+json")]
     Request,
 }
 
 impl PayloadKind {
-    pub const ALL: [Self; 6] =
-        [Self::Config, Self::Assignment, Self::Command, Self::TrustBundle, Self::DeviceList, Self::Request];
-
     /// Returns the DSSE payload type.
     pub fn media_type(self) -> &'static str {
-        match self {
-            Self::Config => "application/vnd.tidegate.config.v1+toml",
-            Self::Assignment => "application/vnd.tidegate.assignment.v1+json",
-            Self::Command => "application/vnd.tidegate.command.v1+json",
-            Self::TrustBundle => "application/vnd.tidegate.trust-bundle.v1+json",
-            Self::DeviceList => "application/vnd.tidegate.device-list.v1+json",
-            Self::Request => "application/vnd.tidegate.request.v1+json",
-        }
+        self.into()
     }
 
     pub fn of_media_type(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.media_type() == text)
+        text.parse().ok()
     }
 }
 

@@ -69,9 +69,10 @@ impl From<ModelName> for String {
 }
 
 /// How a gateway runs an assigned model version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "ModelMode"))]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Mode {
     /// The gateway uses this version of the model.
     Active,
@@ -84,11 +85,7 @@ pub enum Mode {
 impl Mode {
     /// Returns the mode's serialized name.
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Active => "active",
-            Self::Shadow => "shadow",
-            Self::Off => "off",
-        }
+        self.into()
     }
 }
 

@@ -10,12 +10,14 @@ use crate::assignment_number::{AssignmentNumber, NEW_EPOCH};
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::observe::diagnosis::Diagnosis;
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Rejection {
     TooLarge {
         bytes: usize,
         bytes_max: usize,
     },
+    #[strum(serialize = "no-message")]
     InvalidMessage {
         why: String,
     },
@@ -62,6 +64,7 @@ pub enum Rejection {
     NumberReused {
         number: AssignmentNumber,
     },
+    #[strum(serialize = "epoch-over")]
     EpochClosed {
         number: AssignmentNumber,
         epoch: u64,
@@ -88,6 +91,7 @@ pub enum Rejection {
         found: u64,
     },
     /// The document is not valid TOML, or its `[document]` table is invalid.
+    #[strum(serialize = "document-unreadable")]
     Document {
         why: String,
     },
@@ -225,31 +229,7 @@ impl Rejection {
 
     /// Returns the machine-readable code used in reports and metrics.
     pub fn code(&self) -> &'static str {
-        match self {
-            Self::TooLarge { .. } => "too-large",
-            Self::InvalidMessage { .. } => "no-message",
-            Self::Malformed { .. } => "malformed",
-            Self::WrongType { .. } => "wrong-type",
-            Self::Unsigned { .. } => "unsigned",
-            Self::UnknownKey { .. } => "unknown-key",
-            Self::WrongRole { .. } => "wrong-role",
-            Self::RevokedKey { .. } => "revoked-key",
-            Self::BadSignature { .. } => "bad-signature",
-            Self::ForeignGateway { .. } => "foreign-gateway",
-            Self::Replayed { .. } => "replayed",
-            Self::Older { .. } => "older",
-            Self::NumberReused { .. } => "number-reused",
-            Self::EpochClosed { .. } => "epoch-over",
-            Self::EpochUnknown { .. } => "epoch-unknown",
-            Self::Expired { .. } => "expired",
-            Self::DocumentMissing { .. } => "document-missing",
-            Self::DigestMismatch { .. } => "digest-mismatch",
-            Self::VersionMismatch { .. } => "version-mismatch",
-            Self::Document { .. } => "document-unreadable",
-            Self::BundleOlder { .. } => "bundle-older",
-            Self::BundleNeedsSpare { .. } => "bundle-needs-spare",
-            Self::DeviceListOlder { .. } => "device-list-older",
-        }
+        self.into()
     }
 
     /// Returns whether the cloud should be told about this rejection. A redelivered configuration is not reported,

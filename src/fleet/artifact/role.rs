@@ -3,7 +3,7 @@
 use super::envelope::PayloadKind;
 
 /// The role of a key, which determines what it may sign.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::VariantArray)]
 pub enum Role {
     /// A root key signs the trust bundle, which lists and revokes the other keys.
     Root,
@@ -16,8 +16,6 @@ pub enum Role {
 }
 
 impl Role {
-    pub const ALL: [Self; 4] = [Self::Root, Self::Artifact, Self::Controller, Self::Release];
-
     /// Returns the role whose keys may sign payloads of `kind`.
     pub fn of(kind: PayloadKind) -> Self {
         match kind {

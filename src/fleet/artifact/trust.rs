@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use strum::VariantArray as _;
+
 use super::bundle::TrustBundle;
 use super::digest::Sha256Digest;
 use super::envelope::{Envelope, PayloadKind, Signature, VerifiedPayload};
@@ -162,7 +164,7 @@ impl TrustStore {
         if let Some(Ok(id)) = signature.key_id.as_deref().map(KeyId::parse)
             && failure == Failure::Unknown
         {
-            let other = Role::ALL.into_iter().find(|role| self.keys(*role).any(|key| key.id() == id));
+            let other = Role::VARIANTS.iter().copied().find(|role| self.keys(*role).any(|key| key.id() == id));
             return Err(other.map_or(failure, |role| Failure::OtherRole(role, id)));
         }
         Err(failure)

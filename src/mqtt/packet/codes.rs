@@ -1,8 +1,10 @@
 //! The numbers that the MQTT standard assigns: packet types, property identifiers and reason codes. `[pure]`
 
 /// All 16 packet types in the order of their numbers, including those that a client may not send (MQTT 5.0 §2.1.2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "UPPERCASE")]
 pub(super) enum PacketKind {
+    #[strum(serialize = "packet")]
     Reserved,
     Connect,
     Connack,
@@ -51,24 +53,7 @@ impl PacketKind {
     }
 
     pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Reserved => "packet",
-            Self::Connect => "CONNECT",
-            Self::Connack => "CONNACK",
-            Self::Publish => "PUBLISH",
-            Self::Puback => "PUBACK",
-            Self::Pubrec => "PUBREC",
-            Self::Pubrel => "PUBREL",
-            Self::Pubcomp => "PUBCOMP",
-            Self::Subscribe => "SUBSCRIBE",
-            Self::Suback => "SUBACK",
-            Self::Unsubscribe => "UNSUBSCRIBE",
-            Self::Unsuback => "UNSUBACK",
-            Self::Pingreq => "PINGREQ",
-            Self::Pingresp => "PINGRESP",
-            Self::Disconnect => "DISCONNECT",
-            Self::Auth => "AUTH",
-        }
+        self.into()
     }
 }
 

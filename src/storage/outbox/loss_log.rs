@@ -4,6 +4,7 @@
 //! Behind it, neighboring ranges are merged.
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray as _;
 
 use super::Seq;
 use super::cursor::SeqRange;
@@ -13,8 +14,23 @@ use super::cursor::SeqRange;
 /// Ranges ahead of that position do not count toward the limit. They have at most one entry per damaged block.
 pub const ENTRIES_MAX: usize = 64;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    strum::IntoStaticStr,
+    strum::EnumString,
+    strum::VariantArray,
+)]
 #[serde(from = "String", into = "String")]
+#[strum(serialize_all = "kebab-case")]
 pub enum LossReason {
     /// The events were corrupted or lost on disk.
     Damaged,
@@ -27,23 +43,16 @@ pub enum LossReason {
 }
 
 impl LossReason {
-    pub const ALL: [Self; 4] = [Self::Damaged, Self::Full, Self::Thinned, Self::DeadLetter];
-
     /// Returns the machine-readable code used in the loss log, in reports and in metrics.
     pub fn code(self) -> &'static str {
-        match self {
-            Self::Damaged => "damaged",
-            Self::Full => "full",
-            Self::Thinned => "thinned",
-            Self::DeadLetter => "dead-letter",
-        }
+        self.into()
     }
 }
 
 impl From<String> for LossReason {
     /// Parses a stored loss reason. One that a later release has added counts as `Damaged`.
     fn from(code: String) -> Self {
-        Self::ALL.into_iter().find(|reason| reason.code() == code).unwrap_or(Self::Damaged)
+        code.parse().unwrap_or(Self::Damaged)
     }
 }
 
@@ -130,7 +139,7 @@ impl LossLog {
     }
 
     fn nearest(&self, behind: Seq) -> Option<(usize, usize)> {
-        let mut before: [Option<(usize, Seq)>; LossReason::ALL.len()] = Default::default();
+        let mut before: [Option<(usize, Seq)>; LossReason::VARIANTS.len()] = Default::default();
         let mut nearest: Option<(u64, usize, usize)> = None;
         for (at, loss) in self.losses.iter().enumerate().filter(|(_, loss)| loss.last <= behind) {
             if let Some((other, last)) = before[loss.reason as usize].replace((at, loss.last)) {
@@ -154,9 +163,9 @@ impl LossLog {
 
     /// Returns the number of lost events for each reason that has any.
     pub fn totals(&self) -> Vec<(LossReason, u64)> {
-        LossReason::ALL
-            .into_iter()
-            .map(|reason| (reason, self.lost(reason)))
+        LossReason::VARIANTS
+            .iter()
+            .map(|&reason| (reason, self.lost(reason)))
             .filter(|(_, events)| *events > 0)
             .collect()
     }
@@ -186,14 +195,14 @@ mod tests {
         ) {
             let cuts: Vec<u64> = cuts.into_iter().collect();
             let mut losses: Vec<Loss> = cuts.chunks_exact(2).zip(&reasons)
-                .map(|(cut, reason)| Loss::all((cut[0], cut[1] - 1), LossReason::ALL[*reason], 0))
+                .map(|(cut, reason)| Loss::all((cut[0], cut[1] - 1), LossReason::VARIANTS[*reason], 0))
                 .collect();
             let turn = order.index(losses.len());
             losses.rotate_left(turn);
             let mut ledger = LossLog::default();
             losses.iter().for_each(|loss| ledger.add(*loss));
             ledger.merge_closest(behind, 8);
-            for reason in LossReason::ALL {
+            for &reason in LossReason::VARIANTS {
                 let sum: u64 = losses.iter().filter(|l| l.reason == reason).map(|l| l.events).sum();
                 prop_assert_eq!(ledger.lost(reason), sum);
             }

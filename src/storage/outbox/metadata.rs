@@ -365,6 +365,8 @@ pub fn is_damage(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray as _;
+
     use super::*;
     use crate::outbox::loss_log::LossReason;
     use tidegate_common::formats::{Sample, Unknown};
@@ -453,8 +455,10 @@ mod tests {
 
     #[test]
     fn loss_log_keeps_its_format_and_ignores_unknown_fields() {
-        let losses =
-            LossReason::ALL.map(|reason| Loss { first: 3, last: 9, events: 4, reason, at_ms: 1_800_000_000_000 });
+        let losses: Vec<_> = LossReason::VARIANTS
+            .iter()
+            .map(|&reason| Loss { first: 3, last: 9, events: 4, reason, at_ms: 1_800_000_000_000 })
+            .collect();
         let sample = Sample::named("ledger.txt");
         sample.check_bytes(losses.iter().flat_map(line).collect::<Vec<u8>>());
         let read: Vec<_> = sample.text().lines().filter_map(read_line).collect();

@@ -7,6 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use strum::VariantArray as _;
 
 use super::LaneStatus;
 use super::loss_log::LossReason;
@@ -55,7 +56,7 @@ tidegate_common::metrics! {
 impl OutboxMetrics {
     pub fn lane(&self, name: &str) -> LaneMetrics {
         // Create the series up front, because `rate()` misses the first increase of a new series.
-        for reason in LossReason::ALL.into_iter().filter(|reason| *reason != LossReason::Damaged) {
+        for reason in LossReason::VARIANTS.iter().copied().filter(|reason| *reason != LossReason::Damaged) {
             drop(self.discarded.get_or_create(&DiscardLabels { lane: name.to_owned(), reason: reason.code() }));
         }
         self.of(Label { lane: name.to_owned() })

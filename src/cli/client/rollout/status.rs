@@ -11,7 +11,8 @@ use tidegate_fleet::report::ModelOutcome;
 const FAILURES_SHOWN: usize = 10;
 
 /// A rollout's stage as the commands name it, where a pause is a stage of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Phase {
     Draft,
     Running,
@@ -32,13 +33,7 @@ impl Phase {
     }
 
     pub fn text(self) -> &'static str {
-        match self {
-            Self::Draft => "draft",
-            Self::Running => "running",
-            Self::Paused => "paused",
-            Self::Completed => "completed",
-            Self::Aborted => "aborted",
-        }
+        self.into()
     }
 }
 

@@ -6,7 +6,7 @@ use crate::terminal::output::print;
 use crate::terminal::table::table;
 use crate::terminal::text::{ago, json_line};
 use tidegate_api::gateways::Names;
-use tidegate_api::history::{DevicePage, DeviceState, DeviceView, SeriesView};
+use tidegate_api::history::{DevicePage, DeviceView, SeriesView};
 use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
 use tidegate_readings::rules::quantity;
@@ -86,14 +86,7 @@ fn with_label(name: &str, label: Option<&String>) -> String {
 }
 
 fn state(device: &DeviceView) -> String {
-    let word = match device.state {
-        DeviceState::Critical => "critical",
-        DeviceState::Warning => "warning",
-        DeviceState::Stale => "stale",
-        DeviceState::Info => "info",
-        DeviceState::Ok => "ok",
-        DeviceState::Removed => "removed",
-    };
+    let word: &str = device.state.into();
     let mut reasons: Vec<&str> = device.alerts.iter().map(|open| open.alert.key.rule.as_str()).collect();
     reasons.dedup();
     if device.is_stale {

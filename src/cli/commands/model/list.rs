@@ -10,7 +10,7 @@ use crate::terminal::text::{json_line, or_dash};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::models::{ModelSummary, ModelView, PublishProgress, VersionView};
 use tidegate_api::routes::Operation;
-use tidegate_fleet::manifest::{Format, ModelName};
+use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::report::VersionScores;
 
 #[derive(clap::Args, Clone, Debug)]
@@ -45,14 +45,10 @@ fn list_models(cloud: &CloudClient, args: &Args) -> Result<String, CliError> {
         return Ok("no model has been published yet; see `tidegate model publish --help`\n".to_owned());
     }
     let row = |ModelSummary { newest, .. }: &ModelSummary| {
-        let format = match newest.format {
-            Format::Onnx => "onnx",
-            Format::Opaque => "opaque",
-        };
         vec![
             newest.name.to_string(),
             newest.version.to_string(),
-            format.to_owned(),
+            newest.format.to_string(),
             megabytes(newest.size),
             published(newest),
         ]

@@ -3,6 +3,7 @@
 //! The response to a change reports its result in the rollout log. 202 means stored but not yet read back, 409 a
 //! conflict with the current state, and 422 an invalid request. Changes are idempotent and safe to retry.
 
+use strum::VariantNames as _;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
@@ -217,8 +218,8 @@ fn require_loaded(control: &Control, topic: Topic) -> Result<(), Problem> {
 fn gateway_filter(query: &Query) -> Result<GatewayFilter, Problem> {
     let parameter = |name| query.get(name).map(str::to_owned);
     let which = |text: &str| {
-        GatewayStateFilter::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
-            let all = GatewayStateFilter::ALL.map(|(name, _)| name).join(", ");
+        text.parse::<GatewayStateFilter>().map_err(|_| {
+            let all = GatewayStateFilter::VARIANTS.join(", ");
             Problem::bad_request(format!("unknown state {text:?}; the states are {all}"))
         })
     };

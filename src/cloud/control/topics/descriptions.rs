@@ -34,7 +34,8 @@ const FORMAT_VERSION: &str = "3";
 const RECORD: &str = "tg_record";
 
 /// The content of a message of the topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub(super) enum MessageKind {
     Change,
     Erasure,
@@ -43,11 +44,9 @@ pub(super) enum MessageKind {
 }
 
 impl MessageKind {
-    const ALL: [Self; 4] = [Self::Change, Self::Erasure, Self::DeviceConfigs, Self::Operator];
-
     /// Returns `None` for a kind that a later release has added.
     pub(super) fn of(entry: &Entry) -> Result<Option<Self>, UnknownFormatError> {
-        let kind = Self::ALL.into_iter().find(|kind| entry.key.as_deref() == Some(kind.key()));
+        let kind = entry.key.as_deref().and_then(|key| key.parse().ok());
         match (entry.property(FORMAT), kind) {
             (Some(FORMAT_VERSION), _) | (None, None) => Ok(kind),
             _ => Err(UnknownFormatError),
@@ -65,12 +64,7 @@ impl MessageKind {
     }
 
     fn key(self) -> &'static str {
-        match self {
-            Self::Change => "change",
-            Self::Erasure => "erasure",
-            Self::DeviceConfigs => "device-configs",
-            Self::Operator => "operator",
-        }
+        self.into()
     }
 }
 
@@ -222,6 +216,8 @@ impl From<DescriptionsError> for RequestError {
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray as _;
+
     use super::*;
     use serde_json::json;
     use tidegate_common::formats::{Sample, Unknown};
@@ -242,7 +238,7 @@ mod tests {
     fn keys_and_properties_match_their_sample() {
         let origin = ChangeOrigin { by: "ada".to_owned(), record: 5 };
         let mut lines = String::new();
-        for kind in MessageKind::ALL {
+        for &kind in MessageKind::VARIANTS {
             let properties = if kind == MessageKind::Change { properties_of(origin.clone()) } else { Vec::new() };
             let message = kind.message(&(), properties).unwrap();
             assert_eq!(MessageKind::of(&entry(&message.key, &message.properties)), Ok(Some(kind)));
@@ -258,7 +254,7 @@ mod tests {
         let kind_of = |key, version: &str| MessageKind::of(&entry(key, &[(FORMAT, version.to_owned())]));
         assert_eq!(kind_of("later", FORMAT_VERSION), Ok(None));
         assert_eq!(MessageKind::of(&entry("change", &[])), Err(UnknownFormatError));
-        for key in MessageKind::ALL.map(MessageKind::key).into_iter().chain(["later"]) {
+        for key in MessageKind::VARIANTS.iter().map(|kind| kind.key()).chain(["later"]) {
             assert_eq!(kind_of(key, "2"), Err(UnknownFormatError));
             assert_eq!(kind_of(key, "4"), Err(UnknownFormatError));
         }

@@ -15,24 +15,22 @@ pub struct GatewayFilter {
     pub state: Option<GatewayStateFilter>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum GatewayStateFilter {
     /// The gateway has reported recently.
+    #[strum(serialize = "present")]
     Online,
     /// The gateway has stopped, is disconnected, has not reported recently, or has never reported.
+    #[strum(serialize = "away")]
     Offline,
     /// The gateway is trying out a new configuration that it has not committed yet.
     Trial,
     /// The gateway needs attention, for example because it reports a problem or its last update failed.
     ///
     /// Also covers a wrong signing key, a duplicate name, a clone, a missing approval and an unknown update number.
+    #[strum(serialize = "trouble")]
     Failing,
-}
-
-impl GatewayStateFilter {
-    /// All states with their names in the query string.
-    pub const ALL: [(&str, Self); 4] =
-        [("present", Self::Online), ("away", Self::Offline), ("trial", Self::Trial), ("trouble", Self::Failing)];
 }
 
 impl GatewayFilter {

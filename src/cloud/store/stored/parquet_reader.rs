@@ -17,6 +17,7 @@ use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader, RowGroupMe
 use parquet::file::reader::{ChunkReader, Length};
 use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::file::statistics::Statistics;
+use strum::VariantArray as _;
 
 use super::loss::{Loss, Losses};
 use super::parquet_writer::{
@@ -283,7 +284,7 @@ impl RowCursor<'_> {
             self.ranges = ColumnCursor::open(group, column, bytes)?.rows_with(names, &self.ranges)?;
         }
         self.ranges.retain(|range| !range.is_empty());
-        let columns = Column::ALL.into_iter().map(|column| ColumnCursor::open(group, column, bytes));
+        let columns = Column::VARIANTS.iter().map(|&column| ColumnCursor::open(group, column, bytes));
         self.columns = columns.collect::<Result<_, _>>()?;
         self.passed_rows = 0;
         Ok(())
@@ -447,7 +448,7 @@ fn other_version(found: &str) -> io::Error {
 fn checksums(footer: &ParquetMetaData) -> Option<Vec<GroupChecksum>> {
     let checksums: Vec<GroupChecksum> = serde_json::from_str(footer_value(footer, CHECKSUMS_KEY)?).ok()?;
     let columns = footer.file_metadata().schema_descr().num_columns();
-    let is_ours = checksums.len() == footer.num_row_groups() && columns >= Column::ALL.len();
+    let is_ours = checksums.len() == footer.num_row_groups() && columns >= Column::VARIANTS.len();
     is_ours.then_some(checksums)
 }
 

@@ -27,6 +27,7 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 use parquet::schema::types::{ColumnPath, Type};
 use serde::{Deserialize, Serialize};
+use strum::VariantArray as _;
 
 use super::row::{Cell, Column, Row, SCHEMA};
 
@@ -83,7 +84,7 @@ pub struct ContentSize {
 
 pub struct ParquetWriter {
     writer: SerializedFileWriter<File>,
-    /// The rows that have not been written yet, in the order of [`Column::ALL`].
+    /// The rows that have not been written yet, in the order of [`Column`].
     columns: Vec<ColumnBuffer>,
     rows: usize,
     text_bytes: usize,
@@ -262,7 +263,7 @@ fn properties(schema: &Type, level: ZstdLevel) -> WriterProperties {
         .set_statistics_enabled(EnabledStatistics::None)
         .set_offset_index_disabled(true)
         .set_sorting_columns(Some([Column::Gateway, Column::Device, Column::Time].map(ascending).to_vec()));
-    for (column, field) in Column::ALL.into_iter().zip(schema.get_fields()) {
+    for (column, field) in Column::VARIANTS.iter().copied().zip(schema.get_fields()) {
         let path = || ColumnPath::from(field.name());
         if let Some(encoding) = encoding(column) {
             properties = properties.set_column_dictionary_enabled(path(), false).set_column_encoding(path(), encoding);
@@ -322,7 +323,7 @@ mod tests {
         let mut row = Row::default();
         row.0[Column::Device as usize] = Cell::Text("pump-3");
         writer.push(&row).unwrap();
-        writer.columns[Column::ALL.len()] =
+        writer.columns[Column::VARIANTS.len()] =
             ColumnBuffer { levels: vec![1], numbers: vec![7], ..ColumnBuffer::default() };
         writer.finish().unwrap();
 

@@ -8,6 +8,7 @@ use std::io::Write as _;
 
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
+use strum::VariantArray as _;
 
 use super::event::FrameId;
 use crate::ndjson;
@@ -15,7 +16,7 @@ use tidegate_common::event::Timestamp;
 use tidegate_readings::series::Text;
 use tidegate_readings::steps::TimeSpan;
 
-/// The columns, in the order of [`Column::ALL`].
+/// The columns, in the order of [`Column`].
 ///
 /// JSON is declared as a string, because ClickHouse 26.11 rewrites text of the type JSON. Spark reads no times in
 /// nanoseconds, so those have a column of their own.
@@ -48,7 +49,7 @@ pub const SCHEMA: &str = "message event {
 
 const NS_PER_MS: i64 = 1_000_000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub enum Column {
     Gateway,
     /// The subject, or the source if there is none.
@@ -90,7 +91,7 @@ pub enum Cell<'r> {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Row<'r>(pub [Cell<'r>; Column::ALL.len()]);
+pub struct Row<'r>(pub [Cell<'r>; Column::VARIANTS.len()]);
 
 /// Many rows in two allocations.
 #[derive(Debug, Default)]
@@ -131,35 +132,6 @@ pub struct Line<'l> {
     #[serde(deserialize_with = "even_null")]
     data: Option<&'l RawValue>,
     data_base64: Option<Text<'l>>,
-}
-
-impl Column {
-    pub const ALL: [Self; 24] = [
-        Self::Gateway,
-        Self::Device,
-        Self::Time,
-        Self::TimeNanos,
-        Self::Run,
-        Self::Lane,
-        Self::Seq,
-        Self::Position,
-        Self::Id,
-        Self::Source,
-        Self::Type,
-        Self::Subject,
-        Self::Late,
-        Self::ContentType,
-        Self::DataSchema,
-        Self::Extensions,
-        Self::Properties,
-        Self::Data,
-        Self::DataBase64,
-        Self::Original,
-        Self::FirstReading,
-        Self::LastReading,
-        Self::Log,
-        Self::Frame,
-    ];
 }
 
 /// Orders two rows as in a file: by gateway, device and time, and then by arrival. No two events are equal.
@@ -372,7 +344,7 @@ impl Rows {
     }
 
     pub fn len(&self) -> usize {
-        self.cells.len() / Column::ALL.len()
+        self.cells.len() / Column::VARIANTS.len()
     }
 
     /// Returns the memory in use.
@@ -386,11 +358,11 @@ impl Rows {
     }
 
     pub fn cell(&self, index: usize, column: Column) -> Cell<'_> {
-        self.cells[index * Column::ALL.len() + column as usize].within(&self.text)
+        self.cells[index * Column::VARIANTS.len() + column as usize].within(&self.text)
     }
 
     pub fn row(&self, index: usize) -> Row<'_> {
-        Row(Column::ALL.map(|column| self.cell(index, column)))
+        Row(std::array::from_fn(|at| self.cell(index, Column::VARIANTS[at])))
     }
 }
 

@@ -106,7 +106,8 @@ struct Context {
 }
 
 /// Where a set of rules comes from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 enum Source {
     Local,
     Fleet,
@@ -347,10 +348,7 @@ impl Wanted {
 impl Source {
     /// Returns the word for file names and MQTT topics.
     fn name(self) -> &'static str {
-        match self {
-            Self::Local => "local",
-            Self::Fleet => "fleet",
-        }
+        self.into()
     }
 }
 

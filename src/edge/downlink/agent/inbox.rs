@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use strum::VariantArray as _;
+
 use tidegate_common::event::time::Timestamp;
 use tidegate_fleet::artifact::{
     DesiredState, KeyId, LastAccepted, Rejection, Role, Sha256Digest, TrustStore, VerifyContext, verify_inbox_message,
@@ -60,7 +62,7 @@ impl Inbox {
     /// Returns whether any signing key is trusted. Without one, the gateway does not read control messages from the
     /// cloud.
     pub fn is_open(&self) -> bool {
-        Role::ALL.into_iter().any(|role| self.trust.keys(role).next().is_some())
+        Role::VARIANTS.iter().any(|&role| self.trust.keys(role).next().is_some())
     }
 
     pub fn trust(&self) -> &TrustStore {
@@ -75,7 +77,7 @@ impl Inbox {
     /// Returns the IDs of the trusted keys by role, for the status page.
     pub fn keys(&self) -> Vec<(Role, Vec<KeyId>)> {
         let ids = |role| self.trust.keys(role).map(|key| key.id()).filter(|id| !self.trust.is_revoked(*id)).collect();
-        Role::ALL.into_iter().map(|role| (role, ids(role))).collect()
+        Role::VARIANTS.iter().map(|&role| (role, ids(role))).collect()
     }
 
     /// Verifies the signature, sequence number and expiry of a control message from the cloud, and decides what to do

@@ -5,6 +5,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
+use strum::VariantArray as _;
 
 use tidegate_common::observe::metrics::family;
 use tidegate_common::observe::refusals;
@@ -28,7 +29,7 @@ tidegate_common::metrics! {
         requests: Family<Code, Counter> = "http_requests", "HTTP responses by status code";
         refused: Family<ReasonLabel, Counter> = "http_refused",
             "Rejected requests by reason (the last segment of the problem type)",
-            family(RejectionKind::ALL.map(|kind| ReasonLabel { reason: kind.info().slug }));
+            family(RejectionKind::VARIANTS.iter().map(|&kind| ReasonLabel { reason: kind.info().slug }));
         unfit_posts: Counter = "http_unfit_posts", "Requests with events that were invalid, forbidden or too large";
         pub accepted_events: Counter = "http_accepted_events",
             "Events stored on disk and acknowledged with 202, including duplicates";

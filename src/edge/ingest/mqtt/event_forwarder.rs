@@ -104,9 +104,11 @@ pub struct ForwardError {
 }
 
 /// The category of a [`ForwardError`], used as a metric label.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ForwardErrorKind {
     /// The message cannot be converted into a valid event.
+    #[strum(serialize = "unfit")]
     Invalid,
     /// The message exceeds `outbox.max_event` or `mqtt.max_packet`.
     TooLarge,
@@ -127,31 +129,9 @@ pub enum ForwardErrorKind {
 }
 
 impl ForwardErrorKind {
-    pub const ALL: [Self; 9] = [
-        Self::Invalid,
-        Self::TooLarge,
-        Self::Full,
-        Self::Busy,
-        Self::Disk,
-        Self::Closed,
-        Self::Quota,
-        Self::Subject,
-        Self::Topic,
-    ];
-
     /// Returns the value of the `reason` metric label.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Invalid => "unfit",
-            Self::TooLarge => "too-large",
-            Self::Full => "full",
-            Self::Busy => "busy",
-            Self::Disk => "disk",
-            Self::Closed => "closed",
-            Self::Quota => "quota",
-            Self::Subject => "subject",
-            Self::Topic => "topic",
-        }
+        self.into()
     }
 }
 

@@ -7,6 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
+use strum::VariantArray as _;
 
 use super::event_forwarder::ForwardErrorKind;
 use super::sys_topics::SysCounters;
@@ -98,7 +99,7 @@ struct Inner {
     packets_in: [Counter; 16],
     packets_out: [Counter; 16],
     outcomes: [[Counter; OUTCOMES.len()]; 3],
-    refused: [Counter; ForwardErrorKind::ALL.len()],
+    refused: [Counter; ForwardErrorKind::VARIANTS.len()],
     /// Only for `$SYS`.
     bytes_out: Counter,
     registered: RegisteredMetrics,
@@ -134,7 +135,7 @@ where
 impl MqttMetrics {
     pub fn new(metrics: &Metrics) -> Self {
         let registered = RegisteredMetrics::new(metrics);
-        let kind = |i: usize| KindLabel { kind: TransportKind::ALL[i].name() };
+        let kind = |i: usize| KindLabel { kind: TransportKind::VARIANTS[i].name() };
         let packet_type = |i: usize| TypeLabel { r#type: TYPES[i] };
         Self(Arc::new(Inner {
             connections: each(&registered.connections, kind),
@@ -142,7 +143,7 @@ impl MqttMetrics {
             packets_in: each(&registered.packets_in, packet_type),
             packets_out: each(&registered.packets_out, packet_type),
             outcomes: [0, 1, 2].map(|qos| each(&registered.messages, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
-            refused: each(&registered.refused, |i| ReasonLabel { reason: ForwardErrorKind::ALL[i].name() }),
+            refused: each(&registered.refused, |i| ReasonLabel { reason: ForwardErrorKind::VARIANTS[i].name() }),
             bytes_out: Counter::default(),
             registered,
         }))

@@ -10,7 +10,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::websocket::WebSocket;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum TransportKind {
     Tcp,
     Tls,
@@ -19,16 +20,9 @@ pub enum TransportKind {
 }
 
 impl TransportKind {
-    pub const ALL: [Self; 4] = [Self::Tcp, Self::Tls, Self::Ws, Self::Wss];
-
     /// Returns the name used in metric labels and logs.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Tls => "tls",
-            Self::Ws => "ws",
-            Self::Wss => "wss",
-        }
+        self.into()
     }
 }
 

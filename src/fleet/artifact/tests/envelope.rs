@@ -1,6 +1,7 @@
 //! Tests the envelope format: the DSSE test vector, standard key encodings, limits and round trips.
 
 use proptest::prelude::*;
+use strum::VariantArray as _;
 
 use super::super::envelope::{ENVELOPE_BYTES_MAX, SIGNATURES_MAX, pae};
 use super::super::json::JsonError;
@@ -160,7 +161,7 @@ proptest! {
         kind in 0_usize..3,
         keys in prop::collection::btree_set(0_u8..20, 0..4),
     ) {
-        let unsigned = Envelope::new(PayloadKind::ALL[kind], payload.clone());
+        let unsigned = Envelope::new(PayloadKind::VARIANTS[kind], payload.clone());
         let envelope = keys.iter().fold(unsigned, |envelope, n| envelope.signed_by(&key(*n)));
         let read = Envelope::decode(envelope.encode().as_bytes()).unwrap();
         prop_assert_eq!(&read, &envelope);

@@ -1,6 +1,7 @@
 //! Tests that a modified message is either rejected or decodes to the same content.
 
 use proptest::prelude::*;
+use strum::VariantArray as _;
 
 use super::*;
 
@@ -86,7 +87,7 @@ proptest! {
         let (kind, right) = signers[kind];
         let good = Envelope::new(kind, payload.clone()).signed_by(&key(right));
         prop_assert!(trust().verify(good.clone(), kind).is_ok());
-        for wrong in PayloadKind::ALL.into_iter().filter(|wrong| *wrong != kind) {
+        for wrong in PayloadKind::VARIANTS.iter().copied().filter(|wrong| *wrong != kind) {
             prop_assert_eq!(trust().verify(good.clone(), wrong).unwrap_err().code(), "wrong-type");
             // The same key's signature carried over to another type.
             let moved = good.encode().replace(kind.media_type(), wrong.media_type());

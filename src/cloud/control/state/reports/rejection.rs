@@ -2,7 +2,8 @@
 
 use tidegate_fleet::artifact::KeyId;
 
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ReportRejection {
     /// The message is malformed, too large, or published under another gateway's message key.
     #[error("the message is not a valid gateway report")]
@@ -18,6 +19,7 @@ pub enum ReportRejection {
         "the report is signed by key {key}, with which this gateway has not joined; if the gateway's disk was \
          replaced, run \"tidegate gateways replace GATEWAY\" (otherwise someone may be impersonating the gateway)"
     )]
+    #[strum(serialize = "stranger")]
     KeyConflict { key: KeyId },
     #[error("the gateway or its key was revoked, replaced or removed; check the permissions of its role in the broker")]
     Revoked,
@@ -44,14 +46,6 @@ impl ReportRejection {
 
     /// Returns the machine-readable reason, used as a metric label.
     pub fn code(&self) -> &'static str {
-        match self {
-            Self::Unreadable => "unreadable",
-            Self::Unsigned => "unsigned",
-            Self::Forged => "forged",
-            Self::KeyConflict { .. } => "stranger",
-            Self::Revoked => "revoked",
-            Self::NotJoined => "not-joined",
-            Self::Ahead { .. } => "ahead",
-        }
+        self.into()
     }
 }

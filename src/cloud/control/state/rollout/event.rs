@@ -149,8 +149,9 @@ pub struct GatewayVerdict {
     pub reason: String,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[strum(serialize_all = "kebab-case")]
 pub enum EventKind {
     /// Starts the log and gives it an ID. Valid only as the first event.
     Begun { id: String },
@@ -230,6 +231,7 @@ pub enum EventKind {
     Labeled { gateways: Vec<GatewayName>, labels: Labels },
     /// Assigns a model version outside of any rollout, keeping the gateways' other models. Skips gateways that are in
     /// an active rollout or at their model limit.
+    #[strum(serialize = "assigned-model")]
     ModelAssigned {
         gateways: Vec<GatewayName>,
         model: ModelAssignment,
@@ -261,29 +263,7 @@ pub enum InvalidEventError {
 impl EventKind {
     /// Returns the word for this kind in the API and in messages.
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::Begun { .. } => "begun",
-            Self::Moved { .. } => "moved",
-            Self::Claimed => "claimed",
-            Self::Created { .. } => "created",
-            Self::Enrolled { .. } => "enrolled",
-            Self::Started { .. } => "started",
-            Self::Advanced { .. } => "advanced",
-            Self::Approved { .. } => "approved",
-            Self::Passed { .. } => "passed",
-            Self::Paused { .. } => "paused",
-            Self::Resumed { .. } => "resumed",
-            Self::Retired { .. } => "retired",
-            Self::Soaking { .. } => "soaking",
-            Self::Aborted { .. } => "aborted",
-            Self::Completed { .. } => "completed",
-            Self::Reported { .. } => "reported",
-            Self::Absent { .. } => "absent",
-            Self::Departed { .. } => "departed",
-            Self::Assigned { .. } => "assigned",
-            Self::Labeled { .. } => "labeled",
-            Self::ModelAssigned { .. } => "assigned-model",
-        }
+        self.into()
     }
 
     /// Returns the rollout that the event concerns, if any.

@@ -4,6 +4,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use strum::VariantArray as _;
 
 use tidegate_common::observe::metrics::family;
 use tidegate_fleet::report::{ModelOutcome, ModelStatus};
@@ -22,7 +23,7 @@ struct Model {
 tidegate_common::metrics! {
     pub struct ModelMetrics {
         outcomes: Family<Outcome, Counter> = "model_outcomes", "Finished model assignments, by outcome",
-            family(ModelOutcome::ALL.map(|outcome| Outcome { outcome: outcome.text() }));
+            family(ModelOutcome::VARIANTS.iter().map(|&outcome| Outcome { outcome: outcome.text() }));
         versions: Family<Model, Gauge> = "model_version", "Active version of each model, or 0 if none is active";
         lacking: Gauge = "model_fetch_remaining_bytes", "Bytes left to download for the model being fetched";
     }

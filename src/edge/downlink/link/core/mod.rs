@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pulsar::message::proto::BaseCommand;
+use strum::VariantArray as _;
 
 use super::unpack::Incoming;
 use super::{RECEIPT_MAX, ReportError, Settings};
@@ -31,7 +32,7 @@ const STEADY_AFTER: Duration = Duration::from_secs(10);
 
 /// Identifies one of the three Pulsar topics over which the cloud manages a gateway: desired state, device commands or
 /// status reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub enum LinkChannel {
     /// A reader of the gateway's desired state, starting at the newest message.
     Inbox,
@@ -42,8 +43,6 @@ pub enum LinkChannel {
 }
 
 impl LinkChannel {
-    pub const ALL: [Self; 3] = [Self::Inbox, Self::Commands, Self::Reports];
-
     /// Returns "producer" or "consumer", for use in error messages.
     fn client_kind(self) -> &'static str {
         if self == Self::Reports { "producer" } else { "consumer" }
@@ -260,7 +259,7 @@ impl LinkCore {
 
     /// Closes all channels and connections, so that the broker releases their consumer and producer names immediately.
     pub fn close(&mut self, out: &mut Vec<Effect>) {
-        for channel in LinkChannel::ALL {
+        for &channel in LinkChannel::VARIANTS {
             self.close_channel(channel, out);
         }
         out.extend(self.connections.drain(..).map(|connection| connection.close()));
@@ -284,7 +283,7 @@ impl LinkCore {
             out.extend(requests::restore_permits(id, permits).map(|flow| send(wire, flow)));
         }
         self.request_backlog(now, out);
-        for channel in LinkChannel::ALL {
+        for &channel in LinkChannel::VARIANTS {
             match &self.slot(channel).state {
                 ChannelState::Waiting(until) if *until <= now => self.start_opening(channel, now, out),
                 ChannelState::Opening(step) if step.deadline().is_some_and(|at| at <= now) => {
@@ -314,7 +313,7 @@ impl LinkCore {
     fn handle_connected(&mut self, wire: u64, now: Instant, out: &mut Vec<Effect>) {
         let Some(found) = self.connections.iter_mut().find(|connection| connection.id == wire) else { return };
         found.up = true;
-        for channel in LinkChannel::ALL {
+        for &channel in LinkChannel::VARIANTS {
             if self.slot(channel).state.wire() == Some(wire) {
                 self.proceed(channel, now, out);
             }
@@ -327,7 +326,7 @@ impl LinkCore {
         let error = if self.settings.addresses.contains(&address.0) { error } else { error.for_owner() };
         self.attempt = self.attempt.wrapping_add(1);
         let text = error.to_string();
-        for channel in LinkChannel::ALL {
+        for &channel in LinkChannel::VARIANTS {
             let slot = self.slot_mut(channel);
             if slot.state.wire() != Some(wire) {
                 continue;
@@ -351,7 +350,7 @@ impl LinkCore {
         self.attempt = index + 1;
         let error = LinkError::NoAssignment { broker: service.authority() };
         let text = error.to_string();
-        for channel in LinkChannel::ALL {
+        for &channel in LinkChannel::VARIANTS {
             self.close_channel(channel, out);
             self.slot_mut(channel).wait(error.failure(), now);
             self.reset_channel(channel, &text, out);
@@ -414,7 +413,7 @@ impl LinkCore {
                 ChannelState::Opening(step) => step.is_answered_by(wire, request),
                 _ => false,
             };
-            if let Some(channel) = LinkChannel::ALL.into_iter().find(awaits_it) {
+            if let Some(channel) = LinkChannel::VARIANTS.iter().copied().find(awaits_it) {
                 self.handle_response(channel, command, now, out);
             }
         }
@@ -422,7 +421,7 @@ impl LinkCore {
 
     /// Handles the broker closing a consumer or producer. IDs are unique across both kinds.
     fn handle_closed(&mut self, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
-        for channel in LinkChannel::ALL {
+        for &channel in LinkChannel::VARIANTS {
             if self.slot(channel).state.at_broker() == Some((wire, id)) {
                 let topic = self.slot(channel).topic.clone();
                 let error = LinkError::Closed { broker: self.broker_of(channel), what: channel.client_kind(), topic };

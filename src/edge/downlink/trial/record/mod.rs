@@ -19,6 +19,8 @@
 use std::collections::VecDeque;
 use std::fmt;
 
+use strum::VariantArray as _;
+
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
 use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::text::{shorten, truncate};
@@ -49,15 +51,13 @@ pub(super) const FORMAT: StateFormat = StateFormat::new("trial", VERSION, RECORD
 
 /// One of two files for configurations from the cloud, so that a new one can be written without overwriting the one in
 /// use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::VariantArray)]
 pub enum Slot {
     A,
     B,
 }
 
 impl Slot {
-    pub const ALL: [Self; 2] = [Self::A, Self::B];
-
     pub fn other(self) -> Self {
         match self {
             Self::A => Self::B,
@@ -292,7 +292,7 @@ impl RecordWriter {
         match config.source {
             ConfigSource::Local => self.fields.u8(0),
             ConfigSource::Slot { slot, digest } => {
-                self.fields.u8(1 + index(&Slot::ALL, &slot));
+                self.fields.u8(1 + index(Slot::VARIANTS, &slot));
                 self.fields.0.extend_from_slice(&digest);
             }
         }
@@ -308,7 +308,7 @@ impl RecordWriter {
     fn failure(&mut self, failure: Option<&Failure>) {
         self.fields.u8(u8::from(failure.is_some()));
         if let Some(failure) = failure {
-            self.fields.u8(index(&ConfigFailureReason::ALL, &failure.reason));
+            self.fields.u8(index(ConfigFailureReason::VARIANTS, &failure.reason));
             let detail = truncate(&failure.detail, DETAIL_BYTES_MAX);
             self.fields.text(detail);
         }
@@ -333,7 +333,7 @@ impl RecordReader<'_> {
         let number = self.number()?;
         let source = match self.fields.u8()? {
             0 => ConfigSource::Local,
-            n => ConfigSource::Slot { slot: *Slot::ALL.get(usize::from(n - 1))?, digest: self.fields.array()? },
+            n => ConfigSource::Slot { slot: *Slot::VARIANTS.get(usize::from(n - 1))?, digest: self.fields.array()? },
         };
         Some(Config { number, source })
     }
@@ -342,7 +342,7 @@ impl RecordReader<'_> {
         if !self.fields.bool()? {
             return Some(None);
         }
-        let known_reason = ConfigFailureReason::ALL.get(usize::from(self.fields.u8()?));
+        let known_reason = ConfigFailureReason::VARIANTS.get(usize::from(self.fields.u8()?));
         let reason = known_reason.copied().unwrap_or(ConfigFailureReason::NotApplied);
         let detail = self.fields.text().filter(|text| text.len() <= DETAIL_BYTES_MAX)?.to_owned();
         Some(Some(Failure { reason, detail }))

@@ -8,7 +8,7 @@ use tidegate_common::sys::state_file::StateFormat;
 
 fn any_failure() -> impl Strategy<Value = Option<Failure>> {
     let failure =
-        (prop::sample::select(&ConfigFailureReason::ALL[..]), "\\PC{0,400}").prop_map(|(r, d)| Failure::new(r, d));
+        (prop::sample::select(ConfigFailureReason::VARIANTS), "\\PC{0,400}").prop_map(|(r, d)| Failure::new(r, d));
     prop::option::of(failure)
 }
 
@@ -17,7 +17,7 @@ fn any_number() -> impl Strategy<Value = AssignmentNumber> {
 }
 
 fn any_config() -> impl Strategy<Value = Config> {
-    let slot = (prop::sample::select(&Slot::ALL[..]), any::<DocumentDigest>());
+    let slot = (prop::sample::select(Slot::VARIANTS), any::<DocumentDigest>());
     let place = prop::option::of(slot)
         .prop_map(|s| s.map_or(ConfigSource::Local, |(slot, digest)| ConfigSource::Slot { slot, digest }));
     (any_number(), place).prop_map(|(number, source)| Config { number, source })
@@ -127,7 +127,7 @@ fn golden_trial_record_round_trips() {
     record.report(8.into(), Outcome::Refused, Some(Failure::new(ConfigFailureReason::Invalid, "line 3")));
     let mut every_code =
         TrialRecord { previous: Some(record.committed), offline_ms: 5, fallback_attempts: 1, ..TrialRecord::default() };
-    for (reason, outcome) in ConfigFailureReason::ALL.into_iter().zip(OUTCOMES.into_iter().cycle()) {
+    for (reason, outcome) in ConfigFailureReason::VARIANTS.iter().copied().zip(OUTCOMES.into_iter().cycle()) {
         let failure = Failure::new(reason, format!("{} {}", reason.code(), outcome.text()));
         every_code.report(AssignmentNumber::new(2, 7), outcome, Some(failure));
     }

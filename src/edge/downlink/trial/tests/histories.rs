@@ -1,6 +1,7 @@
 //! Tests trials with random histories and with a crash at every step of each history.
 
 use proptest::prelude::*;
+use strum::VariantArray as _;
 
 use super::world::{DiskFault, Document, DocumentBehavior, World, document_of};
 use super::{nth, place_of};
@@ -28,7 +29,7 @@ enum Step {
 }
 
 fn document() -> impl Strategy<Value = Document> {
-    let kind = prop_oneof![2 => Just(DocumentBehavior::Good), 3 => prop::sample::select(&DocumentBehavior::ALL[..])];
+    let kind = prop_oneof![2 => Just(DocumentBehavior::Good), 3 => prop::sample::select(DocumentBehavior::VARIANTS)];
     (kind, prop_oneof![4 => Just(0u8), 1 => Just(1u8)], 0..3u8).prop_map(|(kind, broker, variant)| Document {
         kind,
         broker,

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use strum::VariantArray as _;
+
 use super::world::{Disk, DocumentBehavior, document_of};
 use crate::trial::{
     ATTEMPTS_MAX, Action, AssignmentNumber, ConfigFailureReason, ConfigSource, DocumentDigest, Input, Outcome, Report,
@@ -117,7 +119,7 @@ impl Oracle {
 
     pub fn written(&mut self, before: &Disk, after: &Disk) {
         let (old, new) = (before.record(), after.record());
-        for (i, slot) in Slot::ALL.into_iter().enumerate() {
+        for (i, slot) in Slot::VARIANTS.iter().copied().enumerate() {
             if before.slots[i] != after.slots[i] {
                 assert!(
                     !matches!(old.committed.source, ConfigSource::Slot { slot: s, .. } if s == slot),

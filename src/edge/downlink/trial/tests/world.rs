@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use strum::VariantArray as _;
+
 use super::nth;
 use super::oracle::Oracle;
 use crate::trial::{
@@ -11,7 +13,7 @@ use crate::trial::{
 };
 
 /// The effect of a document on the gateway.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub enum DocumentBehavior {
     /// Works as long as the broker is at the document's address.
     Good,
@@ -23,18 +25,6 @@ pub enum DocumentBehavior {
     Hangs,
     /// Applying the document crashes the process.
     Crashes,
-}
-
-impl DocumentBehavior {
-    pub const ALL: [Self; 7] = [
-        Self::Good,
-        Self::NotConnected,
-        Self::NotAcknowledged,
-        Self::Unhealthy,
-        Self::NotApplied,
-        Self::Hangs,
-        Self::Crashes,
-    ];
 }
 
 /// A simulated document. Kind 255 stands for the local configuration alone.
@@ -49,7 +39,7 @@ pub struct Document {
 impl Document {
     pub fn digest(&self) -> DocumentDigest {
         let mut digest = [self.variant; 32];
-        digest[0] = DocumentBehavior::ALL.iter().position(|k| *k == self.kind).unwrap() as u8;
+        digest[0] = DocumentBehavior::VARIANTS.iter().position(|k| *k == self.kind).unwrap() as u8;
         digest[1] = self.broker;
         digest
     }
@@ -58,7 +48,7 @@ impl Document {
 pub fn document_of(place: &ConfigSource) -> Document {
     let local = Document { kind: DocumentBehavior::Good, broker: 0, variant: 0 };
     place.digest().map_or(local, |d| Document {
-        kind: DocumentBehavior::ALL[usize::from(d[0])],
+        kind: DocumentBehavior::VARIANTS[usize::from(d[0])],
         broker: d[1],
         variant: d[2],
     })

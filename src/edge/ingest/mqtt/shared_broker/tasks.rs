@@ -13,7 +13,7 @@ use crate::memory_budget::MemoryReservation;
 use crate::mqtt::event_forwarder::EventForwarder;
 use crate::mqtt::metrics::{MessageOutcome, MqttMetrics};
 use crate::mqtt::sys_topics::{self, SysTopics};
-use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::observe::status::Links;
 use tidegate_common::sys::polls;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_decode::payload::DECODED_BYTES_MAX;
@@ -289,7 +289,7 @@ impl SysPublisher {
             .map(|lane| sys_topics::LaneSnapshot {
                 name: &lane.lane,
                 backlog_events: lane.backlog_events,
-                link: link_state_name(links.get(&lane.lane).map(|l| l.state).unwrap_or_default()),
+                link: links.get(&lane.lane).map(|l| l.state).unwrap_or_default().into(),
             })
             .collect();
         let counters = self.counters.sys_counters(self.broker.counts());
@@ -297,16 +297,6 @@ impl SysPublisher {
             let message = AppMessage::new(topic.into(), QoS::AtMostOnce, true, Bytes::from(text));
             self.broker.with_broker(|broker, now| broker.publish_local(now, Source::Gateway, message, false));
         }
-    }
-}
-
-fn link_state_name(state: LinkState) -> &'static str {
-    match state {
-        LinkState::Off => "off",
-        LinkState::Connecting => "connecting",
-        LinkState::Up => "up",
-        LinkState::Down => "down",
-        LinkState::Paused => "held",
     }
 }
 

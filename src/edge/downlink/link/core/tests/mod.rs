@@ -61,7 +61,7 @@ proptest! {
                 Step::Cut(n) => world.cut_one(n),
                 Step::Notice => world.drop_dead_connections(),
                 Step::Deliver(n) => world.deliver(n),
-                Step::Unload(part, owner) => world.unload(LinkChannel::ALL[part], owner),
+                Step::Unload(part, owner) => world.unload(LinkChannel::VARIANTS[part], owner),
                 Step::Inbox => world.append_inbox(),
                 Step::Spoil(how, long_ago) => world.append_unreadable(how, long_ago),
                 Step::Command => world.append_command(),
@@ -175,7 +175,7 @@ fn unreachable_advertised_broker_address_is_reported_with_remedy() {
 fn control_link_backs_off_from_unreachable_lookup_target() {
     let mut world = World::new(7);
     world.core.settings.addresses.truncate(1);
-    LinkChannel::ALL.into_iter().for_each(|part| world.unload(part, 1));
+    LinkChannel::VARIANTS.iter().for_each(|&part| world.unload(part, 1));
     let (begun, mut attempts) = (world.now, 0);
     while world.now - begun < Duration::from_secs(600) {
         attempts += world.connect_except(1);
