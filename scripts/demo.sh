@@ -4,6 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib/need.sh
+. scripts/lib/processes.sh
 
 if [ "${1:-}" = -h ] || [ "${1:-}" = --help ]; then
   cat <<'HELP'
@@ -16,13 +17,14 @@ Builds Tidegate, and starts a server, a broker and a gateway on free ports. It t
   3. A signed model arrives on the gateway. The demo does not run it.
   4. The console has named devices, a day of readings and one alert.
 
-It fails if a check fails. Otherwise everything runs until you press Ctrl-C. Data and logs are in .work/demo.
+It fails if a check fails. In a terminal, everything then runs until you press Ctrl-C. Without one, it stops after the
+last check. Data and logs are in .work/demo.
 
   --events N     number of events in part 1 (default: 10000)
   --devices N    number of devices (default: 50)
   --rate N       events per second across all devices in part 1 (default: 1000)
   --data FILE…   send real readings in part 1, from CSV files with a header line
-  --exit         stop everything after the last check
+  --exit         stop everything after the last check, also in a terminal
   --pulsar       use Apache Pulsar instead of the embedded broker (needs Java and Maven, and downloads 240 MB)
 HELP
   exit 0
@@ -32,8 +34,8 @@ need_rust
 need protoc=protobuf-compiler cc=build-essential
 if [[ " $* " = *" --pulsar "* ]]; then
   need java=openjdk-17-jre-headless mvn=maven curl=curl
-  bash deploy/pulsar/pulsar.sh fetch
+  run_contained bash deploy/pulsar/pulsar.sh fetch
 fi
 echo "demo: building; the first build takes several minutes"
-cargo build --locked --bin tidegate --example demo
-exec "${CARGO_TARGET_DIR:-target}/debug/examples/demo" "$@"
+run_contained "${CARGO:-cargo}" build --locked --bin tidegate --example demo
+run_contained "${CARGO_TARGET_DIR:-target}/debug/examples/demo" "$@"

@@ -27,7 +27,7 @@ check_documentation_and_features() {
 }
 
 start_job 'cargo doc and features' check_documentation_and_features
-run_job demo "$built/examples/demo" --exit
+run_job demo scripts/checks/demo.sh
 # The checks copy, hash and pack the program many times.
 strip -o "$work/tidegate" "$built/tidegate"
 cp "$built/tidegate-policies" "$work"

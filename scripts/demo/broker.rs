@@ -24,10 +24,9 @@ impl Broker {
         Self::Embedded { process, port }
     }
 
-    /// Starts Pulsar. With `keep`, it outlives the demo.
-    pub fn pulsar(dir: &Path, keep: bool) -> Result<Self, String> {
+    pub fn pulsar(dir: &Path) -> Result<Self, String> {
         let [port, web_port, bookie_port] = free_ports();
-        let pulsar = Pulsar { dir: dir.join("pulsar"), port, web_port, bookie_port, keep };
+        let pulsar = Pulsar { dir: dir.join("pulsar"), port, web_port, bookie_port };
         pulsar.call("start")?;
         Ok(Self::Pulsar(pulsar))
     }
@@ -61,10 +60,12 @@ impl Broker {
         Ok(())
     }
 
-    /// Returns the command that stops the broker, if Ctrl-C does not.
-    pub fn stop_command(&self) -> Option<String> {
-        let Self::Pulsar(pulsar) = self else { return None };
-        Some(format!("bash {PULSAR_SCRIPT} stop --name standalone --dir {}", pulsar.dir.display()))
+    /// Returns the shell command that starts this broker again, in the background.
+    pub fn start_command(&self) -> String {
+        match self {
+            Self::Embedded { process, .. } => format!("tidegate broker run --config {:?} &", process.config()),
+            Self::Pulsar(pulsar) => format!("{:?}", pulsar.command("start")),
+        }
     }
 }
 
@@ -77,16 +78,22 @@ pub struct Pulsar {
     port: u16,
     web_port: u16,
     bookie_port: u16,
-    keep: bool,
 }
 
 impl Pulsar {
-    fn call(&self, verb: &str) -> Result<(), String> {
-        let status = Command::new("bash")
+    fn command(&self, verb: &str) -> Command {
+        let mut command = Command::new("bash");
+        command
             .args([PULSAR_SCRIPT, verb, "--name", "standalone", "--dir"])
             .arg(&self.dir)
             .args(["--port", &self.port.to_string(), "--web-port", &self.web_port.to_string()])
-            .args(["--bookie-port", &self.bookie_port.to_string()])
+            .args(["--bookie-port", &self.bookie_port.to_string()]);
+        command
+    }
+
+    fn call(&self, verb: &str) -> Result<(), String> {
+        let status = self
+            .command(verb)
             .stdout(Stdio::null())
             .status()
             .map_err(|e| format!("cannot run {PULSAR_SCRIPT}: {e}"))?;
@@ -96,8 +103,6 @@ impl Pulsar {
 
 impl Drop for Pulsar {
     fn drop(&mut self) {
-        if !self.keep {
-            let _ = self.call("kill");
-        }
+        let _ = self.call("kill");
     }
 }

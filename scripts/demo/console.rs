@@ -54,11 +54,10 @@ fn devices_with_alert(server: &Tidegate) -> Vec<String> {
 /// Says where to look. Returns only if a process ends.
 pub fn keep_running(mut system: System) -> Result<(), String> {
     let link = system.run(&["operators", "link"])?;
-    let programs = binary().parent().ok_or("the program is in no directory")?;
     println!("\nOpen the console:  {}/#/devices", system.server.url());
     println!("To make changes there, sign in within ten minutes:\n   {}", link.trim());
     println!("\nOr go on in a second terminal:");
-    println!("   export PATH=\"{}:$PATH\" TIDEGATE_CONFIG=\"{}\"", programs.display(), system.server.config());
+    println!("   {}", export_command(&system)?);
     println!("   tidegate devices list");
     println!(
         "   curl -H 'content-type: application/json' -d '{{\"temperature\":-3}}' {}/v1/devices/my-freezer/events",
@@ -66,11 +65,30 @@ pub fn keep_running(mut system: System) -> Result<(), String> {
     );
     println!("   tidegate alerts");
     println!("\nThe freezers keep posting until you press Ctrl-C.");
-    if let Some(command) = system.broker.stop_command() {
-        println!("Ctrl-C does not stop Pulsar. To stop it, run:\n   {command}");
-    }
     while system.gateway.exited().is_none() && system.server.exited().is_none() {
         std::thread::sleep(Duration::from_millis(500));
     }
     Err("the gateway or the server has stopped".into())
+}
+
+/// Stops all processes, and says how to look at the console.
+pub fn stop(system: System) -> Result<(), String> {
+    let export = export_command(&system)?;
+    let start_broker = system.broker.start_command();
+    let url = system.server.url();
+    drop(system);
+    println!(
+        "\nThe demo has stopped. To look at the console, run scripts/demo.sh in a terminal, or start this server again:"
+    );
+    println!("   {export}");
+    println!("   {start_broker}");
+    println!("   tidegate cloud &");
+    println!("Then open {url}/#/devices");
+    Ok(())
+}
+
+/// Returns the shell command after which `tidegate` is the demo's program, and works on its server.
+fn export_command(system: &System) -> Result<String, String> {
+    let programs = binary().parent().ok_or("the program is in no directory")?;
+    Ok(format!("export PATH=\"{}:$PATH\" TIDEGATE_CONFIG=\"{}\"", programs.display(), system.server.config()))
 }

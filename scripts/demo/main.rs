@@ -10,6 +10,7 @@ mod readings;
 mod rollouts;
 mod system;
 
+use std::io::{IsTerminal as _, stdin, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -42,7 +43,7 @@ struct Options {
     /// Send real readings through the outage: CSV files with a header line
     #[arg(long, value_name = "FILE", num_args = 1..)]
     data: Vec<PathBuf>,
-    /// Stop everything after the last check
+    /// Stop everything after the last check, also in a terminal
     #[arg(long)]
     exit: bool,
 }
@@ -78,7 +79,8 @@ fn demonstrate(options: &Options) -> Result<(), String> {
     console::fill(&mut system, freezers)?;
     console::raise_alert(&mut system)?;
 
-    if options.exit { Ok(()) } else { console::keep_running(system) }
+    let has_terminal = stdin().is_terminal() && stdout().is_terminal();
+    if has_terminal && !options.exit { console::keep_running(system) } else { console::stop(system) }
 }
 
 fn say(text: &str) {

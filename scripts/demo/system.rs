@@ -30,8 +30,7 @@ impl System {
         }
         fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
         let dir = dir.canonicalize().map_err(|e| e.to_string())?;
-        let broker =
-            if options.pulsar { Broker::pulsar(&dir, !options.exit)? } else { Broker::embedded(binary(), &dir) };
+        let broker = if options.pulsar { Broker::pulsar(&dir)? } else { Broker::embedded(binary(), &dir) };
         let server = start_server(&dir, &broker)?;
         let gateway = start_gateway(&dir)?;
         Ok(Self { broker, gateway, server, dir })
