@@ -391,8 +391,6 @@ impl<'d> ConfigReader<'d> {
 }
 
 /// Reads the keys of one TOML table and reports any that are left over.
-///
-/// Code that does not depend on the value type is kept in non-generic methods, so that it is compiled only once.
 pub struct TableReader<'r, 'd> {
     reader: &'r mut ConfigReader<'d>,
     section: &'static str,
@@ -408,35 +406,39 @@ impl<'d> TableReader<'_, 'd> {
     /// Returns the value of `key` from the environment, or else from the table, or else from joining. Returns `None` if
     /// it is unset or invalid.
     pub fn take<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
+        if spec.required && !self.has(key) {
+            self.report_missing(key, spec.example, spec.kind.expected());
+        }
+        let mut parser = TypedParser { kind: &spec.kind, value: None };
+        if self.parse_key(key, &mut parser) { parser.value } else { None }
+    }
+
+    /// Gives `parser` the values of `key`, the one that counts last. Returns whether there is such a value.
+    fn parse_key(&mut self, key: &'static str, parser: &mut dyn Parser) -> bool {
         self.known.push(key);
         // Parse both, so that an error in the file is reported even if a variable overrides the key.
-        let from_file = self.table_value(key, spec);
-        let from_env = self.env_value(key, spec);
-        let is_replaced_by_joining = self.reader.fallbacks.replaced.contains(&self.path(key));
-        let (value, is_pushed) = match (from_env, from_file) {
-            (Some(value), _) if !is_replaced_by_joining => (value, false),
-            (None, Some(value)) if !is_replaced_by_joining => (value, self.is_pushed(key)),
-            _ => (self.fallback_value(key, spec)?, false),
-        };
-        self.record_references(key, spec.kind.resources(&value), is_pushed);
-        Some(value)
-    }
-
-    /// Returns the value from joining. An invalid one is only a warning, because nobody could correct it in a file.
-    fn fallback_value<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
-        let path = self.path(key);
-        match spec.kind.parse_text(self.reader.fallbacks.values.get(&path)?) {
-            Ok(value) => Some(value),
-            Err(error) => {
-                self.warn_of_fallback(path, &error);
-                None
-            }
+        let is_in_file = self.parse_table_value(key, parser);
+        let is_in_env = self.parse_variable(key, parser);
+        let is_set = (is_in_file || is_in_env) && !self.reader.fallbacks.replaced.contains(&self.path(key));
+        if !is_set && !self.parse_fallback(key, parser) {
+            return false;
         }
+        let is_pushed = is_set && !is_in_env && self.is_pushed(key);
+        self.record_references(key, parser.resources(), is_pushed);
+        true
     }
 
-    fn warn_of_fallback(&mut self, path: KeyPath, error: &ValueError) {
-        let problem = Problem { location: SourceLocation::Default, key: path.to_string(), text: error.to_string() };
-        self.reader.warnings.push(Warning(problem));
+    /// Returns whether joining gave a valid value. An invalid one is only a warning, because nobody could correct it in
+    /// a file.
+    fn parse_fallback(&mut self, key: &'static str, parser: &mut dyn Parser) -> bool {
+        let path = self.path(key);
+        let Some(text) = self.reader.fallbacks.values.get(&path) else { return false };
+        if let Err(error) = parser.parse_text(text) {
+            let problem = Problem { location: SourceLocation::Default, key: path.to_string(), text: error.to_string() };
+            self.reader.warnings.push(Warning(problem));
+            return false;
+        }
+        true
     }
 
     /// Returns whether the table has `key` from the pushed document.
@@ -458,24 +460,17 @@ impl<'d> TableReader<'_, 'd> {
         KeyPath { section: self.section, index: self.index, key }
     }
 
-    fn table_value<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
-        let Some(value) = self.locate(key) else {
-            if spec.required {
-                self.report_missing(key, spec.example, spec.kind.expected());
-            }
-            return None;
-        };
+    /// Returns whether the table has a valid value for `key`.
+    fn parse_table_value(&mut self, key: &'static str, parser: &mut dyn Parser) -> bool {
+        let Some(value) = self.locate(key) else { return false };
         // A string that starts with `$CONFIG_DIR` is parsed with that directory filled in.
         let expanded = value.get_ref().as_str().and_then(|text| self.reader.document.expand_config_dir(text));
         let expanded = expanded.map(|text| DeValue::String(text.into()));
-        let parsed = spec.kind.parse_toml(expanded.as_ref().unwrap_or(value.get_ref()));
-        match parsed {
-            Ok(parsed) => Some(parsed),
-            Err(errors) => {
-                self.report_value_errors(key, value, errors);
-                None
-            }
+        if let Err(errors) = parser.parse_toml(expanded.as_ref().unwrap_or(value.get_ref())) {
+            self.report_value_errors(key, value, errors);
+            return false;
         }
+        true
     }
 
     /// Returns the value of `key` in the table, and records its place.
@@ -500,11 +495,18 @@ impl<'d> TableReader<'_, 'd> {
         }
     }
 
-    fn env_value<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
-        let name = self.variable_of(key)?;
-        let parsed = self.reader.env.get(&name)?.and_then(|text| spec.kind.parse_text(text));
-        self.record_env_result(key, name, parsed.as_ref().err());
-        parsed.ok()
+    /// Returns whether the environment has a valid value for `key`.
+    fn parse_variable(&mut self, key: &'static str, parser: &mut dyn Parser) -> bool {
+        let Some(name) = self.variable_of(key) else { return false };
+        let Some(text) = self.reader.env.get(&name) else { return false };
+        let path = self.path(key);
+        let location = SourceLocation::Variable(name);
+        if let Err(error) = text.and_then(|text| parser.parse_text(text)) {
+            self.reader.problem_at(location, path.to_string(), error.to_string());
+            return false;
+        }
+        self.reader.locations.insert(path, location);
+        true
     }
 
     /// Returns the name of the variable for `key`, and records it as known. Keys in arrays of tables have none.
@@ -515,16 +517,6 @@ impl<'d> TableReader<'_, 'd> {
         let name = self.reader.env.effective_name(variable(self.section, key));
         self.reader.variables.push(name.clone());
         Some(name)
-    }
-
-    fn record_env_result(&mut self, key: &'static str, name: String, error: Option<&ValueError>) {
-        let path = self.path(key);
-        let location = SourceLocation::Variable(name);
-        if let Some(error) = error {
-            self.reader.problem_at(location, path.to_string(), error.to_string());
-        } else {
-            self.reader.locations.insert(path, location);
-        }
     }
 
     /// Reports the keys of the table that were not read as unknown.
@@ -539,6 +531,37 @@ impl<'d> TableReader<'_, 'd> {
                 None => format!("there is no such key; [{}] has {}", self.section, self.known.join(", ")),
             };
             self.reader.problem_at(location, format!("{}.{}", self.section, bare(name)), text);
+        }
+    }
+}
+
+/// A parser that keeps the last valid value. It hides the value's type, so that [`TableReader`] is compiled only once.
+trait Parser {
+    fn parse_toml(&mut self, value: &DeValue<'_>) -> Result<(), Vec<ValueError>>;
+    fn parse_text(&mut self, text: &str) -> Result<(), ValueError>;
+    fn resources(&self) -> Vec<Resource>;
+}
+
+struct TypedParser<'k, K: ValueType> {
+    kind: &'k K,
+    value: Option<K::Value>,
+}
+
+impl<K: ValueType> Parser for TypedParser<'_, K> {
+    fn parse_toml(&mut self, value: &DeValue<'_>) -> Result<(), Vec<ValueError>> {
+        self.value = Some(self.kind.parse_toml(value)?);
+        Ok(())
+    }
+
+    fn parse_text(&mut self, text: &str) -> Result<(), ValueError> {
+        self.value = Some(self.kind.parse_text(text)?);
+        Ok(())
+    }
+
+    fn resources(&self) -> Vec<Resource> {
+        match &self.value {
+            Some(value) => self.kind.resources(value),
+            None => Vec::new(),
         }
     }
 }
