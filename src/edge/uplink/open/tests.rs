@@ -202,12 +202,22 @@ async fn uplink_waits_between_attempts_at_cluster_that_is_not_ready() {
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
     let reader = outbox.reader("telemetry").unwrap();
     let lane = uplink.lane(&config, &reader, outbox.incarnation());
+    // The tests beside this one announce changes to the whole process, and each change ends one wait early.
+    let mut changes = tidegate_common::net::Changes::default();
     let five_attempts = async {
-        let first = attempts.recv().await.unwrap();
-        for _ in 0..4 {
-            attempts.recv().await.unwrap();
+        let mut times = Vec::new();
+        while times.len() < 5 {
+            tokio::select! {
+                biased;
+                () = changes.next() => {
+                    times.clear();
+                    while attempts.try_recv().is_ok() {}
+                    attempts.recv().await.unwrap();
+                }
+                time = attempts.recv() => times.push(time.unwrap()),
+            }
         }
-        first.elapsed()
+        times[4] - times[0]
     };
     let took = tokio::select! {
         _ = lane::run(lane, reader, CancellationToken::new()) => unreachable!("nobody stops it"),
