@@ -111,11 +111,11 @@ fn compress(entries: &[u8], how: Compression) -> Option<(CompressionType, Vec<u8
     let (kind, bytes) = match how {
         Compression::None => return None,
         // Pulsar expects a raw LZ4 block, with the uncompressed size in the metadata.
-        Compression::Lz4 => (CompressionType::Lz4, lz4::block::compress(entries, None, false)),
-        Compression::Zstd => (CompressionType::Zstd, ZSTD.with_borrow_mut(|zstd| zstd.compress(entries))),
+        Compression::Lz4 => (CompressionType::Lz4, lz4_flex::block::compress(entries)),
+        // This fails only if the buffer is too small, and the library sizes that itself.
+        Compression::Zstd => (CompressionType::Zstd, ZSTD.with_borrow_mut(|zstd| zstd.compress(entries)).ok()?),
     };
-    // Errors can be ignored: both libraries fail only on a too small buffer, and they size the buffer themselves.
-    bytes.ok().filter(|b| b.len() < entries.len()).map(|b| (kind, b))
+    (bytes.len() < entries.len()).then_some((kind, bytes))
 }
 
 /// Protobuf field numbers of `SingleMessageMetadata`.

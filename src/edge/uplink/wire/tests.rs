@@ -161,7 +161,7 @@ fn compressed_batches_declare_their_codec_and_shrink() {
         let size = payload.metadata.uncompressed_size.unwrap() as usize;
         assert!(payload.data.len() < size / 4);
         let plain = match how {
-            Compression::Lz4 => lz4::block::decompress(&payload.data, Some(size as i32)).unwrap(),
+            Compression::Lz4 => lz4_flex::block::decompress(&payload.data, size).unwrap(),
             _ => zstd::bulk::decompress(&payload.data, size).unwrap(),
         };
         check_entries(&plain, &events).unwrap();

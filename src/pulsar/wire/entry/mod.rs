@@ -113,8 +113,7 @@ fn decompress(metadata: &MessageMetadata, data: Bytes) -> Result<Bytes, EntryErr
         CompressionType::None => return Ok(data),
         // Pulsar uses the raw LZ4 block format; the uncompressed size is in the metadata.
         CompressionType::Lz4 => {
-            let size = i32::try_from(size).unwrap_or(i32::MAX); // already checked against the limit
-            lz4::block::decompress(&data, Some(size)).map_err(failed)?
+            lz4_flex::block::decompress(&data, size).map_err(std::io::Error::other).map_err(failed)?
         }
         CompressionType::Zstd => zstd::bulk::decompress(&data, size).map_err(failed)?,
         CompressionType::Zlib => {

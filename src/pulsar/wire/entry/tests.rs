@@ -42,7 +42,7 @@ fn pulsar_batch_is_unpacked_with_every_compression() {
     zlib.read_to_end(&mut zlibbed).unwrap();
     let packed = [
         (CompressionType::None, plain.data.to_vec()),
-        (CompressionType::Lz4, lz4::block::compress(&plain.data, None, false).unwrap()),
+        (CompressionType::Lz4, lz4_flex::block::compress(&plain.data)),
         (CompressionType::Zstd, zstd::bulk::compress(&plain.data, 1).unwrap()),
         (CompressionType::Zlib, zlibbed),
     ];
