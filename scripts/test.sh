@@ -4,6 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib/need.sh
 . scripts/lib/jobs.sh
+. scripts/lib/processes.sh
 . scripts/tiers/quick.sh
 . scripts/tiers/full.sh
 . scripts/tiers/long.sh
@@ -46,7 +47,7 @@ show_list() {
 
 finish() {
   kill_jobs
-  kill_test_processes
+  kill_marked "$TEST_MARK" # the servers that an interrupted test has left
   kill_shared_pulsar
   show_list "Not run, because the $tier tier leaves them out:" "$work/left-out"
   show_list 'NOT RUN on this machine:' "$NOT_RUN_LIST"

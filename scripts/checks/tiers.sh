@@ -24,7 +24,8 @@ exits() {
 # script PATH LINE …
 script() { printf '%s\n' '#!/usr/bin/env bash' "${@:2}" | install -D /dev/stdin "$1"; }
 
-shellcheck -x .ci/run scripts/test.sh scripts/tiers/*.sh scripts/lib/{jobs,need,not_run}.sh scripts/checks/{advisories,all,tiers}.sh
+shellcheck -x .ci/run scripts/{demo,test}.sh scripts/tiers/*.sh scripts/lib/{jobs,need,not_run,processes}.sh \
+  scripts/checks/{advisories,all,demo,tiers}.sh
 ok "shellcheck"
 
 cp -r .ci scripts "$work"

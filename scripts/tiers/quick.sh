@@ -9,11 +9,6 @@ readonly PROGRAMS_AT_ONCE=3 THREADS_PER_CPU=2 THREADS_MAX=16 PROGRAM_TIME_MAX=20
 readonly TEST_MARK=STARTED_BY_TEST_SH=$$-$RANDOM
 readonly AS_TEST=(nice -n 19 env --default-signal=INT "$TEST_MARK")
 
-# Ends the servers that an interrupted test has left. They have lost their parent, but kept its environment.
-kill_test_processes() {
-  grep -lsxzF "$TEST_MARK" /proc/[0-9]*/environ | cut -d / -f 3 | xargs -r kill -KILL 2>/dev/null || true
-}
-
 show_unfinished_tests() { grep -ahsE '^test .* (FAILED$|has been running)' "$work"/*.log || true; }
 
 # build_tests [OPTION OF cargo test …]: writes "PROGRAM<tab>PACKAGE'S DIRECTORY" for each test program to $work/programs.

@@ -3,15 +3,20 @@
 //!
 //! Start with [`gateway::Gateway`] for a test of one gateway, and with [`site::Site`] if it also needs a broker and a
 //! cloud. Each server uses free ports and its own directory, and stops when dropped.
+//!
+//! Only the end-to-end tests use the modules marked `cfg(test)`, so the demo and the journeys do not build them.
 #![allow(clippy::unwrap_used)] // tests fail by panicking
 #![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
 
+#[cfg(test)]
 pub mod bad_sector;
 pub mod broker;
 pub mod certificates;
 pub mod clickhouse;
 pub mod cloud;
+#[cfg(test)]
 pub mod control_link;
+#[cfg(test)]
 pub mod count;
 pub mod fake_cloud;
 pub mod files;
@@ -26,15 +31,23 @@ pub mod modbus;
 pub mod models;
 pub mod mosquitto;
 pub mod mqtt;
+#[cfg(test)]
 pub mod mqtt_devices;
+#[cfg(test)]
 pub mod mqtt_mutator;
+#[cfg(test)]
 pub mod mqtt_oracle;
+#[cfg(test)]
 pub mod mqtt_subscriber;
+#[cfg(test)]
 pub mod namespace;
+#[cfg(test)]
 pub mod nodejs;
+#[cfg(test)]
 pub mod openapi;
 pub mod oracle;
 pub mod outbox;
+#[cfg(test)]
 pub mod pgbouncer;
 pub mod ports;
 pub mod postgres;
@@ -42,6 +55,7 @@ pub mod process;
 pub mod proxy;
 pub mod pulsar_client;
 pub mod python;
+#[cfg(test)]
 pub mod random;
 pub mod raw_producer;
 pub mod receiver;
@@ -50,14 +64,18 @@ pub mod running_time;
 pub mod s3;
 pub mod server;
 pub mod setup;
+#[cfg(test)]
 pub mod simulated_gateway;
 pub mod site;
 pub mod standalone;
 pub mod tokens;
+#[cfg(test)]
 pub mod topic;
+#[cfg(test)]
 pub mod trial;
 pub mod uplink;
 pub mod web;
+#[cfg(test)]
 pub mod witness;
 
 use std::path::{Path, PathBuf};
