@@ -56,6 +56,7 @@ use listener::Listeners;
 use metrics::BrokerCollector;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
@@ -121,7 +122,7 @@ async fn open(config: &CloudConfig, clock: &Clock, shared: Option<SharedPort>) -
     let settings = config.broker.clone();
     let clock = clock.clone();
     let cluster = config.pulsar.clusters.first().cloned().unwrap_or_default();
-    let opening = tokio::task::spawn_blocking(move || Broker::open(settings, cluster, clock));
+    let opening = spawn_blocking(move || Broker::open(settings, cluster, clock));
     let broker = Arc::new(opening.await.map_err(unavailable)??);
     let tasks = Tasks::new();
     listeners.serve(&broker, shared, &tasks)?;

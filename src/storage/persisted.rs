@@ -191,6 +191,7 @@ mod tests {
     use crate::journal::JournalMetricsFamily;
     use crate::journal::timeline::TimelineState;
     use tidegate_common::observe::metrics::Metrics;
+    use tidegate_common::sys::blocking::spawn_blocking;
     use tidegate_common::sys::clock::Clock;
 
     const RECORD_BYTES: usize = 1_000;
@@ -252,7 +253,7 @@ mod tests {
             state.journal().written(set(&state, 1)).await.unwrap();
         }
         let writer = state.clone();
-        let changing = tokio::task::spawn_blocking(move || {
+        let changing = spawn_blocking(move || {
             has_begun.recv_timeout(Duration::from_secs(60)).unwrap();
             set(&writer, 2)
         });

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::RwLock;
-use tokio::task::spawn_blocking;
 
 use super::{BYTES_MAX, Catalog, CatalogError, Change, Kind, Table, VERSION, encode};
 use crate::refusal::Refusal;
 use tidegate_api::damage;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_storage::journal::{Journal, JournalMetricsFamily};
 use tidegate_storage::persisted::{self, CompactionError};
 

@@ -18,6 +18,7 @@ use tidegate_cloud::run::RunningCloud;
 use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::logs::Logs;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
@@ -168,7 +169,7 @@ async fn start_broker(config: &CloudConfig, clock: &Clock, shared: SharedPort) -
     let broker = tidegate_broker::start_sharing(config, clock, Some(shared)).await?;
     let config = config.clone();
     let provision = move || tidegate_provision::provision(&config, 0, false, Duration::ZERO, &mut ProgressLog);
-    let Err(e) = tokio::task::spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };
+    let Err(e) = spawn_blocking(provision).await.map_err(unavailable)? else { return Ok(broker) };
     broker.stop().await;
     let text = format!("cannot provision the embedded broker: {e}");
     Err(if provision_exit_code(&e) == EXIT_USAGE { setup(text) } else { unavailable(text) })

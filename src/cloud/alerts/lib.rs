@@ -17,7 +17,6 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 pub use self::audience::{Audience, console_url};
@@ -34,6 +33,7 @@ pub use self::receiver::{SampleResults, send_samples};
 use self::sender::Sender;
 use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, Key, OpenAlert, ReceiverView, Silence};
 use tidegate_common::event::pattern::matches;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::files;

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::term::{self, ClusterView, Holding, Placement, Term};
 use tidegate_cloud_config::{CloudConfig, Pulsar};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;

@@ -14,6 +14,7 @@ use super::lane_monitor::LaneMonitor;
 use super::sinks::postgres::{self, ExpiryError};
 use super::stored::{self, StoredFile, inventory, listing};
 use tidegate_cloud_config::{FilesSink, Sink};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::retention_clock::{DataAges, RetentionClock};
 use tidegate_common::sys::tasks::Tasks;
 
@@ -65,7 +66,7 @@ pub fn watch_clock(tasks: &Tasks, clock: Arc<RetentionClock>, monitor: Option<La
     tasks.spawn_contained("retention clock", async move {
         while stopping.run_until_cancelled(tokio::time::sleep(CLOCK_INTERVAL)).await.is_some() {
             // The panic hook logs a panic.
-            let _ = tokio::task::spawn_blocking(show_jump.clone()).await;
+            let _ = spawn_blocking(show_jump.clone()).await;
         }
     });
 }
@@ -94,7 +95,7 @@ async fn run(sink: Sink, monitors: Vec<LaneMonitor>, clock: Arc<RetentionClock>,
         let task_clock = clock.clone();
         let task_stopping = stopping.clone();
         let runtime = Handle::current();
-        let deleting = tokio::task::spawn_blocking(move || delete(&task_sink, &task_clock, &runtime, &task_stopping));
+        let deleting = spawn_blocking(move || delete(&task_sink, &task_clock, &runtime, &task_stopping));
         // The panic hook has logged a panic.
         let Ok(deleted) = deleting.await else { continue };
         if stopping.is_cancelled() {

@@ -10,6 +10,7 @@ use tidegate_api::status::Problem;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_pulsar::admin_error::ErrorClass;
@@ -40,7 +41,7 @@ async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Problem>>, co
     let log = LogThrottle::default();
     loop {
         let config = config.clone();
-        let checking = tokio::task::spawn_blocking(move || {
+        let checking = spawn_blocking(move || {
             let pulsar = &config.pulsar;
             locked::find(&pulsar.admin_client()?, &pulsar.tenant, &config.lane_names())
         });

@@ -11,6 +11,7 @@ use ureq::http::StatusCode;
 use super::dial::dial;
 use super::proxy::{Password, Proxy, ProxyRule, bracketed, is_host};
 use super::{ByteCounter, CountingStream, DialError};
+use crate::sys::blocking::spawn_blocking;
 
 /// Limits for the head of the proxy's response. Its body is never read.
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -108,7 +109,7 @@ impl Proxy {
         let proxy = self.clone();
         let read = move || proxy.login().map(|login| login.map(|(user, password)| format!("{user}:{password}")));
         let unreadable = |problem: String| of_proxy(problem, "check uplink.proxy_password_file");
-        let login = tokio::task::spawn_blocking(read).await.map_err(|e| unreadable(e.to_string()))?;
+        let login = spawn_blocking(read).await.map_err(|e| unreadable(e.to_string()))?;
         let login = login.map_err(|e| unreadable(e.to_string()))?;
         Ok(login.map(|login| format!("Proxy-Authorization: Basic {}\r\n", STANDARD.encode(login))).unwrap_or_default())
     }
@@ -257,7 +258,7 @@ mod tests {
         let (listener, rule) = listen().await;
         let url = "http://collector.invalid:4318/";
         let agent = ureq::Agent::config_builder().proxy(rule.for_ureq(url).unwrap()).build().new_agent();
-        let call = tokio::task::spawn_blocking(move || agent.get(url).call().is_err());
+        let call = spawn_blocking(move || agent.get(url).call().is_err());
         let (request, _open) = answer(&listener, "HTTP/1.1 403 x\r\n\r\n").await;
         assert!(request.starts_with("CONNECT collector.invalid:4318 ") && request.contains(LOGIN), "{request}");
         assert!(call.await.unwrap());

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use super::limit::{Limit, LimitInfo, Side};
 use super::log_throttle::LogThrottle;
 use super::metrics::Metrics;
+use crate::sys::blocking::spawn_blocking;
 use crate::sys::tasks::Tasks;
 use crate::sys::{files, text};
 
@@ -150,7 +151,7 @@ async fn maintain_file(path: PathBuf) {
         written = state;
         written_at = Instant::now();
         let path = path.clone();
-        if let Ok(Err(reason)) = tokio::task::spawn_blocking(move || write(&path, &all)).await {
+        if let Ok(Err(reason)) = spawn_blocking(move || write(&path, &all)).await {
             tracing::debug!(%reason, "cannot write {FILE}");
         }
     }

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::observe::diagnosis::Diagnosis;
 use crate::observe::metrics::Metrics;
+use crate::sys::blocking::spawn_blocking;
 use crate::sys::tasks::Tasks;
 
 const DAY_S: i64 = 86_400;
@@ -139,7 +140,7 @@ async fn monitor(gauges: ExpiryGauges, mut paths: watch::Receiver<Vec<PathBuf>>)
     loop {
         let files = paths.borrow_and_update().clone();
         let expiry = |file: &PathBuf| Expiry::of(file, &read(file).ok()?);
-        let found = tokio::task::spawn_blocking(move || files.iter().filter_map(expiry).collect::<Vec<_>>()).await;
+        let found = spawn_blocking(move || files.iter().filter_map(expiry).collect::<Vec<_>>()).await;
         let found = found.unwrap_or_default();
         if found != exported {
             export(&gauges, &found);

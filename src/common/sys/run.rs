@@ -169,6 +169,7 @@ impl StopSignals {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sys::blocking::spawn_blocking;
 
     #[test]
     fn thread_blocked_on_disk_does_not_delay_shutdown() {
@@ -176,7 +177,7 @@ mod tests {
         let (done, ended) = std::sync::mpsc::channel();
         let main = crate::sys::tasks::thread("main", move || {
             let work = async move {
-                tokio::task::spawn_blocking(move || hangs.recv());
+                spawn_blocking(move || hangs.recv());
                 Ok(())
             };
             let _ = done.send(run(work).is_ok());

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use super::command::{Config, Millis};
 use super::core::CommandQueue;
 use super::{CommandError, Inner};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_fleet::device_configs::{ConfigGroup, ConfigSet, Content, SetStatus};
 use tidegate_fleet::parts::Stamp;
@@ -164,7 +165,7 @@ impl FleetConfigs {
         }
         let file = fleet.file.clone();
         let saved = next.clone();
-        tokio::task::spawn_blocking(move || FORMAT.write_private(&file, &saved)).await.map_err(io::Error::other)??;
+        spawn_blocking(move || FORMAT.write_private(&file, &saved)).await.map_err(io::Error::other)??;
         let configured = self.configure(&next.set.groups).await;
         let mut sets = fleet.lock();
         sets.next.take_if(|newest| Arc::ptr_eq(newest, &next));

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use super::audit_sampler::{AuditSampler, Key, SuppressedCount};
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::login_throttle;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, text};
@@ -183,7 +184,7 @@ async fn write_all(
         if !batch.is_empty() {
             let lines = std::mem::take(&mut batch);
             let count = lines.len() as u64;
-            let (back, written) = tokio::task::spawn_blocking(move || {
+            let (back, written) = spawn_blocking(move || {
                 let written = log.write(&lines);
                 (log, written)
             })

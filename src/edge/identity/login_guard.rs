@@ -18,6 +18,7 @@ use super::Denied;
 use super::secrets::{self, NoRandomness, PasswordCache};
 use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::security::login_throttle::{self, LoginThrottle};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_config::edge;
 
 /// The longest lockout. It allows a few hundred guesses a day, and a corrected device is back within minutes.
@@ -122,7 +123,7 @@ impl LoginGuard {
         let guard = self.clone();
         let stored = stored.map(str::to_owned);
         let password = password.to_vec();
-        let done = tokio::task::spawn_blocking(move || {
+        let done = spawn_blocking(move || {
             let _permits = permits;
             let is_right = guard.hash(stored.as_deref(), &password);
             if is_right {

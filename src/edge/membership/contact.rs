@@ -17,6 +17,7 @@ use super::state::{Outcome, State};
 use super::store::{Store, StoreError, new_key};
 use tidegate_common::net::ByteCounter;
 use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
 use tidegate_fleet::artifact::CaCertificate;
@@ -131,5 +132,5 @@ impl Surroundings for Contact<'_> {
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    tokio::task::spawn_blocking(work).await?
+    spawn_blocking(work).await?
 }

@@ -18,6 +18,7 @@ use super::data_budget::{DataBudget, DataLimits, DataUsage, PauseReason};
 use super::schedule::{LaneLoad, LaneShare, Schedule, SendGrant};
 use tidegate_common::net::{ByteCounter, DataLimit};
 use tidegate_common::observe::status::{Traffic, TrafficSource};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::{Clock, LocalTime};
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{BoxError, files};
@@ -200,7 +201,7 @@ impl SharedSchedule {
             if let Some((file, text)) = unsaved {
                 let write = move || files::replace(&file, &text).map_err(|e| format!("{}: {e}", file.display()));
                 // Write on a blocking thread, so that connections are not stalled.
-                if let Ok(Err(reason)) = tokio::task::spawn_blocking(write).await {
+                if let Ok(Err(reason)) = spawn_blocking(write).await {
                     tracing::warn!(
                         reason,
                         "cannot save the uplink's data usage counters; usage since the last save will be lost on \

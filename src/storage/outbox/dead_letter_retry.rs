@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::dead_letters::{DeadLetter, DeadLetterContent, RetryMark};
 use super::{AppendError, Outbox, Seq};
+use tidegate_common::sys::blocking::spawn_blocking;
 
 /// Interval between scans while there are dead letters. An operator waits for the result, but a dead letter may also
 /// stay for years, and each scan wakes several threads.
@@ -111,5 +112,5 @@ enum RetryFailure {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, TransientRetryError> {
-    Ok(tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??)
+    Ok(spawn_blocking(work).await.map_err(io::Error::other)??)
 }

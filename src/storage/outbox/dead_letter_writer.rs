@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::lane::OutboxLane;
 use super::loss_log::{Loss, LossReason};
 use super::{OutboxReader, Seq, StoredEvent};
+use tidegate_common::sys::blocking::spawn_blocking;
 
 /// Moves undeliverable events from one lane to the dead letters. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -36,7 +37,7 @@ impl DeadLetterWriter {
         let seq = stored.seq;
         let reason = why.clone();
         // Keep blocking I/O off the threads that serve connections.
-        let done = tokio::task::spawn_blocking(move || lane.dead_letter(&stored, &reason)).await;
+        let done = spawn_blocking(move || lane.dead_letter(&stored, &reason)).await;
         let done = done.map_err(io::Error::other).and_then(|done| done);
         done.map_err(|e| DeadLetterError { seq, why, reason: e.to_string() })
     }

@@ -16,6 +16,7 @@ use super::clock_periods::Acceptance;
 use super::lane::{OutboxLane, ReadSource};
 use super::packing::SegmentGuard;
 use super::{Outbox, ReadError, Seq, StoredEvent, inspect};
+use tidegate_common::sys::blocking::spawn_blocking;
 
 /// The bytes of one lane that are read at a time.
 const READ_BYTES: usize = 64 << 10;
@@ -269,7 +270,7 @@ impl FollowedLane {
             })?;
             Ok((index, events))
         };
-        match tokio::task::spawn_blocking(work).await.map_err(io::Error::other).and_then(|result| result) {
+        match spawn_blocking(work).await.map_err(io::Error::other).and_then(|result| result) {
             Ok((index, events)) => {
                 let through = index.last;
                 self.index = Some(index);

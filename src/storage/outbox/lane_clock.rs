@@ -23,6 +23,7 @@ use super::clock_periods::{Acceptance, Period, Periods, Start, TimeSample};
 use super::lane::LaneState;
 use super::restamp::restamp;
 use super::{Seq, StoredEvent};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::{Clock, agree};
 use tidegate_common::sys::state_file::{FormatError, ReadError, StateFormat};
 use tidegate_common::sys::{files, machine, quarantine};
@@ -135,7 +136,7 @@ impl LaneClock {
         let (periods, version) = self.mark_sent(first.seq, last.seq);
         if version > self.written.load(Ordering::Acquire) {
             let this = self.clone();
-            if let Err(error) = tokio::task::spawn_blocking(move || this.save()).await {
+            if let Err(error) = spawn_blocking(move || this.save()).await {
                 tracing::debug!(%error, "the write of the clock's corrections was interrupted");
             }
         }

@@ -121,6 +121,7 @@ use wear::WearTracker;
 
 use crate::bad_sectors;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_common::sys::tasks;
@@ -521,7 +522,7 @@ impl Outbox {
     /// Commits the queued appends and closes the files. Later appends fail with [`AppendError::Closed`].
     pub async fn close(&self) {
         let inner = self.0.clone();
-        let ended = tokio::task::spawn_blocking(move || inner.stop());
+        let ended = spawn_blocking(move || inner.stop());
         if tokio::time::timeout(CLOSE_MAX, ended).await.is_err() {
             tracing::error!("timed out after {CLOSE_MAX:?} while writing the outbox to disk; continuing to shut down");
         }

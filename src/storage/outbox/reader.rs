@@ -12,6 +12,7 @@ use super::loss_log::{Loss, LossReason};
 use super::packing::SegmentGuard;
 use super::{ReadError, RoutesFile, Runs, Seq, StoredEvent};
 use super::{delivered, range_scan};
+use tidegate_common::sys::blocking::spawn_blocking;
 
 /// Minimum bytes read from a segment at a time. The excess is buffered for later calls.
 const AHEAD_BYTES: usize = 256 * 1024;
@@ -324,7 +325,7 @@ impl OutboxReader {
             }
         };
         // Keep blocking I/O off the threads that serve connections, because an SD card can be slow.
-        let done = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).and_then(|r| r);
+        let done = spawn_blocking(work).await.map_err(io::Error::other).and_then(|r| r);
         let (known, events) = done.map_err(|e| self.error(&e))?;
         let through = known.as_ref().map_or(last, |k| k.through);
         self.index = known;

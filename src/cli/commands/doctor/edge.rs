@@ -14,6 +14,7 @@ use super::permissions::{self, ConfiguredFile};
 use super::{certificates, clock, machine, membership};
 use crate::installation::effective_config::{self, EffectiveConfig};
 use crate::installation::target::Target;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::Cluster;
 use tidegate_config::joined::{CA_FILE, TOKEN_FILE};
@@ -118,7 +119,7 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     let config = config.clone();
     Check::new("broker", async move {
         let whole = config.clone();
-        let read = timeout(OUTBOX_MAX, tokio::task::spawn_blocking(move || lanes(&whole, run_state))).await;
+        let read = timeout(OUTBOX_MAX, spawn_blocking(move || lanes(&whole, run_state))).await;
         // The disk check reports a hung disk. The topics can still be checked without the outbox.
         let lanes = read.ok().and_then(Result::ok).unwrap_or_else(|| lanes(&config, RunState::Unknown));
         // A standby cluster's sequence numbers cannot be compared with the outbox.

@@ -3,7 +3,6 @@
 //! Each kind of change only says how the inputs of the coverage would differ. Revoking a gateway and aborting a rollout
 //! are for emergencies, and are never held up here.
 
-use tokio::task::spawn_blocking;
 use warp::http::StatusCode;
 
 use super::ApiContext;
@@ -13,6 +12,7 @@ use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::members::SetRequest;
 use tidegate_api::rollouts::RolloutRequest;
 use tidegate_api::routes::CONFIRM;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_control::coverage::losses::{describe_losses, may_concern_series};
 use tidegate_control::coverage::{Coverage, CoverageInputs};
 use tidegate_control::state::descriptions::ChangeOrigin;

@@ -7,6 +7,7 @@ use warp::reply::Response;
 use super::ApiContext;
 use super::response::{Problem, json};
 use tidegate_api::List;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_store::forecast::{Forecast, broker};
 
 /// Allows one forecast at a time. It lists all stored files, and may wait for a broker that does not answer.
@@ -18,7 +19,7 @@ pub async fn handle(shared: &ApiContext) -> Result<Response, Problem> {
     let config = shared.config.clone();
     let now_ms = shared.clock.unix_ms();
     // The blocking task holds the turn, because it goes on even if the client has left.
-    let predicting = tokio::task::spawn_blocking(move || {
+    let predicting = spawn_blocking(move || {
         let _turn = turn;
         let partitions = broker::measure(&config, now_ms);
         Forecast::of(&config, partitions, history, now_ms).predictions()

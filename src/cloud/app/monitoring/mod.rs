@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore, oneshot};
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -13,6 +13,7 @@ pub use self::described::{DescribedHistory, TablesOutcome};
 use tidegate_alerts::{Alerts, Conditions};
 use tidegate_backup::history_copy::{HistoryFile, HistorySource};
 use tidegate_cloud_config::CloudConfig;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::{self, Tasks};

@@ -21,6 +21,7 @@ use crate::state::rollout::{EventKind, GatewayName};
 use crate::topics::{ControlTopics, KeysTopic, Replica, RequestError, RolloutLog, Topic};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::random;
 use tidegate_provision::{ProvisionError, access};
 use tidegate_pulsar::admin_error::ErrorClass;
@@ -388,7 +389,7 @@ impl ClusterAdmin {
         call: impl FnOnce(&CloudConfig) -> Result<T, ProvisionError> + Send + 'static,
     ) -> Result<T, PermissionError> {
         let config = self.config.clone();
-        let done = tokio::task::spawn_blocking(move || {
+        let done = spawn_blocking(move || {
             let _turn = turn;
             call(&config)
         });

@@ -20,6 +20,7 @@ use super::{PublishError, format, packs};
 use crate::topics::{ControlTopics, Replica, Trust};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_fleet::chunks::{self, ChunkSizes, ChunkedFile, FileChunk};
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
@@ -224,7 +225,7 @@ impl Publisher {
         let head = layout.head(signed);
         let (sender, mut encoded) = mpsc::channel(AHEAD);
         // The task exits when the receiver is dropped.
-        let encoder = tokio::task::spawn_blocking({
+        let encoder = spawn_blocking({
             let layout = layout.clone();
             move || encode_messages(&layout, &head, next, &file, &sender)
         });
@@ -327,7 +328,7 @@ async fn check_and_split(file: Arc<File>, declared: Format, size: u64) -> Result
         (&*file).rewind()?;
         Ok(chunks::split(BufReader::new(&*file), ChunkSizes::STANDARD)?)
     };
-    tokio::task::spawn_blocking(work).await.map_err(|e| PublishError::Disk(io::Error::other(e)))?
+    spawn_blocking(work).await.map_err(|e| PublishError::Disk(io::Error::other(e)))?
 }
 
 /// Makes a publication's progress visible in the API until it is dropped.

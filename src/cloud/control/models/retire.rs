@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
 use super::catalog::VERSIONS_MAX;
@@ -16,6 +16,7 @@ use super::packs;
 use crate::state::rollout::Rollouts;
 use crate::topics::{ControlTopics, Replica, RequestError, Topic};
 use tidegate_cloud_config::Pulsar;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::pack::HEADS_MAX;
 use tidegate_pulsar::admin::Admin;

@@ -10,6 +10,7 @@ use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt as _};
 
 use super::PublishError;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::random;
 use tidegate_fleet::manifest::ENVELOPE_BYTES_MAX;
 
@@ -102,7 +103,7 @@ where
                 return Err(PublishError::Size { found, size }.into());
             }
             // Write on the blocking pool, so that a slow disk does not stall other tasks.
-            let written = tokio::task::spawn_blocking(move || file.write_all(&chunk).map(|()| file)).await;
+            let written = spawn_blocking(move || file.write_all(&chunk).map(|()| file)).await;
             file = written.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(PublishError::from)?;
         }
         if found < size {

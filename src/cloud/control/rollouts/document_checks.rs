@@ -14,6 +14,7 @@ use crate::state::rollout::{GatewayName, Stack, TargetDigest};
 use crate::state::{artifact, layers};
 use crate::topics::{ControlTopics, DocumentsTopic, Replica, RequestError, RolloutLog, Trust};
 use tidegate_cloud_config::CloudConfig;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::files;
 use tidegate_config::ConfigErrors;
 use tidegate_config::layers::{Layer, LayerDocument, MergeError, merge};
@@ -186,7 +187,7 @@ impl DocumentChecks {
                 documents.insert(digest, parsed);
             }
         }
-        let compared = tokio::task::spawn_blocking(move || LocalRulesChange::all_of(changes, &documents));
+        let compared = spawn_blocking(move || LocalRulesChange::all_of(changes, &documents));
         compared.await.map_err(RequestError::unavailable)
     }
 
@@ -215,7 +216,7 @@ impl DocumentChecks {
     ) -> Result<T, RequestError> {
         let path = self.policy_file.clone();
         let issues_broker_tokens = self.issues_broker_tokens;
-        let checked = tokio::task::spawn_blocking(move || {
+        let checked = spawn_blocking(move || {
             let policy = path.as_deref().map(read_policy).transpose()?;
             check(&Requirements { policy, issues_broker_tokens })
         });

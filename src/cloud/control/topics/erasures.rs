@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::descriptions::{MessageKind, require_understood};
@@ -15,6 +14,7 @@ use super::error::{AppendError, RequestError};
 use super::replica::Replica;
 use tidegate_api::erasures::Erasure;
 use tidegate_cloud_config::CloudConfig;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_store::erasure::set::{self, ERASURES_MAX, InvalidErasureError};

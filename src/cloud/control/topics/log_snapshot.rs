@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 
 use super::progress::ReaderId;
 use super::replica::{Replica, SharedState};
@@ -24,6 +24,7 @@ use crate::state::rollout::{Rollouts, UnixMs};
 use tidegate_cloud_config::Pulsar;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_provision::desired::Retention;

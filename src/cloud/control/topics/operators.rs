@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::descriptions::{BY, MessageKind};
@@ -16,6 +15,7 @@ use super::error::{AppendError, RequestError};
 use super::replica::Replica;
 use crate::state::operators::{OperatorRecord, Roster};
 use tidegate_cloud_config::CloudConfig;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_topics::{Entry, ReadBackWriter, Writer};
 

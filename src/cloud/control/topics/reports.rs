@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::progress::{Topic, TopicProgress};
@@ -21,6 +20,7 @@ use crate::state::rollout::GatewayName;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::{Metrics, family};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_store::lane_monitor::LaneMonitor;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 use crate::state::membership::record::Revocation;
 use tidegate_cloud_config::CloudConfig;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_fleet::artifact::Sha256Digest;
 

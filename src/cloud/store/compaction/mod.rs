@@ -23,6 +23,7 @@ use super::stored::manifest::{self, ManifestGuard};
 use super::stored::{FileError, FileKind, StoredFile, inventory, listing};
 use tidegate_cloud_config::FilesSink;
 use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::tasks::{self, Tasks};
@@ -89,7 +90,7 @@ pub fn start(tasks: &Tasks, config: &FilesSink, lanes: Vec<(LaneMonitor, LaneLoc
     tasks.spawn("compaction", async move {
         let runtime = Handle::current();
         let thread = tasks::background_thread("compaction", move || run(lanes, &runtime, &stopping))?;
-        match tokio::task::spawn_blocking(move || thread.join()).await? {
+        match spawn_blocking(move || thread.join()).await? {
             Ok(()) => Ok(()),
             Err(panic) => Err(std::io::Error::other(tasks::panic_message(&*panic))),
         }

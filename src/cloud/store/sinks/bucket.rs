@@ -22,6 +22,7 @@ use crate::stored::{FileError, FileKind, StoredFile, manifest};
 use tidegate_cloud_config::FilesSink;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::random;
 
@@ -73,7 +74,7 @@ impl Uploader {
             let uploads = uploader.clone();
             let url = url.clone();
             let stop = stopping.clone();
-            let all = tokio::task::spawn_blocking(move || uploads.upload_all(&url, &stop)).await;
+            let all = spawn_blocking(move || uploads.upload_all(&url, &stop)).await;
             wait = SCAN_INTERVAL;
             match all {
                 Ok(true) => backoff.reset(),

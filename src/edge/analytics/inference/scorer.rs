@@ -24,6 +24,7 @@ use super::verifier::VerifierSlot;
 use super::worker::{Loader, Worker};
 use tidegate_common::event::Event;
 use tidegate_common::event::pattern::matches;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_config::edge::Inference;
 use tidegate_fleet::model_layout::{CURRENT, MODEL, SHADOW};
 use tidegate_fleet::report::ModelScores;
@@ -389,7 +390,7 @@ impl Scorer {
 
     async fn link_target(&self, link: &str) -> Option<u64> {
         let path = self.dir.join(link);
-        tokio::task::spawn_blocking(move || version_at(&path)).await.ok()?
+        spawn_blocking(move || version_at(&path)).await.ok()?
     }
 
     fn should_load(&self, version: u64, last_load: Option<&LoadResult>) -> bool {

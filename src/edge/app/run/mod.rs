@@ -26,6 +26,7 @@ use tidegate_common::observe::refusals;
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::run::{
     AppError, StopSignals, exit_result, listen_for_reloads, restart, run, setup, unavailable,
@@ -321,7 +322,7 @@ fn note_good_start(tasks: &Tasks, data_dir: &Path) {
     tasks.spawn_contained("good start", async move {
         group.stopping().run_until_cancelled(tokio::time::sleep(GOOD_START)).await;
         if group.failure().is_none() {
-            let _ = tokio::task::spawn_blocking(move || programs.clear_failed_starts()).await;
+            let _ = spawn_blocking(move || programs.clear_failed_starts()).await;
         }
     });
 }

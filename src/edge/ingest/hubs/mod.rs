@@ -24,6 +24,7 @@ use self::topics::HubTopic;
 use crate::retained::Age;
 use crate::router::Router;
 use tidegate_common::event::{Event, Timestamp};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::tasks::Tasks;
@@ -162,7 +163,7 @@ impl Hubs {
         };
         let pause = Duration::from_secs(file.len() as u64 / SAVE_BYTES_PER_S);
         let path = self.path.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files::replace(&path, &file)).await {
+        if let Ok(Err(error)) = spawn_blocking(move || files::replace(&path, &file)).await {
             tracing::warn!(%error, "cannot save which devices are behind hubs; retrying");
             self.change(|table| table.is_unsaved = true);
             return pause.max(Duration::from_millis(RETRY_MS.unsigned_abs()));

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use crate::samples::Samples;
 use tally::{OpenLosses, Tally};
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::health::Problem;
@@ -112,7 +113,7 @@ impl Losses {
 
     async fn save(&self, rewrite_after: Duration) {
         let losses = self.clone();
-        let _ = tokio::task::spawn_blocking(move || losses.write(rewrite_after)).await;
+        let _ = spawn_blocking(move || losses.write(rewrite_after)).await;
     }
 
     fn write(&self, rewrite_after: Duration) {

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use tidegate_common::event::content::RETAINED;
 use tidegate_common::event::{EXTENSIONS_MAX, Event};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::{files, quarantine};
 use tidegate_mqtt::broker::record::AppMessage;
 
@@ -121,7 +122,7 @@ impl LastValues {
         };
         let path = self.0.path.clone();
         let bytes = file.len();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files::replace(&path, &file)).await {
+        if let Ok(Err(error)) = spawn_blocking(move || files::replace(&path, &file)).await {
             let path = self.0.path.display();
             tracing::warn!(
                 %path,

@@ -18,6 +18,7 @@ use super::reader::{PackReader, TopicMessage};
 use super::{Content, Fetch, FetchAction, FetchEvent, RESERVE_BYTES, ReadStart, budget, reserve};
 use crate::store::{Files, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
 use tidegate_common::net::Retry;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_downlink::link::Settings;
@@ -66,7 +67,7 @@ impl SharedStore {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, FetchError> {
-    tokio::task::spawn_blocking(work).await.map_err(|e| FetchError::Transient { detail: e.to_string() })
+    spawn_blocking(work).await.map_err(|e| FetchError::Transient { detail: e.to_string() })
 }
 
 /// Bandwidth budget shared by all model downloads, which use it one at a time. Cheap to clone.

@@ -493,11 +493,11 @@ impl LaneTask {
 
 #[cfg(test)]
 mod tests {
-    use tokio::task::spawn_blocking;
     use tokio::time::timeout;
 
     use super::*;
     use tidegate_common::event::testing::sample;
+    use tidegate_common::sys::blocking::spawn_blocking;
     use tidegate_storage::outbox::testing;
 
     async fn feed(

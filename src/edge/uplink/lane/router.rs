@@ -8,6 +8,7 @@ use crate::error::LaneError;
 use crate::open::{Destination, Producer};
 use crate::resume::Resume;
 use crate::route::{Routes, SequenceIds};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::random;
 use tidegate_pulsar::wire::Address;
 use tidegate_storage::outbox::{OutboxReader, Seq};
@@ -32,7 +33,7 @@ pub struct Router<'a> {
 impl<'a> Router<'a> {
     pub async fn load(lane: &'a LaneTask, reader: &OutboxReader) -> Self {
         let file = lane.routes.clone();
-        let routes: Routes = tokio::task::spawn_blocking(move || file.read()).await.unwrap_or_default();
+        let routes: Routes = spawn_blocking(move || file.read()).await.unwrap_or_default();
         let core = Resume::new(reader.read_start() - 1, lane.limits);
         Self { lane, core, core_of: Default::default(), saved: routes.clone(), routes, busy_since: None, rewound_at: 0 }
     }
@@ -123,7 +124,7 @@ impl<'a> Router<'a> {
         }
         let file = self.lane.routes.clone();
         let routes = self.routes.clone();
-        let written = tokio::task::spawn_blocking(move || file.write(&routes).map(|()| routes)).await;
+        let written = spawn_blocking(move || file.write(&routes).map(|()| routes)).await;
         match written.map_err(std::io::Error::other).flatten() {
             Ok(routes) => self.saved = routes,
             Err(error) => {

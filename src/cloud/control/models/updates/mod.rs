@@ -29,6 +29,7 @@ use super::PublishError;
 use super::publish::{PublishResult, Publisher};
 use super::upload::anonymous_file;
 use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_fleet::manifest::SignedManifest;
 use tidegate_pulsar::names;
 use tidegate_topics::{Consumer, EntryId, OutgoingMessage, TopicError, Writer, failover, unpack};
@@ -225,7 +226,7 @@ impl UpdateSession {
         }
         let mut file = incoming.file;
         let data = data.to_vec();
-        let written = tokio::task::spawn_blocking(move || file.write_all(&data).map(|()| file)).await;
+        let written = spawn_blocking(move || file.write_all(&data).map(|()| file)).await;
         let file = written.unwrap_or_else(|e| Err(std::io::Error::other(e))).map_err(PublishError::from)?;
         if is_last {
             return Box::pin(self.publish(&part.update, incoming.signed, file)).await;
@@ -268,7 +269,7 @@ impl UpdateSession {
             let url = url.to_owned();
             let config = self.publisher.config.clone();
             let dir = self.publisher.data_dir.clone();
-            let fetched = tokio::task::spawn_blocking(move || source::fetch(&url, &config, &dir, size)).await;
+            let fetched = spawn_blocking(move || source::fetch(&url, &config, &dir, size)).await;
             match fetched.map_err(|e| PublishError::Disk(std::io::Error::other(e)))? {
                 Err(SourceError::Unreachable { url, reason }) if tries < FETCH_TRIES => {
                     tracing::info!(url, reason, "cannot fetch a model file; retrying");

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::storage::WriteError;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::ConfigStore;
 use tidegate_downlink::trial::{AssignmentNumber, DocumentDigest, Input, Slot, TrialRecord};
@@ -61,7 +62,7 @@ pub fn start(tasks: &Tasks, store: Option<Arc<ConfigStore>>, results: mpsc::Send
     tasks.spawn("pushed configuration writer", async move {
         while let Some(job) = queue.recv().await {
             let result = match store.clone() {
-                Some(store) => tokio::task::spawn_blocking(move || job.run(&store)).await?,
+                Some(store) => spawn_blocking(move || job.run(&store)).await?,
                 None => job.failed(&WriteError::NotOpen.to_string()),
             };
             // The receiver is gone only if the process is stopping.

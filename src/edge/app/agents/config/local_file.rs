@@ -2,7 +2,7 @@
 //! joining. A new name or key needs a restart.
 
 use crate::upgrade::programs::Programs;
-use tidegate_common::sys::blocking::{BlockingError, run_blocking};
+use tidegate_common::sys::blocking::{BlockingError, run_blocking, spawn_blocking};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{ConfigErrors, EdgeConfig, LocalConfig};
 use tidegate_fleet::artifact::TrustStore;
@@ -142,7 +142,7 @@ impl LocalFile {
         let programs = Programs::of(&self.config().gateway.data_dir);
         let membership = self.membership.clone();
         tasks.spawn_contained("release key check", async move {
-            let is_revoked = tokio::task::spawn_blocking(move || programs.runs_untrusted(&trust)).await;
+            let is_revoked = spawn_blocking(move || programs.runs_untrusted(&trust)).await;
             if is_revoked.unwrap_or(false) {
                 tracing::warn!("the key that signed this release is revoked; restarting with another program");
                 membership.request_restart();

@@ -66,6 +66,7 @@ use super::startup::{AgentContext, ConfigInput, StartupPlan};
 use tidegate_analytics::alerts::{Alerts, AlertsChange};
 use tidegate_commands::FleetConfigs;
 use tidegate_common::event::Event;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::{Clock, EARLIEST_S, agree};
 use tidegate_common::sys::sd_notify;
 use tidegate_common::sys::tasks::Tasks;
@@ -251,7 +252,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
         }
         let authenticator = self.edge.authenticator();
-        let saving = tokio::task::spawn_blocking(move || {
+        let saving = spawn_blocking(move || {
             authenticator.as_ref().and_then(Authenticator::working_devices).map(WorkingDevices::save)
         });
         let header = self.report_header();

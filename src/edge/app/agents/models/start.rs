@@ -9,7 +9,7 @@ use super::{Models, hooks, steps};
 use tidegate_analytics::inference::{self, Inference};
 use tidegate_commands::Publisher;
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::blocking::run_blocking;
+use tidegate_common::sys::blocking::{run_blocking, spawn_blocking};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, quarantine};
 use tidegate_config::EdgeConfig;
@@ -92,7 +92,7 @@ pub fn verify_only(
         tracing::error!("{finding}");
     }
     inference.set_verifier(Arc::new(StoreVerifier(store.verified_versions())));
-    let verified = tokio::task::spawn_blocking(move || {
+    let verified = spawn_blocking(move || {
         for name in store.names()? {
             let dir = store.model_dir(&name)?;
             for version in dir.active().current.into_iter().chain(dir.shadow) {

@@ -17,7 +17,7 @@ use crate::agents::config::witness::{DeliveryError, Witness};
 use crate::upgrade::programs::Programs;
 use crate::upgrade::running_build;
 use crate::upgrade::state::{Candidate, Stage, TRIALS_MAX, UpgradeState};
-use tidegate_common::sys::blocking::run_blocking;
+use tidegate_common::sys::blocking::{run_blocking, spawn_blocking};
 use tidegate_common::sys::machine;
 use tidegate_common::sys::run::SUPERVISED_VARIABLE;
 use tidegate_config::edge::EdgeConfig;
@@ -153,7 +153,7 @@ impl Upgrades {
 
     pub(super) async fn prune(&self) {
         let programs = self.programs.clone();
-        let _ = tokio::task::spawn_blocking(move || programs.prune()).await;
+        let _ = spawn_blocking(move || programs.prune()).await;
     }
 
     /// Runs `work` on a blocking thread. Its failure counts as temporary.

@@ -24,7 +24,7 @@ use tidegate_common::observe::logs::archive::Archive;
 use tidegate_common::observe::logs::{Logs, LogsError};
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
-use tidegate_common::sys::blocking::BlockingError;
+use tidegate_common::sys::blocking::{BlockingError, spawn_blocking};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::command::{self, CommandError};
 use tidegate_common::sys::tasks::Tasks;
@@ -134,7 +134,7 @@ impl RunningEdge {
     async fn set_identity(&mut self, new: &EdgeConfig) -> Result<(), ReconfigureError> {
         let authenticator = self.authenticator.clone();
         let identity = new.identity.clone();
-        let set = tokio::task::spawn_blocking(move || authenticator.set(&identity));
+        let set = spawn_blocking(move || authenticator.set(&identity));
         set.await.map_err(ReconfigureError::IdentityAborted)??;
         // Record the change now, because it stays in effect even if a later step fails.
         self.config.identity = new.identity.clone();
@@ -176,7 +176,7 @@ impl RunningEdge {
     async fn open_lanes(&self, new: &EdgeConfig) -> Result<(), ReconfigureError> {
         let outbox = self.outbox.clone();
         let names: Vec<String> = new.lanes.iter().map(|lane| lane.name.clone()).collect();
-        let opened = tokio::task::spawn_blocking(move || names.iter().try_for_each(|name| outbox.add(name)));
+        let opened = spawn_blocking(move || names.iter().try_for_each(|name| outbox.add(name)));
         Ok(opened.await.map_err(ReconfigureError::LaneAborted)??)
     }
 

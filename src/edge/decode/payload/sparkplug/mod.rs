@@ -31,6 +31,7 @@ use saved::SavedBirths;
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::fair_share::FairShare;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_mqtt::broker::record::AppMessage;
@@ -142,7 +143,7 @@ impl Sparkplug {
                 0
             })
         };
-        tokio::task::spawn_blocking(save).await.unwrap_or(0)
+        spawn_blocking(save).await.unwrap_or(0)
     }
 
     /// Converts the event of a Sparkplug message into one whose data is JSON of at most `bytes_max` bytes.

@@ -24,6 +24,7 @@ use super::store::StoreJob;
 use super::subscriptions::{SubscriptionRecord, Subscriptions};
 use super::window::{AckWindow, ArrivalKind, MessageTicket};
 use tidegate_common::net::{Failure, Outage, ProxyRule, Retry, RetrySchedule};
+use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::random;
 use tidegate_config::edge::Bridge;
 use tidegate_mqtt::broker::EventId;
@@ -118,7 +119,7 @@ async fn run_connection(context: &BridgeContext, session: &mut BridgeSession, ou
     let opening = async {
         let bridge = context.bridge.clone();
         let gateway = context.gateway.clone();
-        let read = tokio::task::spawn_blocking(move || options::read(&bridge, &gateway)).await;
+        let read = spawn_blocking(move || options::read(&bridge, &gateway)).await;
         let ended =
             |e: tokio::task::JoinError| BridgeError::Lost { url: context.bridge.url.clone(), reason: e.to_string() };
         Connection::open(read.map_err(ended)??, &context.proxy).await
@@ -242,7 +243,7 @@ async fn start_session(
     let session_present = connection.session_present;
     session.window.connected(session_present);
     let record = context.subscriptions.clone();
-    let saved = tokio::task::spawn_blocking(move || record.read()).await.unwrap_or_default();
+    let saved = spawn_blocking(move || record.read()).await.unwrap_or_default();
     if !session_present {
         session.ids = Some(PacketIdTracker::default());
         session.subscriptions = Subscriptions::new(bridge, None);
@@ -277,7 +278,7 @@ async fn sync_subscriptions(
     report.warning((!problems.is_empty()).then_some(warning));
     let (filters, removed) = subscriptions.settle();
     let record = context.subscriptions.clone();
-    if let Ok(Err(e)) = tokio::task::spawn_blocking(move || record.write(filters)).await {
+    if let Ok(Err(e)) = spawn_blocking(move || record.write(filters)).await {
         tracing::warn!(
             bridge = bridge.name,
             "cannot save the bridge's subscriptions to {}: {e}",
