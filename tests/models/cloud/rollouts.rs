@@ -1,6 +1,5 @@
 //! Tests model rollouts to real gateways: waves, rollbacks, late joiners and, with inference, gates.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -13,7 +12,7 @@ use crate::support::keys::ARTIFACT;
 use crate::support::keys::key;
 use crate::support::site::PATIENCE;
 use crate::support::site::Site;
-use crate::support::{binary, web};
+use crate::support::binary;
 
 struct ModelRollouts {
     site: Site,
@@ -167,7 +166,7 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
     let scoring = "[[inference]]\nmodel = \"press\"\nalarm_above = 10\n\
                    alarm_type = \"press.alarm\"\nlatency_max = \"5s\"\n";
     let rollouts = ModelRollouts::start("models-gates", 3, scoring);
-    let onnx = |name: &str| std::fs::read(Path::new("tests/data/models").join(name)).unwrap();
+    let onnx = |name: &str| std::fs::read(format!("tests/data/models/{name}")).unwrap();
     // Each event scores 21 with the sum model and about 3 with the logarithm model.
     let (sum, log) = (onnx("sum.onnx"), onnx("log.onnx"));
     for (version, file) in [(1, &log), (2, &sum), (3, &log)] {
@@ -187,7 +186,7 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
                          \"data\":{{\"a\":20,\"b\":1}}}}"
                     );
                     let kind = "application/cloudevents+json";
-                    web::post(&url).header("content-type", kind).send(body).unwrap();
+                    crate::support::web::post(&url).header("content-type", kind).send(body).unwrap();
                     std::thread::sleep(Duration::from_millis(60));
                 }
             });
@@ -235,7 +234,7 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
 fn failed_self_test_blocks_model_publication_and_rollout() {
     let scoring = "[[inference]]\nmodel = \"press\"\n";
     let rollouts = ModelRollouts::start("models-self-test", 1, scoring);
-    let read = |name: &str| std::fs::read(Path::new("tests/data/models").join(name)).unwrap();
+    let read = |name: &str| std::fs::read(format!("tests/data/models/{name}")).unwrap();
     let anna = rollouts.site.path("anna.key").display().to_string();
     let publish = |file| {
         rollouts.site.model_cli(&[
