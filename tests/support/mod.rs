@@ -71,7 +71,6 @@ pub mod standalone;
 pub mod tokens;
 #[cfg(test)]
 pub mod topic;
-#[cfg(test)]
 pub mod trial;
 pub mod uplink;
 pub mod web;

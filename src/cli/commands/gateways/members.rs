@@ -103,17 +103,13 @@ impl Target {
 pub fn change(command: &MemberCommand) -> Result<String, CliError> {
     let done = match command {
         MemberCommand::Approve { target, key: Some(key), .. } => {
-            target.post(
-                Operation::ApproveGateway,
-                &ApproveRequest { key: Some(key.clone()), ..ApproveRequest::default() },
-            )?;
+            let request = ApproveRequest { key: Some(key.clone()), ..ApproveRequest::default() };
+            target.post(Operation::ApproveGateway, &request)?;
             format!("key {key} now belongs to {}; it delivers within six hours if it is online", target.gateway)
         }
         MemberCommand::Approve { target, machine, new_id, key: None } => {
-            target.post(
-                Operation::ApproveGateway,
-                &ApproveRequest { machine: machine.clone(), new_id: new_id.clone(), key: None },
-            )?;
+            let request = ApproveRequest { machine: machine.clone(), new_id: new_id.clone(), key: None };
+            target.post(Operation::ApproveGateway, &request)?;
             match (machine, new_id) {
                 (_, Some(name)) => {
                     format!("the machine becomes {name} at its next contact, within an hour if it is online")
