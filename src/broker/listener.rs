@@ -171,7 +171,7 @@ impl Port {
             (Some(shared), (false, stream)) => {
                 let Client { permit, stranger, .. } = client;
                 let connection = SharedConnection { stream, peer: address, permit, stranger };
-                shared.send(connection).map_err(|_| io::Error::other("the cloud has stopped"))
+                shared.send(connection).map_err(|_| io::Error::other("the server has stopped"))
             }
             (_, (_, stream)) => Box::pin(admin::serve(&self.broker, stream, &client)).await,
         }

@@ -132,7 +132,7 @@ fn restored_server_holds_its_older_rules_back_until_a_new_epoch() {
     center.run("devices set freezer --gateway store --label place=Bonn", 0);
     // The request has the position in its topic that the lost rules had.
     center.run("gateways logs store", 0);
-    assert!(center.run("alerts rules", 0).contains("store: this cloud does not know the rules there"));
+    assert!(center.run("alerts rules", 0).contains("store: this server does not know the rules there"));
     wait_firing(&mut store, &["door freezer", "warm freezer"]);
     let door_alert = |alerts: &Value| {
         alerts["items"].as_array().into_iter().flatten().find(|alert| alert["rule"] == "door").cloned()

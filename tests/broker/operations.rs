@@ -100,7 +100,7 @@ async fn uplink_and_control_link_follow_a_cluster_migration() {
     let at_green = stored(&green).len() as u64;
     cloud.wait_for("/v1/audit", |audit| audit["totals"]["delivered"].as_u64() >= Some(sent + 50 - at_green));
     let remedy = format!("{warning}; set pulsar.service to the new cluster");
-    eventually("the cloud names the successor", WITHIN, || cloud.log().contains(&remedy), |said| *said).await;
+    eventually("the server names the successor", WITHIN, || cloud.log().contains(&remedy), |said| *said).await;
     cloud.stop();
     blue.kill9();
     post(&edge, sent + 50..sent + 100);

@@ -26,7 +26,7 @@ fn doctor_examines_the_cloud_after_a_login() {
     let token = server.succeed(&words("operators add ben --role viewer"));
     assert_eq!(on_laptop(&server, &format!("operators login {token}")).0, 0);
     let (_, said) = on_laptop(&server, "doctor");
-    assert!(said.starts_with("cloud at https://"), "{said}");
+    assert!(said.starts_with("server at https://"), "{said}");
     wait(|| on_laptop(&server, "doctor").1, |said| said.contains("running version") && said.contains("too-warm"));
     assert!(on_laptop(&server, "doctor support-bundle").1.contains("only on its server"));
 
@@ -36,7 +36,7 @@ fn doctor_examines_the_cloud_after_a_login() {
         |(code, said)| *code == 1 && said.contains("401") && said.contains("token"),
     );
     server.stop();
-    wait(|| on_laptop(&server, "doctor"), |(code, said)| *code == 1 && said.contains("cannot reach the cloud"));
+    wait(|| on_laptop(&server, "doctor"), |(code, said)| *code == 1 && said.contains("cannot reach the server"));
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn publishing_shows_progress_while_the_cloud_works() {
         format!("model publish limits {} --config {} --cloud {}", model.display(), server.config(), slow_cloud());
     let mut command = Command::new(binary());
     let mut publishing = command.args(words(&line)).stdin(Stdio::null()).stderr(output_file(&log)).spawn().unwrap();
-    wait(|| fs::read_to_string(&log).unwrap(), |said| said.matches("the cloud is verifying the file").count() >= 2);
+    wait(|| fs::read_to_string(&log).unwrap(), |said| said.matches("the server is verifying the file").count() >= 2);
     publishing.kill().unwrap();
     publishing.wait().unwrap();
 }

@@ -104,7 +104,7 @@ impl Admission {
     pub fn of(cloud: &Tidegate) -> Self {
         let begun = Instant::now();
         while cloud.get("/v1/status").is_none_or(|status| status["control"]["reading"] != false) {
-            assert!(begun.elapsed() < PATIENCE, "the cloud does not read its topics\n{}", cloud.log_tail());
+            assert!(begun.elapsed() < PATIENCE, "the server does not read its topics\n{}", cloud.log_tail());
             std::thread::sleep(pause_since(begun));
         }
         Self { url: cloud.url(), bearer: cloud.bearer() }

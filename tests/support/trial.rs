@@ -104,7 +104,7 @@ impl Gateway {
     }
 
     /// Panics if the gateway has exited, otherwise returns its status and log tail. For
-    /// [`super::fake_cloud::Central::wait_report`].
+    /// [`super::fake_cloud::FakeCloud::wait_report`].
     pub fn assert_running(&mut self) -> String {
         if let Some(code) = self.process.exited() {
             panic!("it ended with code {code}\n{}", self.process.log_tail());

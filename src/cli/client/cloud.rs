@@ -71,10 +71,10 @@ pub struct ConfirmArgs {
 /// Options that select the cloud's address and the operator's credentials.
 #[derive(Args, Clone, Debug)]
 pub struct CloudArgs {
-    /// URL of the cloud's API [default: from the configuration, or from `tidegate operators login`]
+    /// URL of the server's API [default: from the configuration, or from `tidegate operators login`]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url, help_heading = CONNECTION_HEADING)]
     cloud: Option<String>,
-    /// Cloud configuration file that provides the address, the token and the CA [default: the installed one]
+    /// Server configuration file that provides the address, the token and the CA [default: the installed one]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG", help_heading = CONNECTION_HEADING)]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -90,7 +90,7 @@ pub struct CloudCredentials {
     /// PEM file with your client certificate and its key, instead of a token
     #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CERTIFICATE_FILE", help_heading = CONNECTION_HEADING)]
     certificate_file: Option<PathBuf>,
-    /// PEM file with the CA certificates that verify the cloud
+    /// PEM file with the CA certificates that verify the server
     #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CA_FILE", help_heading = CONNECTION_HEADING)]
     cloud_ca_file: Option<PathBuf>,
 }
@@ -121,7 +121,7 @@ pub fn error_text(error: &ureq::Error, url: &str) -> String {
 
 pub fn unreachable_error(cloud: &str, reason: &str) -> CliError {
     CliError::temporary(format!(
-        "cannot reach the cloud at {cloud}: {reason}; check that `tidegate standalone` or `tidegate cloud` is \
+        "cannot reach the server at {cloud}: {reason}; check that `tidegate standalone` or `tidegate cloud` is \
          running and that --cloud or --config is correct"
     ))
 }
@@ -224,7 +224,7 @@ impl CloudArgs {
 /// [`CloudArgs`] for a command that has a `--config` of its own.
 #[derive(Args, Clone, Debug)]
 pub struct CloudAddressArgs {
-    /// For requests to gateways: URL of the cloud's API [default: from the configuration, or from `tidegate operators
+    /// For requests to gateways: URL of the server's API [default: from the configuration, or from `tidegate operators
     /// login`]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url, help_heading = CONNECTION_HEADING)]
     cloud: Option<String>,
@@ -580,16 +580,16 @@ impl CloudClient {
 
     fn status_error(&self, reply: &Reply) -> CliError {
         let status = reply.status;
-        let detail = problem_detail(&reply.body).unwrap_or_else(|| "the server is not a Tidegate cloud".to_owned());
+        let detail = problem_detail(&reply.body).unwrap_or_else(|| "this is not a Tidegate server".to_owned());
         let message = match (status, &self.token) {
-            (401, Err(error)) => format!("the cloud requires a token (401): {error}"),
+            (401, Err(error)) => format!("the server requires a token (401): {error}"),
             (401, Ok(_)) => {
                 format!(
-                    "the cloud responded with 401: {detail}; pass your token with --token-file or `tidegate operators \
+                    "the server responded with 401: {detail}; pass your token with --token-file or `tidegate operators \
                      login`"
                 )
             }
-            _ => format!("the cloud responded with {status}: {detail}"),
+            _ => format!("the server responded with {status}: {detail}"),
         };
         match status {
             // 202 means that the change is stored but not yet known to have taken effect. Repeating the request finds
@@ -609,9 +609,7 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, CliError> {
 }
 
 fn unexpected_response(error: serde_json::Error) -> CliError {
-    CliError::internal(format!(
-        "unexpected response: the server is not a Tidegate cloud, or runs another version ({error})"
-    ))
+    CliError::internal(format!("unexpected response: this is not a Tidegate server, or runs another version ({error})"))
 }
 
 /// Returns the cause and the remedy in an error response, or `None` if `body` is not a problem document.

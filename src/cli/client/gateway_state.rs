@@ -39,9 +39,9 @@ pub fn state(gateway: &GatewayView) -> String {
         }
     }
     if gateway.needs_epoch {
-        parts.push(format!("has changes that this cloud does not know (after a restore, {NEW_EPOCH})"));
+        parts.push(format!("has changes that this server does not know (after a restore, {NEW_EPOCH})"));
     } else if gateway.ahead {
-        parts.push(format!("has a document or a device list that this cloud does not know ({REPLACE_UNKNOWN})"));
+        parts.push(format!("has a document or a device list that this server does not know ({REPLACE_UNKNOWN})"));
     }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
 }

@@ -21,7 +21,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(300);
 /// Options that make a command ask gateways through the cloud.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RemoteArgs {
-    /// Ask this gateway, through the cloud; can be repeated
+    /// Ask this gateway, through the server; can be repeated
     #[arg(long, value_name = "GATEWAY")]
     pub gateway: Vec<String>,
     /// Ask the gateways in this group; can be repeated

@@ -22,7 +22,7 @@ pub fn version<R: Read + 'static>(
     envelope: &str,
     open: impl Fn() -> Result<R, CliError>,
 ) -> Result<VersionView, CliError> {
-    let progress = Rc::new(ProgressGuard::start("connecting to the cloud"));
+    let progress = Rc::new(ProgressGuard::start("connecting to the server"));
     cloud.upload(Operation::PublishModel.at(&[manifest.name.as_str()]), || {
         let line = Cursor::new(format!("{envelope}\n").into_bytes());
         let size = line.get_ref().len() as u64 + manifest.size;
@@ -44,7 +44,7 @@ impl<R: Read> Read for ProgressReader<R> {
         self.read += read as u64;
         let megabytes = |bytes: u64| bytes as f64 / 1e6;
         let is_all = self.read == self.total;
-        let then = if is_all { "; the cloud is verifying the file and publishing its new chunks" } else { "" };
+        let then = if is_all { "; the server is verifying the file and publishing its new chunks" } else { "" };
         self.progress.set(format!("sent {:.1} of {:.1} MB{then}", megabytes(self.read), megabytes(self.total)));
         Ok(read)
     }

@@ -38,7 +38,7 @@ before is unknown: it may have had more events. --json lists those runs. The aud
 copy and report was overwritten. After a restore of the server, it fails until each gateway has reported or is accepted.
 
 Exit codes: 0 complete; 1 events are missing, damaged, unknown or not checked; 2 events still wait on gateways, or
-none is known yet; 64 unknown gateway, lane or sink; 75 the cloud is unreachable, or cannot read events or reports.";
+none is known yet; 64 unknown gateway, lane or sink; 75 the server is unreachable, or cannot read events or reports.";
 
 const EXIT_WAITING: u8 = 2;
 
@@ -62,7 +62,7 @@ pub struct AuditArgs {
     /// Audit only this lane
     #[arg(long)]
     lane: Option<String>,
-    /// Sink to audit [default: the first one in the cloud's configuration]
+    /// Sink to audit [default: the first one in the server's configuration]
     #[arg(long)]
     sink: Option<String>,
     /// Stop expecting the events that are missing now, and reset the count of unchecked ones
@@ -74,7 +74,7 @@ pub struct AuditArgs {
     /// Why the gap is accepted or the stream is closed, for the operator log
     #[arg(long, requires = "action")]
     reason: Option<String>,
-    /// Print the cloud's response as JSON
+    /// Print the server's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten)]

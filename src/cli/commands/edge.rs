@@ -41,7 +41,7 @@ Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 inter
 pub struct EdgeArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Use only the local configuration for this run, and ignore any configuration pushed from the cloud, now or
+    /// Use only the local configuration for this run, and ignore any configuration pushed from the server, now or
     /// earlier
     #[arg(long)]
     ignore_pushed: bool,

@@ -28,14 +28,14 @@ const OPTIONS: &str = "--version, --completions bash|zsh|fish, --man [DIR]";
 const CONNECTION_HINT: &str = "For --cloud and the other connection options, see \"tidegate operators --help\".";
 
 pub const CONNECTION_OPTIONS: &str = "\
-Commands find the cloud by themselves on the server, in the directory of a standalone, and after \"tidegate operators
+Commands find the server by themselves on its machine, in the directory of a standalone, and after \"tidegate operators
 login\". Otherwise, they take these connection options or variables:
 
-  --cloud URL              the cloud's API                      TIDEGATE_CLOUD
+  --cloud URL              the server's API                     TIDEGATE_CLOUD
   -c, --config FILE        its configuration on this machine    TIDEGATE_CONFIG
   --token-file FILE        your token                           TIDEGATE_CLOUD_TOKEN_FILE
   --certificate-file FILE  or your certificate and its key      TIDEGATE_CLOUD_CERTIFICATE_FILE
-  --cloud-ca-file FILE     the CAs that verify the cloud        TIDEGATE_CLOUD_CA_FILE
+  --cloud-ca-file FILE     the CAs that verify the server       TIDEGATE_CLOUD_CA_FILE
 
 TIDEGATE_CLOUD_TOKEN can hold the token itself.";
 
@@ -212,6 +212,23 @@ mod tests {
             let option = format!("--{} ", hidden.get_long().unwrap());
             let variable = hidden.get_env().unwrap().to_str().unwrap();
             assert!(explained.lines().any(|line| line.contains(&option) && line.ends_with(variable)), "{option}");
+        }
+    }
+
+    /// The word remains only in what a user types: the command, its file, options and keys.
+    #[test]
+    fn help_says_server_instead_of_cloud() {
+        let mut pages = vec![full_command()];
+        while let Some(page) = pages.pop() {
+            let mut texts = vec![page.get_about(), page.get_long_about(), page.get_after_long_help()];
+            texts.extend(page.get_arguments().flat_map(|arg| [arg.get_help(), arg.get_long_help()]));
+            for text in texts.into_iter().flatten() {
+                let prose = text.to_string().replace("tidegate cloud", "").to_lowercase();
+                let mut words =
+                    prose.split([' ', '\n', '\'']).map(|word| word.trim_matches(['(', ')', '.', ',', ':', ';']));
+                assert!(!words.any(|word| word == "cloud"), "{}: {text}", page.get_name());
+            }
+            pages.extend(page.get_subcommands().cloned());
         }
     }
 

@@ -76,7 +76,8 @@ pub fn run(args: &JoinArgs) -> Result<(), CliError> {
     let local = LocalConfig::load(file, service_env(file)).map_err(|e| load_error(file, Mode::Edge, e))?;
     let dir = &local.config().gateway.data_dir;
     if dir.join("cloud.toml").exists() {
-        let text = format!("{} belongs to a standalone, which has its own cloud; use another directory", dir.display());
+        let text =
+            format!("{} belongs to a standalone, which has its own server; use another directory", dir.display());
         return Err(CliError::usage(text));
     }
     let service = act_as_service(dir)?;
@@ -182,7 +183,7 @@ fn warn_of_local_keys(config: &EdgeConfig) {
         ("uplink.ca_file", is_own(&uplink.ca_file, CA_FILE)),
     ];
     for (key, _) in keys.into_iter().filter(|(_, differs)| *differs) {
-        eprintln!("tidegate: warning: {key} is set locally, and overrides what the cloud sends; remove it");
+        eprintln!("tidegate: warning: {key} is set locally, and overrides what the server sends; remove it");
     }
 }
 

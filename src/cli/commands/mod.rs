@@ -114,7 +114,7 @@ enum Command {
     #[cfg(feature = "cloud")]
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Diagnose this gateway or cloud, and suggest fixes
+    /// Diagnose this gateway or server, and suggest fixes
     Doctor(doctor::DoctorArgs),
     /// Publish releases of Tidegate, and upgrade gateways
     #[cfg(feature = "cloud")]
@@ -145,7 +145,7 @@ enum Command {
     /// Create TLS certificates, signing keys and encryption keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),
-    /// Follow events as they arrive in the cloud
+    /// Follow events as they arrive on the server
     #[cfg(feature = "cloud")]
     #[command(after_long_help = tail::AFTER)]
     Tail(tail::TailArgs),

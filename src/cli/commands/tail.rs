@@ -35,13 +35,13 @@ const PROBLEM_BYTES_MAX: u64 = 64 << 10;
 
 pub const AFTER: &str = "\
 Prints one line per event, truncated to the terminal width: time, gateway, lane, sequence number, device, type and data.
-After a lost connection it reconnects and resumes where it stopped. If the cloud restarted in the meantime, the events
+After a lost connection it reconnects and resumes where it stopped. If the server restarted in the meantime, the events
 in between are stored but not shown. Press Ctrl-C to stop.
 
   tidegate tail --config cloud.toml
   tidegate tail --cloud https://cloud.example:8900 --gateway press-7 --where '$.motor.state=on'
 
-Exit codes: 0 stopped by you; 64 invalid URL, configuration or filter; 75 the cloud is unreachable.";
+Exit codes: 0 stopped by you; 64 invalid URL, configuration or filter; 75 the server is unreachable.";
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct TailArgs {
@@ -137,7 +137,7 @@ impl StreamFollower {
                 Disconnect::Fatal(e) => return Err(e),
                 Disconnect::Lost(reason) if !was_connected => return Err(unreachable_error(&self.cloud, &reason)),
                 Disconnect::Lost(reason) if !loss_reported => {
-                    note(notes, &format!("lost the connection to the cloud ({reason}); reconnecting"));
+                    note(notes, &format!("lost the connection to the server ({reason}); reconnecting"));
                     loss_reported = true;
                 }
                 Disconnect::Lost(_) => {}
@@ -167,7 +167,7 @@ impl StreamFollower {
         let mut text = String::new();
         let _ = response.body_mut().as_reader().take(PROBLEM_BYTES_MAX).read_to_string(&mut text);
         let reason = problem_detail(text.as_bytes())
-            .unwrap_or_else(|| format!("the server responded with {status}; check that this is the cloud's address"));
+            .unwrap_or_else(|| format!("the response has status {status}; check that this is the server's address"));
         if status.is_client_error() { Err(self.rejected(&reason)) } else { Err(Disconnect::Lost(reason)) }
     }
 
@@ -185,7 +185,7 @@ impl StreamFollower {
             line.clear();
             match (&mut body).take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
                 Err(e) => return Disconnect::Lost(e.to_string()),
-                Ok(0) => return Disconnect::Lost("the cloud closed the connection".to_owned()),
+                Ok(0) => return Disconnect::Lost("the server closed the connection".to_owned()),
                 Ok(_) if !line.ends_with(b"\n") => {
                     return Disconnect::Lost("the stream ended in the middle of a line".to_owned());
                 }
@@ -393,7 +393,7 @@ mod tests {
         let line = "2026-01-31T12:00:00Z  press-7  alarms 42 (late)  dev-1  hot  {\"c\":99}\n";
         assert_eq!(text, line.repeat(3));
         let notes = String::from_utf8(notes).unwrap();
-        for part in ["skipped 5 events", "lost the connection to the cloud", "reconnected", "while disconnected"] {
+        for part in ["skipped 5 events", "lost the connection to the server", "reconnected", "while disconnected"] {
             assert!(notes.contains(part), "{notes}");
         }
         let requests = cloud.join().unwrap();

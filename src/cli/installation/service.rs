@@ -25,7 +25,7 @@ pub fn load_error(file: Option<&Path>, mode: tidegate_config::Mode, error: impl 
     let Some(file) = file.filter(|file| file.is_file()) else { return CliError::usage(error) };
     let (has, needs) = match (config_file::load(file, None, &process_env()), mode) {
         (Ok(Some((LoadedConfig::Edge(_), _))), Mode::Cloud) => ("a gateway", "cloud.toml"),
-        (Ok(Some((LoadedConfig::Cloud(_), _))), Mode::Edge) => ("the cloud", "edge.toml"),
+        (Ok(Some((LoadedConfig::Cloud(_), _))), Mode::Edge) => ("the server", "edge.toml"),
         _ => return CliError::usage(error),
     };
     CliError::usage(format!("{} configures {has}; this command needs {needs} as --config", file.display()))

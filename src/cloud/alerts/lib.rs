@@ -218,7 +218,7 @@ impl Alerts {
     pub fn reason_for_doubt(&self) -> Option<String> {
         let health = self.health();
         if health.checked_at.is_none_or(|at| at.elapsed() > STALLED_AFTER) {
-            return Some("the cloud does not receive the gateways' reports and episodes, or the rules".to_owned());
+            return Some("the server does not receive the gateways' reports and episodes, or the rules".to_owned());
         }
         if !matches!(health.intake, IntakeState::CaughtUp(at) if at.elapsed() <= STALLED_AFTER) {
             return Some("the stored episodes cannot be read".to_owned());

@@ -55,7 +55,7 @@ pub enum MirrorError {
     Busy,
     #[error("it lacks the topics of the lanes; run \"tidegate broker provision\"")]
     Unprovisioned,
-    #[error("it has the newer term {}; restart the cloud if this lasts", .0.number)]
+    #[error("it has the newer term {}; restart the server if this lasts", .0.number)]
     Superseded(Term),
     #[error("the cluster that it is copied from has lost the control plane; run \"tidegate doctor\" on the server")]
     NotInControl,

@@ -202,7 +202,7 @@ impl ClusterMonitor {
                 copies.clusters.push(name.clone());
             } else {
                 copies.warnings.push(format!(
-                    "cluster {name} does not have this change yet, and the cloud keeps trying; repeat the change if \
+                    "cluster {name} does not have this change yet, and the server keeps trying; repeat the change if \
                      you promote {name} before \"tidegate doctor\" calls its copy complete"
                 ));
             }

@@ -35,7 +35,7 @@ section! {
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
         /// Names of the Pulsar clusters that the tenant may use. Its topics exist in all of them.
         clusters: Vec<String> = vec!["standalone".into()], key(List(PULSAR_NAME, 16));
-        /// Name of the subscription from which the cloud processes consume events. The default sink, "files",
+        /// Name of the subscription from which the server processes consume events. The default sink, "files",
         /// uses this name as is. Other sinks use `<subscription>-<sink name>`.
         subscription: String = "tidegate-cloud".into(), key(PULSAR_NAME);
         /// Authentication token for the broker. Prefer `token_file`, which keeps the secret out of this file.
@@ -125,8 +125,8 @@ section! {
     "cluster" => Cluster {
         /// Name of the cluster as configured in Pulsar.
         name: String = String::new(), key(PULSAR_NAME).required().example("\"east\"");
-        /// Service URL under which the cloud, the gateways and the other clusters reach this cluster. With a private CA,
-        /// their brokers need `brokerClientTrustCertsFilePath` in broker.conf.
+        /// Service URL under which the server, the gateways and the other clusters reach this cluster. With a private
+        /// CA, their brokers need `brokerClientTrustCertsFilePath` in broker.conf.
         service: String = String::new(), key(SERVICE_URL).required().example("\"pulsar://east.example:6650\"");
         /// URL of this cluster's admin API.
         admin: String = String::new(), key(ADMIN_URL).required().example("\"http://east.example:8080\"");

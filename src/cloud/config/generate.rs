@@ -11,7 +11,7 @@ use tidegate_config::shared::tls::Tls;
 
 /// Generates a `cloud.toml` that documents every key and its default.
 pub fn cloud() -> String {
-    let mut out = head("the cloud side", "cloud", "src/cloud/config");
+    let mut out = head("the server", "cloud", "src/cloud/config");
     section::<Cloud>(&mut out, Header::Table);
     section::<Pulsar>(&mut out, Header::Table);
     section::<Broker>(&mut out, Header::Table);

@@ -88,7 +88,7 @@ section! {
         /// File with the trust bundle, which tells gateways the fleet's addresses, CAs and signing keys. It is signed
         /// by a root key, and reread when it changes. If not set, no gateway can join.
         bundle_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/bundle.json\"");
-        /// File with at least 32 random bytes, the same for all workers. With it, a cloud that was restored
+        /// File with at least 32 random bytes, the same for all workers. With it, a server that was restored
         /// from a backup recognizes the gateways that joined after that backup. Changing the bytes replaces the secrets
         /// with which gateways tag their batches. Required with `bundle_file`.
         secret_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/join.secret\"");
@@ -103,7 +103,7 @@ section! {
         /// lifetime in seconds are appended as arguments. The program needs an absolute path and runs without a shell.
         token_command: Vec<String> = Vec::new(), key(List(Text(4096), 64)).example("[\"/usr/local/bin/pulsar-token\"]");
         /// How long a gateway's token for the broker is valid. A gateway renews it after a third of this time, so
-        /// delivery to the broker continues for at least two thirds of it without a cloud process.
+        /// delivery to the broker continues for at least two thirds of it without a server process.
         token_lifetime: Duration = 30 * DAY, key(Time(3 * SECOND, 365 * DAY));
     }
 }

@@ -92,7 +92,7 @@ impl BrokerSettings {
         if let Some(minutes) = self.subscription_minutes.filter(|&n| n > 0) {
             all.push(Diagnosis::new(
                 format!(
-                    "the broker deletes the cloud's subscription and its backlog if no cloud process runs for \
+                    "the broker deletes the server's subscription and its backlog if no server process runs for \
                      {minutes} minutes"
                 ),
                 "set subscriptionExpirationTimeMinutes=0",

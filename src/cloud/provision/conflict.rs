@@ -49,12 +49,12 @@ pub enum Conflict {
     )]
     GrowReplicated { lane: String, at: String, actual: u32, desired: u32, version: String },
     #[error(
-        "the topic {topic} at {at} is a scalable topic, which Tidegate cannot use; once the cloud has read the old \
+        "the topic {topic} at {at} is a scalable topic, which Tidegate cannot use; once the server has read the old \
          partitions to their end, run `pulsar-admin scalable-topics delete {topic}` and provision again"
     )]
     Scalable { topic: String, at: String },
     #[error(
-        "the topic {topic} at {at} is terminated, so it accepts no events; once the cloud has read it to its end, \
+        "the topic {topic} at {at} is terminated, so it accepts no events; once the server has read it to its end, \
          delete it and provision again"
     )]
     Terminated { topic: String, at: String },

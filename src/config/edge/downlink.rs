@@ -10,7 +10,7 @@ use crate::syntax::urls::ServerPattern;
 use crate::syntax::value_types::{FilePath, Flag, List, Text, Time};
 
 section! {
-    /// `[downlink]`: what the cloud may change on this gateway, and how a new configuration is tested before it is
+    /// `[downlink]`: what the server may change on this gateway, and how a new configuration is tested before it is
     /// kept. Only a gateway that has joined takes instructions, and its trust bundle names the signing keys.
     "downlink" => Downlink {
         /// Whether `tidegate release rollout` may replace the running program with a signed release.
@@ -26,11 +26,11 @@ section! {
         /// `*.` stands for all subdomains.
         allowed_servers: Vec<String> = Vec::new(),
             key(List(ServerPattern, 256)).example("[\"pulsar+ssl://*.example.com\"]");
-        /// Time limit for testing a configuration pushed from the cloud. It is reverted unless the gateway connects to
+        /// Time limit for testing a configuration pushed from the server. It is reverted unless the gateway connects to
         /// the broker and gets an event confirmed within this time.
         trial_timeout: Duration = Duration::from_secs(85),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
-        /// How long the cloud may be unreachable before the gateway tries older broker settings. Applies only while a
+        /// How long the server may be unreachable before the gateway tries older broker settings. Applies only while a
         /// pushed configuration is running. The gateway tries the previous configuration's settings, then this file's,
         /// each for `trial_timeout`. If that fails, the wait doubles, up to one day. If the gateway finds its
         /// assignment with one of these settings, its connection for control messages keeps using them.

@@ -16,7 +16,7 @@ section! {
     "gateway" => Gateway {
         /// ID of the gateway, unique within the tenant: 1 to 64 letters, digits, `-` or `_`. Set it before the
         /// first event is delivered and do not change it. Events that are still buffered at a change keep the old
-        /// name. A gateway that has joined keeps the ID that the cloud knows.
+        /// name. A gateway that has joined keeps the ID that the server knows.
         id: String = GATEWAY_NAME_FALLBACK.into(),
             key(GATEWAY_ID).default_note("the host name up to its first dot").example("\"press-7\"");
         /// Directory for all persistent data, such as the outbox, MQTT sessions, commands and models.
@@ -24,7 +24,7 @@ section! {
         /// File with a join token. The gateway joins by itself, and then deletes the file if it may. A file named
         /// `join-token` in `data_dir` needs no key. See docs/reference/joining.md.
         join_token_file: Option<PathBuf> = None, key(Optional(TokenFile)).example("\"/boot/firmware/tidegate-token\"");
-        /// ID of this machine, by which the cloud tells the clones of a disk apart. Set it where none is found, as in
+        /// ID of this machine, by which the server tells the clones of a disk apart. Set it where none is found, as in
         /// containers, and never in an image that is copied.
         hardware_id: Option<String> = None,
             key(Optional(GATEWAY_ID)).default_note("a hash of the board's serial number or MAC address")

@@ -35,7 +35,7 @@ section! {
         /// "thin": evict every second event of each device from the older half, repeatedly, so that a long outage
         /// reduces resolution before it leaves gaps.
         /// Eviction starts with the devices that use the most space. Evicted events are counted and reported to the
-        /// cloud.
+        /// server.
         on_full: OnFull = OnFull::Refuse,
             key(OneOf(&[("refuse", OnFull::Refuse), ("drop-oldest", OnFull::DropOldest), ("thin", OnFull::Thin)]));
         /// Priority of the lane, where 1 is the highest. New events of higher-priority lanes are sent to the broker

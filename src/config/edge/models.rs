@@ -29,7 +29,7 @@ pub(crate) const MODEL_NAME: NameRule = NameRule {
 };
 
 section! {
-    /// `[models]`: limits for the models that the cloud assigns to this gateway. Pushed configuration cannot change
+    /// `[models]`: limits for the models that the server assigns to this gateway. Pushed configuration cannot change
     /// this section.
     "models" => Models {
         /// Maximum disk space for all models, including active versions, previous versions and downloads in progress.

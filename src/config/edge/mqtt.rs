@@ -67,7 +67,7 @@ section! {
         /// Maximum total size of all retained messages, counting about 250 bytes of overhead for each.
         max_retained_bytes: u64 = 16 * MIB, key(Size(0, 64 * GIB));
         /// Handling of messages whose topic matches no `[[mapping]]` and no lane's `mqtt` list. "upstream" also sends
-        /// them to the cloud; "local" delivers them only to local subscribers.
+        /// them to the server; "local" delivers them only to local subscribers.
         unmapped: UnmappedPolicy = UnmappedPolicy::Upstream,
             key(OneOf(&[("upstream", UnmappedPolicy::Upstream), ("local", UnmappedPolicy::Local)]));
         /// MQTT topic on which events received over HTTP are also published to local subscribers. {device} and {type}
@@ -134,7 +134,7 @@ pub(super) fn check(mqtt: &Mqtt, outbox: &Outbox, reader: &mut ConfigReader<'_>)
         let event = format_size(outbox.max_event);
         let text = format!(
             "{packet} is more than outbox.max_event ({event}): larger messages reach local subscribers but not the \
-             cloud"
+             server"
         );
         reader.warn(KeyPath::of::<Mqtt>("max_packet"), text);
     }

@@ -92,7 +92,7 @@ pub enum ReceiverError {
     )]
     Url,
     #[error(
-        "lacks its secret part, and the cloud has no such URL for this receiver; give the whole URL once, with \
+        "lacks its secret part, and the server has no such URL for this receiver; give the whole URL once, with \
          \"tidegate alerts receivers set\""
     )]
     HiddenUrl,

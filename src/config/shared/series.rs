@@ -34,7 +34,7 @@ section! {
         counter: Option<bool> = None, key(Optional(Flag)).example("true");
         /// The time without a reading of the device after which a value no longer holds.
         silent_after: Option<Duration> = None, key(Optional(Time(Duration::ZERO, Duration::MAX))).example("\"2h\"");
-        /// Whether the cloud's lists and charts leave the series out while no alert of it fires.
+        /// Whether the server's lists and charts leave the series out while no alert of it fires.
         hidden: Option<bool> = None, key(Optional(Flag)).example("true");
     }
 }

@@ -580,7 +580,7 @@ fn mqtt_packet_limit_above_outbox_event_limit_causes_warning() {
         warnings,
         [
             "edge.toml:2:14: mqtt.max_packet: 8MiB is more than outbox.max_event (4MiB): larger messages reach local \
-             subscribers but not the cloud",
+             subscribers but not the server",
             "edge.toml:4:16: outbox.dedup_window: is 0, so a QoS 2 message that is resent after a crash may be stored \
              twice",
         ]

@@ -208,7 +208,7 @@ function line({ key, event, skipped }) {
       "li",
       { class: "gap", "data-key": `k${key}` },
       skipped === null
-        ? "The cloud restarted. Events that arrived in the meantime are stored but not shown here."
+        ? "The server restarted. Events that arrived in the meantime are stored but not shown here."
         : `${number(skipped)} events were skipped because this page could not keep up.`,
     );
   return h(

@@ -60,7 +60,7 @@ export function configuration(gateway, withDetail) {
     failed && line("bad", decided.outcome, [" ", ago(decided.at), withDetail && `: ${decided.reason}`]),
     refused && line("bad", "rejected", [" ", ago(refused.at), withDetail && `: ${refused.reason}`]),
     gateway.lacks_trust_bundle && line("warn", "lacks the newest trust bundle"),
-    gateway.ahead && line("bad", "has changes that this cloud does not know"),
+    gateway.ahead && line("bad", "has changes that this server does not know"),
     isCloned && line("bad", "cloned", `: ${machines.length} machines use this ID`),
     gateway.duplicate_identity &&
       !isCloned &&

@@ -94,7 +94,7 @@ function troubles(status) {
   }
   if (refused)
     warn(
-      "The last update from the cloud was rejected",
+      "The last update from the server was rejected",
       ` ${duration(refused.age_seconds)} ago: ${refused.detail || refused.reason}`,
     );
   if (["reverted", "refused", "fallback"].includes(last?.outcome))

@@ -98,7 +98,7 @@ async fn exchange(
         }
         return Ok(outcome);
     }
-    Err(ContactError::new("the cloud keeps asking for another request; check its log"))
+    Err(ContactError::new("the server keeps asking for another request; check its log"))
 }
 
 /// Returns a connection to the first address that works, and its challenge. The error is that of the first address.
@@ -117,7 +117,7 @@ async fn connect<S: Surroundings>(
             Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(first_error.unwrap_or_else(|| ContactError::new("the gateway has no address of its cloud; join again")))
+    Err(first_error.unwrap_or_else(|| ContactError::new("the gateway has no address of its server; join again")))
 }
 
 /// Greets the server, takes its trust bundle into `state`, and verifies the server with that bundle.

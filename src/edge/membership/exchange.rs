@@ -130,7 +130,7 @@ impl Connection {
         match connect.await {
             Ok(http) => Ok(Self::Loopback(http)),
             Err(reason) => Err(ContactError::new(format!(
-                "cannot connect to {address}: {reason}; check that the cloud runs there"
+                "cannot connect to {address}: {reason}; check that the server runs there"
             ))),
         }
     }
@@ -149,7 +149,7 @@ impl Connection {
             };
             connector.connect(name.clone(), stream).await.map_err(|error| {
                 ContactError::new(format!(
-                    "TLS handshake with {address} failed: {error}; check that this is the cloud's port"
+                    "TLS handshake with {address} failed: {error}; check that this is the server's port"
                 ))
             })
         };
@@ -192,7 +192,7 @@ impl Connection {
 
 fn unreachable(address: &str, reason: impl std::fmt::Display) -> ContactError {
     ContactError::new(format!(
-        "cannot connect to {address}: {reason}; check that the cloud runs there, or set uplink.proxy"
+        "cannot connect to {address}: {reason}; check that the server runs there, or set uplink.proxy"
     ))
 }
 
@@ -236,7 +236,7 @@ impl Http {
             }
         };
         let unanswered =
-            |reason: &str| ContactError::new(format!("{address} did not answer: {reason}; check the cloud's log"));
+            |reason: &str| ContactError::new(format!("{address} did not answer: {reason}; check the server's log"));
         let answer = timeout(REQUEST_MAX, driven).await.map_err(|_| unanswered("timeout"))?;
         let (head, body) = answer.map_err(|e| unanswered(&e.to_string()))?;
         serde_json::from_slice(&body).map_err(|_| unexpected_response(address, &head, &body))
@@ -247,7 +247,7 @@ impl Http {
 fn unexpected_response(address: &str, head: &hyper::http::response::Parts, body: &[u8]) -> ContactError {
     let retry_after_s = head.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
     let problem = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
-    let detail = problem["detail"].as_str().unwrap_or("no explanation; check that a Tidegate cloud runs there");
+    let detail = problem["detail"].as_str().unwrap_or("no explanation; check that a Tidegate server runs there");
     let text = format!("{address} responded with {}: {detail:.300}", head.status);
     ContactError { retry_after: Duration::from_secs(retry_after_s.unwrap_or(0)), ..ContactError::new(text) }
 }

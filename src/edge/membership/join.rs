@@ -115,7 +115,7 @@ pub async fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) 
     let delivers_untagged = delivered_as.is_some() && before.as_ref().is_none_or(State::delivers_untagged);
     if is_gateway_running(dir) && delivers_untagged && !options.force {
         return Err(JoinError::Refused(
-            "the gateway is running and has delivered events before, so the cloud might reject new ones until it \
+            "the gateway is running and has delivered events before, so the server might reject new ones until it \
              restarts; stop it, and run this command again"
                 .to_owned(),
         ));

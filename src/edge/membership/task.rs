@@ -361,7 +361,7 @@ impl Task {
             Ok(())
         };
         if let Err(error) = blocking(accept).await {
-            tracing::warn!(%error, "cannot save a trust bundle; the cloud will send it again");
+            tracing::warn!(%error, "cannot save a trust bundle; the server will send it again");
         }
         self.changed.notify_one();
     }
@@ -463,7 +463,7 @@ impl Task {
         let has_new_token = match blocking(move || save_and_find_token(&store, &gateway, &saved)).await {
             Ok(has_new_token) => has_new_token,
             Err(error) => {
-                tracing::warn!(%error, "cannot save the membership after a contact with the cloud");
+                tracing::warn!(%error, "cannot save the membership after a contact with the server");
                 false
             }
         };

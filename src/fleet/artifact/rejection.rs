@@ -191,7 +191,7 @@ impl Rejection {
                 "push it again",
             ),
             Self::VersionMismatch { assigned, found } => Diagnosis::new(
-                format!("the configuration document has version {found}, but the cloud assigned version {assigned}"),
+                format!("the configuration document has version {found}, but the server assigned version {assigned}"),
                 "assign it again with the correct version",
             ),
             Self::Document { why } => {

@@ -174,7 +174,7 @@ fn advice(code: ServerError, words: &str) -> Option<&'static str> {
              our previous connection yet, which takes seconds, or up to a minute on older brokers"
         }
         E::ProducerBlockedQuotaExceededError if words.contains("its share") => {
-            "delivery continues once the cloud has read the backlog and the hour has passed, or raise broker.disk_max"
+            "delivery continues once the server has read the backlog and the hour has passed, or raise broker.disk_max"
         }
         E::ProducerBlockedQuotaExceededError | E::ProducerBlockedQuotaExceededException => {
             "the topic's backlog quota is exceeded: check for a subscription that is not consuming"
@@ -184,7 +184,7 @@ fn advice(code: ServerError, words: &str) -> Option<&'static str> {
         }
         E::NotAllowedError => "see the policies of the topic and its namespace (maxMessageSize)",
         E::TopicTerminatedError => {
-            "the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate broker \
+            "the topic was terminated: once the server has read it to its end, delete it and run `tidegate broker \
              provision`. Pulsar 5 also terminates a topic that it turns into a scalable topic, which Tidegate cannot \
              use"
         }
@@ -368,7 +368,7 @@ mod tests {
             (E::NotAllowedError, "Exceed maximum message size", "maxMessageSize"),
             (E::MetadataError, "Encryption is required in persistent://t/n/l", "set-encryption-required"),
             (E::MetadataError, "Failed to get partition metadata", "tidegate broker provision"),
-            (E::TopicTerminatedError, "Topic was already terminated", "once the cloud has read it to its end"),
+            (E::TopicTerminatedError, "Topic was already terminated", "once the server has read it to its end"),
         ] {
             let (broker, what) = ("b:6650".to_owned(), "a producer".to_owned());
             let said = LinkError::Refused { broker, what, code, message: message.to_owned() }.to_string();

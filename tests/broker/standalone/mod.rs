@@ -39,7 +39,7 @@ fn cli_commands_work_against_running_standalone_without_any_options() {
     assert!(workspace.succeed("broker provision").contains("nothing to do"));
     // Other findings depend on the machine.
     let (_, doctor) = workspace.run("doctor");
-    assert!(doctor.contains("cloud: deduplication, retention, topics and subscriptions are set up"), "{doctor}");
+    assert!(doctor.contains("server: deduplication, retention, topics and subscriptions are set up"), "{doctor}");
     assert!(!doctor.contains("no uplink is configured"), "{doctor}");
 
     assert_eq!(workspace.stop("-INT"), Some(0));

@@ -83,7 +83,7 @@ async fn replay_returns_exactly_the_events_stored_in_its_time_range() {
     broker.create_partitioned_topic("public/default/not-again", 1);
     for option in ["--into", "--topic"] {
         let (code, text) = replay(&cloud, &["read", option, "public/default/not-again"]);
-        assert!(code == 64 && text.contains("outside this cloud's tenant"), "{option}: {text}");
+        assert!(code == 64 && text.contains("outside this server's tenant"), "{option}: {text}");
     }
     assert_eq!(cloud.get("/v1/audit").unwrap()["totals"]["duplicates_removed"], 0);
     nothing_is_left(&broker);

@@ -85,7 +85,7 @@ async fn config_push_completes_appears_in_history_and_rolls_back() {
     told(&site.cli(0, &["rollout", "abort", "slow"]), 0, &["all are reverted"]);
     told(&site.cli(0, &["rollout", "show", "slower"]), 64, &["no rollout"]);
     let nobody = crate::support::process::run(binary(), &["gateways", "list", "--cloud", "http://127.0.0.1:1"]);
-    told(&nobody, 75, &["cannot reach the cloud"]);
+    told(&nobody, 75, &["cannot reach the server"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

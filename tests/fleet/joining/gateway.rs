@@ -189,7 +189,7 @@ fn gateway_returns_after_a_year_with_an_expired_token_and_a_clock_in_1970() {
     gateway.start_again();
     post(&gateway, 2);
     // The renewal at the start has failed, so only the broker's refusal or a retry can bring the next one.
-    gateway.wait_status("to miss its cloud", |status| status["membership"]["problem"].is_string());
+    gateway.wait_status("to miss its server", |status| status["membership"]["problem"].is_string());
     assert!(gateway.log().contains("1970-01-0"), "{}", gateway.log());
     server.env = fake_clock("+400d");
     server.restart();

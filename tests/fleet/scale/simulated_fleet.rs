@@ -148,7 +148,7 @@ impl SimulatedFleet {
             if wanted(&answer) {
                 return answer;
             }
-            assert_eq!(self.site.clouds[0].exited(), None, "the cloud ended\n{}", self.site.clouds[0].log_tail());
+            assert_eq!(self.site.clouds[0].exited(), None, "the server ended\n{}", self.site.clouds[0].log_tail());
             let links =
                 self.gateways.iter().filter(|g| g.runs()).take(3).map(SimulatedGateway::link).collect::<Vec<_>>();
             assert!(begun.elapsed() < PATIENCE, "{path}: {answer:#}\n{links:#?}\n{}", self.site.clouds[0].log_tail());
@@ -171,7 +171,7 @@ impl SimulatedFleet {
         let seen = seen.await;
         let [most, all] =
             counted.get().map(|d| d.map_or_else(|| "-".to_owned(), |d| format!("{:.2} s", d.as_secs_f64())));
-        println!("push {:?}, as the cloud counts: 99 % after {most}, all after {all}", push.id);
+        println!("push {:?}, as the server counts: 99 % after {most}, all after {all}", push.id);
         seen
     }
 

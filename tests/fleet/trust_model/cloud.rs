@@ -111,7 +111,7 @@ impl Server {
                 }
             }
         }
-        panic!("the cloud keeps writing records for one request of {}", request.gateway);
+        panic!("the server keeps writing records for one request of {}", request.gateway);
     }
 
     pub fn broker_token(&self, role: &str) -> String {

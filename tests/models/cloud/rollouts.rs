@@ -8,11 +8,11 @@ use tidegate_fleet::inputs::ModelInputs;
 use tidegate_fleet::manifest::{Format, Manifest};
 
 use super::site::{manifest, start_site, weights};
+use crate::support::binary;
 use crate::support::keys::ARTIFACT;
 use crate::support::keys::key;
 use crate::support::site::PATIENCE;
 use crate::support::site::Site;
-use crate::support::binary;
 
 struct ModelRollouts {
     site: Site,

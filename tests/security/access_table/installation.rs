@@ -112,7 +112,7 @@ impl Installation {
         fs::write(cloud.join("superuser.token"), tokens::token("admin", 3600)).unwrap();
         fs::write(cloud.join("secret.key"), STANDARD.decode(tokens::SIGNING_KEY).unwrap()).unwrap();
         let place = format!("{HOST} --dir . --api-port {api} --tenant {TENANT} --admin {}", broker.admin_tls_url());
-        let (for_setup, for_running) = for_cloud.split_once("Once the cloud runs").unwrap();
+        let (for_setup, for_running) = for_cloud.split_once("Once the server runs").unwrap();
         let steps = for_setup.replace("cloud.example", &place);
         let config = cloud.join("cloud.toml");
         follow(&steps.replace("pulsar+ssl://pulsar.example:6651", &broker.tls_url()), &config);

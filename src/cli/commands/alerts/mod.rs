@@ -23,8 +23,8 @@ use tidegate_cloud_config::time_zone::with_local_times;
 use tidegate_common::event::Timestamp;
 
 pub const AFTER: &str = "\
-Gateways judge the readings, and the cloud watches gateways, the audit and its own storage. An alert is sent again until
-somebody acknowledges it, or it ends.
+Gateways judge the readings, and the server watches gateways, the audit and its own storage. An alert is sent again
+until somebody acknowledges it, or it ends.
 
   tidegate alerts set freezer-warm --series temp --above -15 --for 10min
   tidegate alerts receivers set phone --url https://ntfy.example/plant-7 --format text
@@ -32,7 +32,7 @@ somebody acknowledges it, or it ends.
   tidegate alerts ack freezer-warm --device freezer-2
   tidegate alerts silence gateway-offline --gateway press-7 --for 2d --reason \"being moved\"
 
-Exit codes: 0 success; 1 a receiver failed the test; 64 rejected; 75 the cloud is unreachable.";
+Exit codes: 0 success; 1 a receiver failed the test; 64 rejected; 75 the server is unreachable.";
 
 #[derive(Args, Clone, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -230,7 +230,7 @@ fn receiver_row(receiver: &ReceiverView) -> Vec<String> {
 fn test(at: &CloudArgs) -> Result<(), CliError> {
     let receivers = at.client()?.change::<List<ReceiverView>>(Operation::TestReceivers)?.items;
     if receivers.is_empty() {
-        return Err(CliError::usage("the cloud has no receiver; see \"tidegate alerts --help\""));
+        return Err(CliError::usage("the server has no receiver; see \"tidegate alerts --help\""));
     }
     for receiver in &receivers {
         print(&format!("{}: {}\n", receiver.name, receiver.error.as_deref().unwrap_or("sent")));

@@ -24,7 +24,7 @@ use tidegate_config::units::{format_duration, parse_duration};
 use tidegate_readings::rules::Severity;
 
 pub const AFTER: &str = "\
-These commands need the role admin. The cloud never shows a token, or more of a URL than its server.
+These commands need the role admin. The server never shows a token, or more of a URL than its host.
 
   tidegate alerts receivers set phone --url https://ntfy.example/plant-7 --format text
   tidegate alerts receivers set phone --severity critical --label place=Berlin --repeat 1h
@@ -33,7 +33,7 @@ These commands need the role admin. The cloud never shows a token, or more of a 
   tidegate alerts receivers set watchdog --url https://ping.example/7 --format heartbeat
   tidegate alerts test
 
-Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 rejected; 75 the server is unreachable.";
 
 #[derive(Args, Clone, Debug)]
 #[command(args_conflicts_with_subcommands = true)]

@@ -25,11 +25,11 @@ use tidegate_readings::rules::{Rule, Severity, When};
 
 const WHERE_RULES_RUN: &str = "rules about readings run on the gateways that have joined, and \
     \"tidegate alerts rules\" shows which lack them; events of other gateways and of other producers raise no \
-    alerts in the cloud\n";
+    alerts on the server\n";
 
 const SET_AFTER: &str = "\
 Rules about readings run on the gateways, also without a link. They get there within seconds, without a restart. Events
-of gateways that have not joined, and of other producers, raise no alerts in the cloud.
+of gateways that have not joined, and of other producers, raise no alerts on the server.
 
   tidegate alerts set freezer-warm --series temp --above -15 --for 10min --dry-run
   tidegate alerts set freezer-warm --series temp --above -15 --for 10min --group stores
@@ -39,11 +39,11 @@ of gateways that have not joined, and of other producers, raise no alerts in the
 
 Only a rule in edge.toml or in a signed document can switch a siren or a relay.
 
-Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 rejected; 75 the server is unreachable.";
 
 const APPLY_AFTER: &str = "\
 The file has [[alert]] and [[notify]] tables, whose keys are the options of `tidegate alerts set` and `tidegate alerts
-receivers set`. Events of gateways that have not joined, and of other producers, raise no alerts in the cloud.
+receivers set`. Events of gateways that have not joined, and of other producers, raise no alerts on the server.
 
   tidegate alerts rules --toml > alerts.toml
   tidegate alerts apply alerts.toml --dry-run
@@ -52,7 +52,7 @@ receivers set`. Events of gateways that have not joined, and of other producers,
 A file with [[notify]] needs the role admin, and a file without it leaves the receivers alone. The file needs no
 secrets: a receiver keeps its token and its CA, and a URL with … keeps the stored one.
 
-Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 rejected; 75 the server is unreachable.";
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum RulesCommand {
@@ -94,7 +94,7 @@ pub struct ListArgs {
 pub struct ApplyArgs {
     /// TOML file, as `tidegate alerts rules --toml` prints it
     file: PathBuf,
-    /// Also change or remove what the cloud has, even if that ends a watch; without it, the command only adds
+    /// Also change or remove what the server has, even if that ends a watch; without it, the command only adds
     #[arg(long)]
     yes: bool,
     /// Change nothing, but show how often each rule would have fired in the last week

@@ -41,7 +41,7 @@ pub struct RepairArgs {
     /// Give up what cannot be healed, for good, which ends its alert
     #[arg(long)]
     accept_loss: bool,
-    /// Cloud configuration file [default: the installed one]
+    /// Server configuration file [default: the installed one]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
 }

@@ -41,7 +41,7 @@ pub struct VerifyArgs {
     place: Option<String>,
     #[command(flatten)]
     source: SourceArgs,
-    /// Cloud configuration file [default: the installed one]
+    /// Server configuration file [default: the installed one]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
 }

@@ -79,7 +79,7 @@ pub struct GatewayRoleArgs {
     /// Broker role of the gateway's credential [default: the gateway's name]
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     role: Option<String>,
-    /// Cloud configuration file; only [pulsar], [[lane]] and [[cluster]] are used
+    /// Server configuration file; only [pulsar], [[lane]] and [[cluster]] are used
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
 }

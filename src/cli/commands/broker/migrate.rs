@@ -34,7 +34,7 @@ Stop \"tidegate cloud\" or \"tidegate standalone\" first. Gateways keep running,
 
 The command provisions the target. It copies rollouts, documents, keys, models, reports, pending commands, and the
 events that a sink has not stored yet. Then it names the other topics with unread messages, and prints what to change on
-the cloud and the gateways. Once the copy has begun, the embedded broker no longer starts. If the command is
+the server and the gateways. Once the copy has begun, the embedded broker no longer starts. If the command is
 interrupted, run it again. See docs/how-to/migrate.md.
 
 Exit codes: 0 migrated; 64 the configuration or the target must be fixed first; 75 temporary failure (run it again).";
@@ -51,7 +51,7 @@ pub struct MigrateArgs {
     to: Address,
     #[command(flatten)]
     cluster: PulsarArgs,
-    /// Cloud configuration file with pulsar.service = "embedded" [default: the standalone's or the installed one]
+    /// Server configuration file with pulsar.service = "embedded" [default: the standalone's or the installed one]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
 }

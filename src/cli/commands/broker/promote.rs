@@ -14,8 +14,8 @@ use tidegate_clusters::{PromoteError, Promotion, Sites, Term, promote};
 
 pub const AFTER: &str = "\
 With several [[cluster]] tables, the fleet is changed in one cluster, and the others have a copy. If that cluster is
-lost, the cloud stores events from another one by itself. This command lets it change the fleet there too. It starts a
-new term, and gateways that have seen the term refuse the assignments of older ones. Running cloud processes follow.
+lost, the server stores events from another one by itself. This command lets it change the fleet there too. It starts a
+new term, and gateways that have seen the term refuse the assignments of older ones. Running server processes follow.
 
   sudo tidegate broker promote west
   sudo tidegate broker promote west --discard
@@ -31,7 +31,7 @@ pub struct PromoteArgs {
     /// Delete the listed changes that only another cluster has, so that it gets a new copy
     #[arg(long)]
     discard: bool,
-    /// Cloud configuration file [default: the installed one]
+    /// Server configuration file [default: the installed one]
     #[arg(long, short, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     config: Option<PathBuf>,
 }

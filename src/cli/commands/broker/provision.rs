@@ -34,14 +34,14 @@ a copy of the fleet's state. Run it also after a cluster was built again or rest
 
 With more than 1,000 gateways, it adds namespaces and partitions, and names the broker settings that are too low. Later
 runs keep that size. If the broker matches wildcards, all joined gateways share one permission on the lanes, so a
-revoked one can send until its token expires. The cloud sets those events aside. See docs/how-to/large-fleets.md.
+revoked one can send until its token expires. The server sets those events aside. See docs/how-to/large-fleets.md.
 
 Exit codes: 0 fully provisioned; 64 the configuration, token or cluster must be fixed first; 75 the cluster is
 unreachable, or a step failed temporarily (try again).";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ProvisionArgs {
-    /// Cloud configuration file; only [pulsar], [[lane]] and [[cluster]] are used
+    /// Server configuration file; only [pulsar], [[lane]] and [[cluster]] are used
     #[arg(long, short, value_name = "FILE", env = "TIDEGATE_CONFIG")]
     pub config: Option<PathBuf>,
     /// Size Pulsar for a fleet of this many gateways [default: its present size, at least 1000]

@@ -27,9 +27,9 @@ without disturbing live consumption, at no more than --rate events per second.
 Times refer to when the gateway sent an event to the broker, which is later than the event's own time if the gateway was
 offline. Events are read one partition at a time, in order for each device. Duplicates are not removed: gateway,
 run, lane and seq (in the broker: tg_stream and tg_seq) identify an event uniquely. A replay cannot be copied into a
-lane, because the cloud would discard its events as duplicates.
+lane, because the server would discard its events as duplicates.
 
-Exit codes: 0 success; 1 the replay failed or was stopped; 64 rejected; 75 the cloud is unreachable, or the connection
+Exit codes: 0 success; 1 the replay failed or was stopped; 64 rejected; 75 the server is unreachable, or the connection
 was lost.";
 
 #[derive(Subcommand, Clone, Debug)]
@@ -48,7 +48,7 @@ pub struct SelectionArgs {
     /// Lane to read; optional if there is only one
     #[arg(long, conflicts_with = "topic")]
     lane: Option<String>,
-    /// Topic of the cloud's tenant to read instead of a lane: persistent://tenant/namespace/name
+    /// Topic of the server's tenant to read instead of a lane: persistent://tenant/namespace/name
     #[arg(long)]
     topic: Option<String>,
     /// Read only this partition
@@ -85,7 +85,7 @@ pub struct ReadArgs {
     /// Only count the events
     #[arg(long, conflicts_with_all = ["into", "detach"])]
     count: bool,
-    /// Copy the events to this topic of the cloud's tenant: persistent://tenant/namespace/name
+    /// Copy the events to this topic of the server's tenant: persistent://tenant/namespace/name
     #[arg(long, value_name = "TOPIC")]
     into: Option<String>,
     /// With --into: print the replay's ID and return without waiting for it to finish

@@ -29,10 +29,10 @@ const FORGET_EXPIRES_IN: &str = "365d";
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct CentralArgs {
-    /// Use this gateway's list in the cloud
+    /// Use this gateway's list on the server
     #[arg(long, conflicts_with_all = ["group", "file"])]
     gateway: Option<String>,
-    /// Use this group's list in the cloud, which its future gateways get too
+    /// Use this group's list on the server, which its future gateways get too
     #[arg(long, value_parser = gateway_name, conflicts_with = "file")]
     group: Option<String>,
     /// File with the artifact key that signs the list [default: the login's, or that of `tidegate init`]
@@ -131,8 +131,8 @@ impl CentralList {
             .post_envelope::<StoredDeviceList>(Operation::StoreDeviceList, &list.to_envelope().signed_by(&key))?;
         if !replaced.is_empty() {
             print_note(&format!(
-                "this replaces a list on {replaced} that the cloud does not know; check `tidegate devices credentials`, \
-                 and repeat the changes that were lost"
+                "this replaces a list on {replaced} that the server does not know; check `tidegate devices \
+                 credentials`, and repeat the changes that were lost"
             ));
         }
         Ok(())
@@ -185,7 +185,7 @@ impl CentralList {
         let ahead = names(&gateways, |gateway| self.is_unknown_on(gateway));
         if !ahead.is_empty() {
             let problem = format!(
-                "the change does not reach {ahead}, whose list the cloud does not know; after a restore or a stolen \
+                "the change does not reach {ahead}, whose list the server does not know; after a restore or a stolen \
                  key, {NEW_EPOCH}, and then repeat this change and those that were lost"
             );
             if self.args.wait {

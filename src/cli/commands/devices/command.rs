@@ -40,7 +40,7 @@ Examples:
   tidegate devices command send press-7 reboot
   tidegate devices command send press-7 set-speed --data '{\"rpm\":900}' --wait 30s
   tidegate devices command send press-7 firmware --file update.bin --id update-2026-02
-  tidegate devices command send sensor-3 reboot --gateway press-7 --wait 1min      through the cloud
+  tidegate devices command send sensor-3 reboot --gateway press-7 --wait 1min     through the server
 
 Exit codes: 0 queued, or with --wait completed; 1 failed, rejected by the device, expired or canceled; 64 invalid
 request; 75 no result in time, or the gateway is unreachable (try again).";
@@ -96,12 +96,12 @@ pub struct SendArgs {
 /// Options that reach the gateway directly, or through the cloud.
 #[derive(Args, Clone, Debug)]
 pub struct RouteArgs {
-    /// Name of the device's gateway, to reach it through the cloud
+    /// Name of the device's gateway, to reach it through the server
     #[arg(long, value_name = "GATEWAY", conflicts_with = "url")]
     gateway: Option<String>,
     #[command(flatten)]
     direct: GatewayArgs,
-    /// With --gateway: URL of the cloud's API [default: from the configuration]
+    /// With --gateway: URL of the server's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
 }

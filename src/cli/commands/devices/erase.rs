@@ -41,8 +41,8 @@ it will erase and what it cannot reach, and asks first. The audit still counts t
 Events count by the time at which charts and exports show them. The range ends now at the latest, so new data is
 stored as usual. The erasure also applies to events that arrive later, and to a sink that is restored.
 
-Exit codes: 0 success; 2 an erasure is not finished, and the cloud goes on with it; 64 rejected or not confirmed; 75 the
-cloud is unreachable.";
+Exit codes: 0 success; 2 an erasure is not finished, and the server goes on with it; 64 rejected or not confirmed; 75
+the server is unreachable.";
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(group(ArgGroup::new("subject").args(["device", "all", "list"]).required(true)))]
@@ -214,7 +214,7 @@ fn wait(cloud: &CloudClient, id: &str, stored_ms: i64, timeout: Duration) -> Res
             shown = progress;
         }
         if started.elapsed() >= timeout {
-            let message = format!("erasure {id} is not finished; the cloud goes on, and --list shows how far it is");
+            let message = format!("erasure {id} is not finished; the server goes on, and --list shows how far it is");
             return Err(CliError { code: EXIT_PENDING, message });
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -233,7 +233,8 @@ fn describe_result(id: &str, progress: &[ErasureProgress], is_in_history: bool) 
     };
     format!(
         "erasure {id} {finding}\n\
-         It still applies to events that arrive later. If the cloud has restarted meanwhile, its count is incomplete.\n"
+         It still applies to events that arrive later. If the server has restarted meanwhile, its count is \
+         incomplete.\n"
     )
 }
 

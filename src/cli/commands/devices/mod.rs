@@ -38,7 +38,7 @@ The devices file is --file, or else identity.devices_file of --config (or TIDEGA
 TIDEGATE_IDENTITY_DEVICES_FILE). A running gateway reloads it within two seconds and disconnects only the devices that
 changed.
 
-With --gateway or --group, the command changes a list in the cloud instead. It is signed with an artifact key, holds
+With --gateway or --group, the command changes a list on the server instead. It is signed with an artifact key, holds
 only hashes, and reaches the gateways within seconds, or when they return. It adds to their files; a device that any
 list or file disables is disabled.
 

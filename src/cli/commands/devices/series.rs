@@ -32,7 +32,7 @@ never the stored events. For each key, the last table that matches a series and 
   tidegate devices series list > series.toml
   tidegate devices series apply series.toml
 
-Exit codes: 0 success; 64 rejected; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 rejected; 75 the server is unreachable.";
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum SeriesCommand {
@@ -46,7 +46,7 @@ pub enum SeriesCommand {
     Apply {
         /// TOML file, as `list` prints it
         file: PathBuf,
-        /// Also change or remove what the cloud has, even if that ends a watch; without it, the command only adds
+        /// Also change or remove what the server has, even if that ends a watch; without it, the command only adds
         #[arg(long)]
         yes: bool,
         #[command(flatten)]

@@ -124,7 +124,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     if let Some(status) = &status {
         findings.extend(status_findings(status, api));
         if has_standby && status.clusters.is_none() {
-            let what = "the running cloud does not know the second cluster";
+            let what = "the running server does not know the second cluster";
             let why = "it copies no change there, and cannot fail over";
             findings.push(Finding::error("standby", what, why, "sudo systemctl restart tidegate-cloud"));
         }
@@ -136,7 +136,7 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
 /// Runs the checks that need only the API, for an operator on another machine.
 pub fn examine_through_api(endpoint: CloudEndpoint) -> Report {
     let url = &endpoint.url;
-    let heading = format!("cloud at {url} (for its keys, certificates and clock, run this command on the server)");
+    let heading = format!("server at {url} (for its keys, certificates and clock, run this command on the server)");
     let api = LocalCloud::at(&endpoint);
     let check = Check::blocking("process", move || match endpoint.client().get::<Status>(Operation::GetStatus) {
         Ok(status) => remote_findings(&status, &api),
@@ -165,7 +165,7 @@ fn remote_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
         findings.extend(status.backup.is_none().then(no_backup));
         match predictions(api) {
             Some(predictions) => findings.extend(predictions.into_iter().map(prediction_finding)),
-            None => findings.push(Finding::warning("disk", "the cloud gave no forecast", "its disk may fill up", "")),
+            None => findings.push(Finding::warning("disk", "the server gave no forecast", "its disk may fill up", "")),
         }
     }
     findings.extend(limits::findings(&status.refused));
@@ -187,7 +187,7 @@ fn status_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
 }
 
 fn not_ready(running: &str, reason: &str) -> Finding {
-    let why = "events stay in the broker until the cloud can store them";
+    let why = "events stay in the broker until the server can store them";
     let remedy = "sudo journalctl -u tidegate-cloud -n 50";
     Finding::error("process", format!("{running}, but not ready: {reason}"), why, remedy)
 }
@@ -298,7 +298,7 @@ fn receiver_problems(api: &LocalCloud) -> Vec<Finding> {
 fn coverage_flaws(api: &LocalCloud) -> Vec<Finding> {
     let warning = |what: &str| Finding::warning("coverage", what, "an alarm may go unnoticed", "tidegate alerts rules");
     let Ok(page) = api.get(Operation::GetCoverage.with("brief", "true")) else {
-        return vec![warning("the rules were not checked, because the cloud did not answer in time")];
+        return vec![warning("the rules were not checked, because the server did not answer in time")];
     };
     // A worker has no coverage, and other checks say why the fleet is not known.
     let Ok(coverage) = serde_json::from_str::<CoverageView>(&page) else { return Vec::new() };

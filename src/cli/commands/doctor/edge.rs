@@ -38,7 +38,7 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
     // Check the effective configuration, including the committed document.
     let EffectiveConfig { config, notes, warnings } = effective_config::load(local);
     findings.extend(notes.into_iter().map(|note| Finding::ok("configuration", note)));
-    let why = "the gateway does not run the configuration that the cloud assigned";
+    let why = "the gateway does not run the configuration that the server assigned";
     findings.extend(
         warnings
             .iter()
@@ -95,7 +95,7 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     if uplink.pulsar.is_empty() {
         let what = "no uplink is configured: events are only buffered";
         let remedy = "run tidegate join TOKEN, or set uplink.pulsar = [\"pulsar+ssl://HOST:6651\"]";
-        let finding = Finding::warning("broker", what, "no events reach the cloud, and the disk fills up", remedy);
+        let finding = Finding::warning("broker", what, "no events reach the server, and the disk fills up", remedy);
         return Check::new("broker", async move { vec![finding] });
     }
     // The check of joining covers a token that renews itself.

@@ -123,7 +123,7 @@ impl PulsarEndpoint {
                     "{topic} has no partitions: it does not exist, or was not created by tidegate broker provision"
                 );
                 let why = "the broker may discard events sent to this topic, because provisioning sets up its \
-                     retention and the cloud's subscription";
+                     retention and the server's subscription";
                 return vec![Finding::warning("topics", what, why, missing)];
             }
             Ok(_) => {}

@@ -8,7 +8,7 @@ use tidegate_config::EdgeConfig;
 
 const NAME: &str = "joining";
 
-const NOT_ADMITTED: &str = "events wait on disk until the cloud admits the gateway";
+const NOT_ADMITTED: &str = "events wait on disk until the server admits the gateway";
 
 pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
     // Only the running gateway knows why its last attempt failed.
@@ -33,7 +33,7 @@ fn findings(gateway: &str, status: &MembershipStatus) -> Vec<Finding> {
         ("joined", None) => Finding::ok(NAME, format!("joined as {gateway}, with key {key} and {machine}")),
         ("joined", Some(problem)) => {
             let why = "the credentials are not renewed, so delivery ends when the token expires";
-            Finding::from_error(NAME, problem, why, "check the cloud").downgrade()
+            Finding::from_error(NAME, problem, why, "check the server").downgrade()
         }
         ("pending", Some(problem)) => Finding::from_error(NAME, problem, NOT_ADMITTED, "").downgrade(),
         (_, None) => Finding::warning(NAME, format!("{gateway} has not joined yet"), NOT_ADMITTED, "start the gateway"),

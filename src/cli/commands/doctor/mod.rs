@@ -64,8 +64,8 @@ defaults. The service's variables are read from edge.env or cloud.env in the sam
 In the directory where you started \"tidegate standalone\", or with one of its files, it checks both of its parts
 instead.
 
-After \"tidegate operators login\" on a machine where no such service is enabled, or with --cloud URL, it asks the cloud
-about itself.
+After \"tidegate operators login\" on a machine where no such service is enabled, or with --cloud URL, it asks the
+server about itself.
 
   sudo tidegate doctor
   tidegate doctor --gateway press-7      from the center; also --group
@@ -167,7 +167,7 @@ fn examine_this_machine(file: Option<&Path>) -> Report {
     if has_both && (edge.is_some() || file.is_none()) {
         let cloud = examine(&Target::resolve(file, Some(Mode::Cloud)));
         report.heading += &format!(", and {}", cloud.heading);
-        let label = |finding: Finding| Finding { what: format!("cloud: {}", finding.what), ..finding };
+        let label = |finding: Finding| Finding { what: format!("server: {}", finding.what), ..finding };
         report.findings.extend(cloud.findings.into_iter().map(label));
     }
     report
@@ -285,7 +285,7 @@ fn run_checks(target: &Target) -> Report {
                     findings.push(Finding::error(
                         "configuration",
                         what,
-                        "this binary cannot run a cloud configuration",
+                        "this binary cannot run a server configuration",
                         "install a binary that was built with the cloud feature",
                     ));
                     (format!("{name}: cloud"), Vec::new())

@@ -41,7 +41,7 @@ pub fn run(args: &ExportArgs, range: TimeRange, zone: &Zone) -> Result<(), CliEr
         }
         Ok(())
     })?;
-    let unreadable = |error: ParquetError| CliError::temporary(format!("cannot read the cloud's export: {error}"));
+    let unreadable = |error: ParquetError| CliError::temporary(format!("cannot read the server's export: {error}"));
     // An export also works without the broker, and then has IDs.
     let names = args.at.client()?.names().unwrap_or_default();
     let progress = ProgressGuard::start("writing the spreadsheet");

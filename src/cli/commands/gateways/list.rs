@@ -25,7 +25,7 @@ pub const AFTER: &str = "\
 STATE is \"ok\" when the gateway runs its assigned documents and models, and reports no problem. \"local\" means the
 local configuration without a pushed document.
 
-Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 unknown gateway, or the server rejected the request; 75 the server is unreachable.";
 
 /// Number of unknown keys below the list of gateways. Strangers must not fill the screen.
 const UNKNOWN_KEYS_SHOWN_MAX: usize = 20;
@@ -116,7 +116,7 @@ fn unknown_keys(UnknownKeyList { items: keys, dropped }: &UnknownKeyList) -> Str
     let mut out = format!("\n{}", table(&head, &rows));
     let hidden = keys.len() - rows.len();
     if hidden > 0 {
-        out += &format!("and {hidden} more in /v1/unknown-keys; the cloud has dropped {dropped} from that list\n");
+        out += &format!("and {hidden} more in /v1/unknown-keys; the server has dropped {dropped} from that list\n");
     }
     out + "Anybody can send a key and claim any hardware. If one is yours: tidegate gateways approve NAME --key KEY\n"
 }
@@ -144,7 +144,7 @@ fn health(gateways: &[GatewayView]) -> String {
             out += &format!("\n{name}, {}: {}: {summary}: {detail}\n", last_seen(gateway), severity.text());
         }
         if let Some(RejectionView { reason, at }) = &gateway.refused {
-            out += &format!("\n{name}, {}: rejected a message from the cloud: {reason}\n", ago(Some(at)));
+            out += &format!("\n{name}, {}: rejected a message from the server: {reason}\n", ago(Some(at)));
         }
     }
     out

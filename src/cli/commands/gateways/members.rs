@@ -19,7 +19,7 @@ const AFTER_SET: &str = "\
 Lists, the console, notifications and spreadsheets show the name, and commands take the name or the ID. The ID never
 changes. Events and rules have the ID, and patterns such as store-* match IDs. --group replaces all groups.
 
-Exit codes: 0 success; 64 unknown gateway, or the name is taken; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 unknown gateway, or the name is taken; 75 the server is unreachable.";
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum MemberCommand {
@@ -79,7 +79,7 @@ pub enum MemberCommand {
 pub struct Target {
     /// Name or ID of the gateway
     gateway: String,
-    /// Accept an ID that the cloud does not know, for a gateway that has yet to join
+    /// Accept an ID that the server does not know, for a gateway that has yet to join
     #[arg(long)]
     reserve: bool,
     #[command(flatten)]

@@ -20,7 +20,7 @@ const AFTER: &str = "\
   tidegate gateways set raspberrypi-3fa94c1e --name 'Pump station North'
   tidegate gateways replace press-7
 
-Exit codes: 0 success; 64 unknown gateway, or the cloud rejected the request; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 unknown gateway, or the server rejected the request; 75 the server is unreachable.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]

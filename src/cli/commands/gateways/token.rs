@@ -19,10 +19,10 @@ const AFTER: &str = "\
   tidegate gateways token list
   tidegate gateways token revoke 3f9c0a7be214 --gateways
 
-Whoever has a token can add gateways to its groups and read their documents. The cloud stores only a hash, so it shows a
-token only once. \"tidegate gateways list\" shows the token with which each gateway came.
+Whoever has a token can add gateways to its groups and read their documents. The server stores only a hash, so it shows
+a token only once. \"tidegate gateways list\" shows the token with which each gateway came.
 
-Exit codes: 0 success; 64 the cloud rejected the request; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 the server rejected the request; 75 the server is unreachable.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]

@@ -28,7 +28,7 @@ use tidegate_control::saved_operator_names;
 use tidegate_fleet::join::SharedSecret;
 
 pub(super) const AFTER: &str = "\
-Install a new machine under the old address, and run \"tidegate restore\". Then run this command there while the cloud
+Install a new machine under the old address, and run \"tidegate restore\". Then run this command there while the server
 is stopped. Never bring a root key to the old machine.
 
   sudo tidegate keys recover --key root-1.key
@@ -44,7 +44,7 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     let mut signer = Signer::open(args, clock)?;
     let config = signer.config.clone();
     if is_cloud_running(&config) {
-        return Err(CliError::usage(format!("the cloud is running at {}; stop it first", config.http.listen)));
+        return Err(CliError::usage(format!("the server is running at {}; stop it first", config.http.listen)));
     }
     let (Some(controller_file), Some(join_secret)) = (&config.control.controller_key, &config.join.secret_file) else {
         return Err(CliError::usage("control.controller_key or join.secret_file is not set; restore cloud.toml"));
@@ -152,11 +152,13 @@ fn remaining_steps(config: &CloudConfig, has_own_ca: bool, former_operators: &[S
     if config.is_embedded {
         steps.push("Give gateways on their own and your programs the new CA and a new broker token.".to_owned());
     } else {
-        steps.push("Replace Pulsar's token key, its copy on this server, and the cloud's token.".to_owned());
+        steps
+            .push("Replace Pulsar's token key, its copy on this server, and the server's token for Pulsar.".to_owned());
     }
     steps.push("Read all of cloud.toml and cloud.env, and take out what is not yours.".to_owned());
     steps.push("Change the passwords and tokens of the sinks, and the access to the backup's place.".to_owned());
-    steps.push("Start the cloud. Repeat each \"tidegate gateways revoke\" and \"remove\" since the backup.".to_owned());
+    steps
+        .push("Start the server. Repeat each \"tidegate gateways revoke\" and \"remove\" since the backup.".to_owned());
     steps.push(
         "Set each receiver again, with a new URL or token. The hidden part of a URL may be a thief's.".to_owned(),
     );

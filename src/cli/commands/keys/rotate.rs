@@ -25,7 +25,7 @@ Run it on the server. It shows what it will sign, asks, and can be repeated afte
 
   artifact    signs the documents and device lists in use again, and keeps the models valid
   release     keeps the releases in use valid
-  controller  the running cloud takes the new key
+  controller  the running server takes the new key
   root        needs the spare root key
   spare-root  needs the spare root key, and prints the new one once
   ca          also replaces the server's certificate and key
@@ -175,8 +175,8 @@ impl Rotation<'_> {
         })?;
         let key = NewKey::generate()?;
         let new = self.signer.draft(&Changes { controller: Some(key.public().clone()), ..Changes::default() })?;
-        let plan = "This replaces the controller key. The cloud then sends every gateway its assignment again. \
-            A gateway that is ahead loses the documents, alert rules and configurations that this cloud lacks.\n";
+        let plan = "This replaces the controller key. The server then sends every gateway its assignment again. \
+            A gateway that is ahead loses the documents, alert rules and configurations that this server lacks.\n";
         self.signer.confirm(plan, &["controller keys", REVOKED_ROW], &new)?;
         // The cloud reads this file when it finds the new bundle.
         replace(&file, key.pem().as_bytes(), 0o600)?;

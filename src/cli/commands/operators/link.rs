@@ -12,7 +12,7 @@ pub const AFTER: &str = "\
 The link works once, within ten minutes. The browser then stays signed in for 30 days, with your name and role. Behind
 a proxy, set http.public_url in cloud.toml, so that the link has the right address.
 
-Exit codes: 0 success; 64 your token was rejected; 75 the cloud is unreachable.";
+Exit codes: 0 success; 64 your token was rejected; 75 the server is unreachable.";
 
 pub fn run(at: &CloudArgs) -> Result<String, CliError> {
     let link: SignInLink = at.client()?.post_empty(Operation::CreateSignInLink)?;

@@ -17,7 +17,7 @@ The log records every request that changes something: configuration, rollouts, m
 gateways. Names marked \"(unverified)\" were supplied by the client; set control.operators_file in cloud.toml to
 authenticate operators.
 
-Exit codes: 0 success; 75 the cloud is unreachable.";
+Exit codes: 0 success; 75 the server is unreachable.";
 
 #[derive(Args, Clone, Debug)]
 pub struct OperatorLogArgs {

@@ -31,7 +31,7 @@ run in the directory of a standalone. It is saved in ~/.config/tidegate/login.js
 With --sign, the login remembers the path of your key, and commands that sign need no --sign. Releases are signed with
 the release.key in the same directory. No key is copied.
 
-Exit codes: 0 logged in; 64 the token or the server was rejected; 75 the cloud is unreachable.";
+Exit codes: 0 logged in; 64 the token or the server was rejected; 75 the server is unreachable.";
 
 /// How much of standard input is read. A token is far shorter.
 const INPUT_BYTES_MAX: u64 = 4096;
@@ -44,10 +44,10 @@ pub struct LoginArgs {
     /// File with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// URL of the cloud's API [default: the one in the login token]
+    /// URL of the server's API [default: the one in the login token]
     #[arg(long, value_name = "URL", value_parser = http_url)]
     cloud: Option<String>,
-    /// PEM file with the CA certificates that verify the cloud [default: those of the login token, or the system's]
+    /// PEM file with the CA certificates that verify the server [default: those of the login token, or the system's]
     #[arg(long, value_name = "FILE", requires = "cloud")]
     ca_file: Option<PathBuf>,
     /// File with the artifact key with which later commands sign

@@ -22,7 +22,7 @@ pub enum OperatorsCommand {
     /// Print a link that signs you in to the console
     #[command(after_long_help = link::AFTER)]
     Link(CloudArgs),
-    /// Show who changed what in the cloud
+    /// Show who changed what on the server
     #[command(after_long_help = log::AFTER)]
     Log(log::OperatorLogArgs),
 }

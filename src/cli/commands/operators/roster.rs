@@ -15,7 +15,7 @@ use tidegate_api::operators::{Operator, OperatorRemoval, OperatorToken, Operator
 use tidegate_api::routes::Operation;
 
 const AFTER: &str = "\
-An administrator can run these on any machine. A change takes effect at once, in all cloud processes.
+An administrator can run these on any machine. A change takes effect at once, in all server processes.
 
   tidegate operators add anna > anna.token
   tidegate operators add prometheus --role viewer
@@ -26,7 +26,7 @@ The token is shown only once. Use it with \"tidegate operators login\", in the c
 may read, an operator may also push and send commands, and an admin may also decide which operators, keys and gateways
 are trusted.
 
---file needs no token and no running cloud, and prints no link. Use it on the server for the first administrator, or
+--file needs no token and no running server, and prints no link. Use it on the server for the first administrator, or
 after a lockout.";
 
 const ROLES: [Role; 3] = [Role::Viewer, Role::Operator, Role::Admin];
@@ -62,7 +62,7 @@ pub struct OperatorArgs {
     /// Name of the operator, as it appears in the operator log
     #[arg(value_parser = name)]
     name: String,
-    /// Edit this operators file instead of asking the cloud; created if missing
+    /// Edit this operators file instead of asking the server; created if missing
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     #[command(flatten)]

@@ -45,7 +45,7 @@ Run the other commands from the same directory:
   tidegate broker access token admin   prints a token for your own Pulsar client
 
 TIDEGATE_* variables override both files. A variable that both have, such as TIDEGATE_HTTP_LISTEN, sets the gateway's
-key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the cloud's. See docs/how-to/standalone.md.
+key, and TIDEGATE_CLOUD_HTTP_LISTEN sets the server's. See docs/how-to/standalone.md.
 
 Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
 
@@ -57,7 +57,7 @@ pub struct StandaloneArgs {
     /// Configuration file of the gateway [default: edge.toml in the data directory, created if missing]
     #[arg(long, value_name = "FILE")]
     edge_config: Option<PathBuf>,
-    /// Configuration file of the cloud side and the broker [default: cloud.toml in the data directory, created if
+    /// Configuration file of the server and the broker [default: cloud.toml in the data directory, created if
     /// missing]
     #[arg(long, value_name = "FILE")]
     cloud_config: Option<PathBuf>,

@@ -42,7 +42,7 @@ const BUCKETS: u64 = 4096;
 /// HTTP header in which a client gives its user's name for the operator log. The name is recorded as unverified.
 const AUTHOR: &str = "x-tidegate-author";
 
-const NO_OPERATORS: &str = "this request needs a token; send the cloud's local token, or ask its administrator to \
+const NO_OPERATORS: &str = "this request needs a token; send the server's local token, or ask its administrator to \
      list you in control.operators_file or, for reading on a closed network, to set http.anonymous_view = true";
 
 /// Authenticates, authorizes and rate-limits API requests. Cheap to clone.
@@ -250,7 +250,7 @@ impl AccessControl {
         match denied {
             AuthError::NotLocal { .. } if is_stranger => NO_OPERATORS.to_owned(),
             AuthError::File { .. } if is_stranger => {
-                format!("cannot use control.operators_file: the cloud's log has the reason; {FILE_CONSEQUENCE}")
+                format!("cannot use control.operators_file: the server's log has the reason; {FILE_CONSEQUENCE}")
             }
             _ => denied.to_string(),
         }

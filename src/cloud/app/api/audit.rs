@@ -143,7 +143,7 @@ fn problems(shared: &ApiContext, monitors: &[&LaneMonitor]) -> Vec<String> {
     if let Some(problem) = shared.control.replica.problem_of(Topic::Reports) {
         problems.push(format!("the gateways' reports cannot be read: {problem}"));
     } else if shared.control.senders.is_joinable() && shared.control.replica.is_starting() {
-        problems.push("the cloud is starting, and still reads the gateways' reports".to_owned());
+        problems.push("the server is starting, and still reads the gateways' reports".to_owned());
     }
     problems.extend(shared.clusters.delivery_problems().into_iter().map(|problem| problem.text));
     problems

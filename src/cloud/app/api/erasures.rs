@@ -77,8 +77,8 @@ fn out_of_reach(config: &CloudConfig) -> Vec<String> {
             "the broker, with its dead letters, until its retention of {hours} h ends; Tidegate neither stores, \
              streams nor replays these events again"
         ),
-        "the outboxes and dead letters of gateways; the cloud drops these events when they arrive".to_owned(),
-        "the raw events that gateways keep for summaries, until they expire there; the cloud drops them if they are \
+        "the outboxes and dead letters of gateways; the server drops these events when they arrive".to_owned(),
+        "the raw events that gateways keep for summaries, until they expire there; the server drops them if they are \
          fetched, and erases each summary whose window overlaps the range"
             .to_owned(),
     ];

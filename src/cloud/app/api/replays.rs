@@ -83,7 +83,7 @@ fn stop(replays: &Replays, id: &str) -> Result<Response, Problem> {
 
 fn require_job(replays: &Replays, id: &str) -> Result<std::sync::Arc<ReplayJob>, Problem> {
     replays.find(id).ok_or_else(|| {
-        Problem::not_found(format!("replay {id:?} does not exist; a restart of the cloud ends all replays"))
+        Problem::not_found(format!("replay {id:?} does not exist; a restart of the server ends all replays"))
     })
 }
 

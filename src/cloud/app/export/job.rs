@@ -343,7 +343,7 @@ impl BodyWriter {
         let sending = self.stopping.run_until_cancelled(self.chunks.send_timeout(chunk, STALL_MAX));
         match self.runtime.block_on(sending) {
             Some(Ok(())) => Ok(()),
-            Some(Err(_)) | None => Err(io::Error::other("the client has stopped reading, or the cloud is stopping")),
+            Some(Err(_)) | None => Err(io::Error::other("the client has stopped reading, or the server is stopping")),
         }
     }
 }

@@ -41,7 +41,7 @@ const PER_OPERATOR_MAX: usize = 2;
 const LISTED_MAX: usize = 32;
 /// Number of chunks that may wait for the client. A full queue blocks the export.
 const QUEUED_CHUNKS_MAX: usize = 4;
-const ONLY_COPY_NOTE: &str = "this cloud can read only the last days again; query its sink for older events";
+const ONLY_COPY_NOTE: &str = "this server can read only the last days again; query its sink for older events";
 const EVENT_TIME_NOTE: &str = "readings whose event has a time outside the range are missing, as in a SenML pack that \
                                arrived later; name one device to get them from PostgreSQL too";
 

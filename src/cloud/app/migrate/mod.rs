@@ -39,10 +39,10 @@ pub enum MigrateError {
     Admin(#[from] AdminError),
     #[error("cannot update the checkpoint of a sink: {0}")]
     Sink(#[from] SinkError),
-    #[error("a cloud process is storing lane {lane} in sink {sink}; stop it")]
+    #[error("a server process is storing lane {lane} in sink {sink}; stop it")]
     SinkInUse { sink: String, lane: String },
     #[error(
-        "the target already has other data in {topic}; keep gateways and cloud away from the target until the \
+        "the target already has other data in {topic}; keep gateways and server away from the target until the \
          migration is done, and use a cluster on which this tenant is empty"
     )]
     OtherData { topic: String },

@@ -78,7 +78,7 @@ pub enum PlanError {
     EmptyRange,
     #[error("{name:?} is not a valid topic name; use persistent://tenant/namespace/name")]
     TopicName { name: String },
-    #[error("the topic {name:?} is outside this cloud's tenant {tenant:?}; use persistent://{tenant}/namespace/name")]
+    #[error("the topic {name:?} is outside this server's tenant {tenant:?}; use persistent://{tenant}/namespace/name")]
     OtherTenant { name: String, tenant: String },
     #[error("cannot replay {topic}, because its namespace holds the fleet's secrets; replay a lane instead")]
     SecretSource { topic: String },
@@ -275,9 +275,9 @@ mod tests {
             (r#"{"lane":"alarms","target":"t/telemetry/telemetry"}"#, "t/replays"),
             (r#"{"lane":"alarms","target":"persistent://t/rollouts/config"}"#, "t/replays"),
             (r#"{"topic":"t/b/c","target":"t/b/c"}"#, "itself"),
-            (r#"{"lane":"alarms","target":"other/rollouts/keys"}"#, "outside this cloud's tenant"),
-            (r#"{"lane":"alarms","target":"t2/replays/x"}"#, "outside this cloud's tenant"),
-            (r#"{"topic":"persistent://other/telemetry/alarms"}"#, "outside this cloud's tenant"),
+            (r#"{"lane":"alarms","target":"other/rollouts/keys"}"#, "outside this server's tenant"),
+            (r#"{"lane":"alarms","target":"t2/replays/x"}"#, "outside this server's tenant"),
+            (r#"{"topic":"persistent://other/telemetry/alarms"}"#, "outside this server's tenant"),
             (r#"{"topic":"t/rollouts/keys"}"#, "secrets"),
             (r#"{"topic":"persistent://t/control/inbox-a"}"#, "secrets"),
             (r#"{"topic":"persistent://t/control-7/inbox-a"}"#, "secrets"),

@@ -58,7 +58,7 @@ pub(super) fn losses_between(
     if let Some(reason) = old.unknown.as_ref().or(new.unknown.as_ref())
         && may_concern_series(before, after)
     {
-        lines.push(format!("series that the cloud cannot list may lose their rule or receiver: {reason}"));
+        lines.push(format!("series that the server cannot list may lose their rule or receiver: {reason}"));
     }
     lines
 }

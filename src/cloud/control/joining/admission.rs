@@ -77,7 +77,7 @@ pub fn admit(
         }
         (None, None) => {
             let text =
-                "this cloud does not know the gateway's key; approve the key that \"tidegate gateways list\" lists";
+                "this server does not know the gateway's key; approve the key that \"tidegate gateways list\" lists";
             Err(Refused::new(JoinRefusal::UnknownKey, text))
         }
     }

@@ -57,7 +57,7 @@ impl KeyApprovals {
     pub(super) async fn approval_of_key(&self, gateway: &GatewayName, id: &str) -> Result<Change, RequestError> {
         let unknown = self.unregistered_keys().into_iter().find(|unknown| unknown.key.id().to_string() == id);
         let Some(UnknownKey { key, hardware, .. }) = unknown else {
-            let text = "no such key has asked this cloud process since its start; \"tidegate gateways list\" lists \
+            let text = "no such key has asked this server process since its start; \"tidegate gateways list\" lists \
                 those that have";
             return Err(RequestError::NotFound(text.to_owned()));
         };

@@ -72,14 +72,14 @@ pub struct Joining {
 /// The reason why a request gets no [`JoinReply`].
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    #[error("gateways cannot join this cloud, because join.bundle_file is not set; \"tidegate init\" sets it up")]
+    #[error("gateways cannot join this server, because join.bundle_file is not set; \"tidegate init\" sets it up")]
     Off,
     #[error(transparent)]
     Invalid(#[from] InvalidRequestError),
     #[error("too many requests to join or renew; try again later")]
     TooMany(Duration),
     /// The reason names addresses and files, so only the log has it.
-    #[error("the cloud cannot hand out credentials right now, and its log has the reason; try again later")]
+    #[error("the server cannot hand out credentials right now, and its log has the reason; try again later")]
     Unavailable(String),
 }
 

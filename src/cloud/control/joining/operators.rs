@@ -41,7 +41,7 @@ impl FleetOperators {
     /// Adds an operator, and returns the token.
     pub async fn add(&self, Operator { name, role }: Operator, by: &str) -> Result<String, RequestError> {
         let Some(secrets) = &self.secrets else {
-            let text = "this cloud has no join.secret_file, which protects added operators; set up [join], or run \
+            let text = "this server has no join.secret_file, which protects added operators; set up [join], or run \
                 \"tidegate operators add --file\" on the server";
             return Err(RequestError::conflict(text));
         };

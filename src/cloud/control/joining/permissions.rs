@@ -161,7 +161,7 @@ impl Permissions {
             Err(_) => format!("it took more than {} s", CLEANUP_WAIT_MAX.as_secs()),
         };
         vec![format!(
-            "the permissions and topics in the broker are not changed yet, and the cloud keeps trying: {reason}"
+            "the permissions and topics in the broker are not changed yet, and the server keeps trying: {reason}"
         )]
     }
 
@@ -307,7 +307,7 @@ impl Permissions {
             Err(PermissionError::Admin(e)) if !self.is_granting && e.class() != ErrorClass::Retry => {
                 tracing::warn!(reason = %e, "left a gateway's permissions or topics in the broker");
                 Some(format!(
-                    "the cloud may not change the broker, so run \"tidegate broker access revoke\" as its \
+                    "the server may not change the broker, so run \"tidegate broker access revoke\" as its \
                      administrator: {e}"
                 ))
             }

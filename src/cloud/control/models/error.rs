@@ -65,7 +65,7 @@ pub enum PublishError {
     Busy,
     #[error("cannot store the model in cloud.data_dir for verification: {0}; check the disk and upload it again")]
     Disk(io::Error),
-    #[error("the model catalog is unavailable: the cloud is still starting; upload the model again later")]
+    #[error("the model catalog is unavailable: the server is still starting; upload the model again later")]
     Starting,
     #[error("the model catalog is unavailable: it cannot be read: {problem}; upload the model again later")]
     CatalogUnreadable { problem: String },

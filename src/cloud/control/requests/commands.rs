@@ -100,11 +100,11 @@ impl GatewayRequests {
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
         if matches!(request.action, Action::Set(_)) {
-            let text = "the cloud sends parts by itself; use /v1/descriptions, /v1/device-configs or /v1/device-lists";
+            let text = "the server sends parts by itself; use /v1/descriptions, /v1/device-configs or /v1/device-lists";
             return Err(RequestError::invalid(text));
         }
         if matches!(request.action, Action::Resend { .. }) {
-            return Err(RequestError::Invalid("the cloud asks for missing events by itself".to_owned()));
+            return Err(RequestError::Invalid("the server asks for missing events by itself".to_owned()));
         }
         request.action.check().map_err(RequestError::invalid)?;
         let default_lifetime = matches!(request.action, Action::FetchRaw { .. }).then_some(FETCH_EXPIRES_IN);
@@ -137,7 +137,7 @@ impl GatewayRequests {
     fn signing_key_for(&self, gateway_name: &str) -> Result<Arc<SecretKey>, RequestError> {
         self.trust.follow_bundle();
         let Some(key) = self.trust.controller_key() else {
-            let text = "the cloud cannot sign commands because control.controller_key is not set; set it";
+            let text = "the server cannot sign commands because control.controller_key is not set; set it";
             return Err(RequestError::Unavailable(text.to_owned()));
         };
         self.trust.check_controller_key().map_err(RequestError::unavailable)?;

@@ -144,7 +144,7 @@ impl MissingEvents {
     async fn ask(&self, gateway: &str, stream: &Summary) {
         let lane = &**self.monitor.lane();
         let action = Action::Resend { lane: lane.to_owned(), ranges: missing_ranges(stream) };
-        match self.requests.send_request(gateway, action, None, "the cloud").await {
+        match self.requests.send_request(gateway, action, None, "the server").await {
             Ok(_) => tracing::info!(gateway, lane, events = stream.missing, "asked a gateway for its missing events"),
             Err(error) => {
                 tracing::warn!(gateway, %error, "cannot ask a gateway for its missing events; retrying later")

@@ -89,7 +89,7 @@ impl PartSender {
             if is_change && !self.replica.with(|state| state.parts(&gateway).is_known(&part)) {
                 tracing::warn!(%gateway, %part, "replacing an unknown part of an earlier epoch");
             }
-            if let Err(error) = self.requests.send_request(gateway.as_str(), Action::Set(set), None, "the cloud").await
+            if let Err(error) = self.requests.send_request(gateway.as_str(), Action::Set(set), None, "the server").await
             {
                 tracing::warn!(%gateway, %part, %error, "cannot send a gateway a part of its state; retrying later");
                 return;

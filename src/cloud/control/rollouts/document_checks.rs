@@ -49,7 +49,7 @@ enum CheckError {
     Invalid(#[from] ConfigErrors),
     #[error("its layers have {0} bytes together, the limit is {DOCUMENT_BYTES_MAX}")]
     TooLarge(usize),
-    #[error("{0} would have no effect, because this cloud gives each gateway its own broker token; remove it")]
+    #[error("{0} would have no effect, because this server gives each gateway its own broker token; remove it")]
     Token(&'static str),
     #[error(transparent)]
     Merge(#[from] MergeError),

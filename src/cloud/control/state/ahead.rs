@@ -95,7 +95,7 @@ impl AheadCheck<'_> {
             others => format!("{first} and {others} more gateways run"),
         };
         Some(format!(
-            "{subject} documents, models or releases that this cloud does not know, as after a restore, and this \
+            "{subject} documents, models or releases that this server does not know, as after a restore, and this \
              change would remove them; save what \"tidegate config show --gateway {id}\" says, {NEW_EPOCH}, and \
              repeat the pushes and rollouts that were lost"
         ))
@@ -120,12 +120,12 @@ impl AheadCheck<'_> {
         let remedy = if ahead.iter().any(|gateway| self.needs_epoch(gateway, now_ms)) {
             format!(
                 "after a restore or a stolen key, {NEW_EPOCH} and repeat the changes that were lost, because gateways \
-                 then go back to what this cloud has"
+                 then go back to what this server has"
             )
         } else {
             REPLACE_UNKNOWN.to_owned()
         };
-        Some(format!("{subject} changes that this cloud does not know; {remedy}"))
+        Some(format!("{subject} changes that this server does not know; {remedy}"))
     }
 
     /// Returns whether `gateway` runs a document of an earlier epoch, which no assignment of this cloud replaces.

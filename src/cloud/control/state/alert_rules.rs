@@ -34,7 +34,7 @@ pub struct SelectionSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     #[error(
-        "this cloud does not know the rules there, as happens after a restore, so it does not replace them; see \
+        "this server does not know the rules there, as happens after a restore, so it does not replace them; see \
          \"tidegate config show --gateway NAME --part rules\", and repeat the changes that were lost, or {NEW_EPOCH}"
     )]
     UnknownRules,

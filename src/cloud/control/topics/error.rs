@@ -101,7 +101,7 @@ impl From<EventRejection> for RequestError {
 impl From<Rejection> for RequestError {
     fn from(rejection: Rejection) -> Self {
         let text = rejection.to_string();
-        let text = text.replace("downlink.", "control.").replace("this gateway does not", "this cloud does not");
+        let text = text.replace("downlink.", "control.").replace("this gateway does not", "this server does not");
         Self::Invalid(format!("{}: {text}", rejection.code()))
     }
 }

@@ -83,7 +83,7 @@ impl OperatorsTopic {
             loop {
                 self.save().await;
                 for record in self.lost_records() {
-                    if let Err(error) = self.append(&record, "the cloud").await {
+                    if let Err(error) = self.append(&record, "the server").await {
                         tracing::warn!(%error, "cannot append an operator to the descriptions topic again; retrying");
                         break;
                     }

@@ -98,7 +98,7 @@ impl ReadProgress {
         let text = match self.of(topic) {
             TopicProgress { is_read: true, .. } => return Ok(()),
             TopicProgress { problem: Some(problem), .. } => format!("{name} cannot be read: {problem}"),
-            _ => format!("the cloud is starting, and still reads {name}"),
+            _ => format!("the server is starting, and still reads {name}"),
         };
         Err(RequestError::Unavailable(text))
     }

@@ -42,7 +42,7 @@ tidegate_common::metrics! {
         active: Gauge = "cloud_rollouts_active", "Rollouts that have not finished";
         paused: Gauge = "cloud_rollouts_paused", "Active rollouts that are paused";
         aborted_s: Gauge = "cloud_rollout_aborted_timestamp_seconds",
-            "Unix time at which the cloud last aborted a rollout because of failures, or 0 if it never did";
+            "Unix time at which the server last aborted a rollout because of failures, or 0 if it never did";
     }
 }
 

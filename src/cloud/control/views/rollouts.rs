@@ -70,7 +70,7 @@ fn abort_warnings(state: &ControlState, id: &RolloutId, model: Option<&ModelAssi
     }
     let ahead = state.rollouts.exposed_gateways(id).filter(|gateway| state.ahead().runs_forgotten_change(gateway));
     if let Some(gateways) = first_and_count(state, ahead) {
-        warnings.push(format!("An abort can also undo later changes on {gateways}, which this cloud does not know."));
+        warnings.push(format!("An abort can also undo later changes on {gateways}, which this server does not know."));
     }
     warnings
 }

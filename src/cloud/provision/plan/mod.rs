@@ -254,7 +254,7 @@ impl<'a> Planner<'a> {
         if let Some(minutes) = existing.subscription_expiration_time_minutes.filter(|&n| n > 0) {
             self.warn(Diagnosis::new(
                 format!(
-                    "{name} deletes the cloud's subscription and its backlog if no cloud process runs for {minutes} \
+                    "{name} deletes the server's subscription and its backlog if no server process runs for {minutes} \
                      minutes"
                 ),
                 "remove its subscription expiration time",
@@ -395,7 +395,7 @@ impl<'a> Planner<'a> {
         if observed.is_migrated {
             self.warn(Diagnosis::new(
                 "the cluster has migrated and sends gateways to its successor",
-                "once the cloud has read every topic to its end, set pulsar.service and pulsar.admin to the new \
+                "once the server has read every topic to its end, set pulsar.service and pulsar.admin to the new \
                  cluster (docs/reference/pulsar.md)",
             ));
         }

@@ -52,7 +52,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 pub enum CompactionError {
     #[error("cannot convert or merge stored events: {0}; nothing is lost, but check the disk and the permissions")]
     File(#[from] FileError),
-    #[error("the cloud is stopping, or the files have changed")]
+    #[error("the server is stopping, or the files have changed")]
     Interrupted,
 }
 

@@ -129,7 +129,7 @@ impl<'c> Forecast<'c> {
                 PredictionSubject::History,
                 "history lasts",
                 "it does not answer",
-                "read the cloud's log",
+                "read the server's log",
             ));
         }
         predictions

@@ -27,7 +27,7 @@ section! {
         /// Messages published through the Dapr API have the topic $dapr/PUBSUB/TOPIC, which only filters
         /// that start with $dapr/ match.
         topic: String = "#".into(), key(TopicFilter).example("\"plants/{plant}/{device}/telemetry\"");
-        /// Whether matching messages are sent to the cloud. If false, they only reach local subscribers.
+        /// Whether matching messages are sent to the server. If false, they only reach local subscribers.
         upstream: bool = true, key(Flag);
         /// Lane for the resulting events. If not set, the lane is chosen by the lanes' `mqtt` and `types` lists.
         lane: Option<String> = None, key(Optional(LANE_NAME)).example("\"telemetry\"");
@@ -76,7 +76,7 @@ section! {
         time_field: Vec<String> = Vec::new(), key(OneOrList(List(Pointer, 4))).example("\"/ts\"");
         /// Handling of retained messages that a broker replays for a new subscription, and whose age is unknown.
         /// "store" stores each value once, with the attribute retained = "true". "skip" does not send them to the
-        /// cloud.
+        /// server.
         /// Live messages are stored in both cases, even if they have the retain flag.
         retained: RetainedPolicy = RetainedPolicy::Store,
             key(OneOf(&[("store", RetainedPolicy::Store), ("skip", RetainedPolicy::Skip)]));

@@ -37,7 +37,7 @@ pub const RETRY_MIN_MAX: Duration = Duration::from_secs(300);
 
 section! {
     /// `[uplink]`: the connection that delivers events to the broker. A gateway that has joined gets the addresses,
-    /// tenant, cluster, token and CAs from the cloud, unless they are set here.
+    /// tenant, cluster, token and CAs from the server, unless they are set here.
     "uplink" => Uplink {
         /// Service URLs of the Pulsar cluster (`pulsar://` or `pulsar+ssl://`), tried in turn. If the list is empty,
         /// events are only buffered on disk.
@@ -101,8 +101,8 @@ section! {
         /// How long events may wait on disk to be sent together, which takes far fewer bytes. Devices are acknowledged
         /// at once. A lane can set its own `linger`, and lanes with `priority = 1` never wait.
         linger: Duration = Duration::ZERO, key(LINGER);
-        /// Maximum time between two reports to the cloud while nothing changes. The cloud shows the gateway as offline
-        /// after twice this time without a report.
+        /// Maximum time between two reports to the server while nothing changes. The server shows the gateway as
+        /// offline after twice this time without a report.
         heartbeat_interval: Duration = Duration::from_secs(300), key(REPORT_INTERVAL);
         /// Maximum number of events in one batch.
         batch_events: usize = 1000, key(Count(1, 100_000));
@@ -138,7 +138,7 @@ section! {
     }
     // This field is not a key. Joining fills it.
     joined {
-        /// The cloud's value for [`Uplink::retry_min`], or 0 if it has given none.
+        /// The server's value for [`Uplink::retry_min`], or 0 if it has given none.
         retry_min_ms: u64;
     }
 }

@@ -79,7 +79,7 @@ impl StartupPlan {
         if input.ignore_pushed {
             tracing::warn!(
                 "started with --ignore-pushed; running with the local configuration and ignoring all configuration \
-                 from the cloud until the next start without this option"
+                 from the server until the next start without this option"
             );
             return Ok(Self::without_store(input, policy, origin));
         }
@@ -90,7 +90,7 @@ impl StartupPlan {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "cannot open the directory that stores configuration pushed from the cloud; {STORE_UNUSABLE}"
+                    "cannot open the directory that stores configuration pushed from the server; {STORE_UNUSABLE}"
                 );
                 return Ok(Self::without_store(input, policy, origin));
             }
@@ -174,20 +174,20 @@ impl StartupPlan {
             (ConfigSource::Slot { .. }, Some(candidate)) if candidate.config.source == self.startup.source => {
                 tracing::warn!(
                     number = %candidate.config.number,
-                    "started with a new configuration from the cloud that is still in its trial period and may be \
+                    "started with a new configuration from the server that is still in its trial period and may be \
                      rolled back"
                 );
             }
             (ConfigSource::Slot { .. }, _) => {
                 tracing::info!(
                     number,
-                    "started with a configuration from the cloud applied on top of the local configuration"
+                    "started with a configuration from the server applied on top of the local configuration"
                 )
             }
             (ConfigSource::Local, _) if record.committed.source != ConfigSource::Local => {
                 tracing::error!(
                     number,
-                    "the last working configuration from the cloud is unusable; running with the local configuration \
+                    "the last working configuration from the server is unusable; running with the local configuration \
                      only"
                 );
             }

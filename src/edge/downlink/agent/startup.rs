@@ -138,7 +138,7 @@ fn committed<E: Display>(
         Err(reason) => {
             tracing::error!(
                 %reason,
-                "cannot load the last committed configuration from the cloud; falling back to the local configuration"
+                "cannot load the last committed configuration from the server; falling back to the local configuration"
             );
             local.config().clone()
         }

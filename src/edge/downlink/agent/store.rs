@@ -136,7 +136,7 @@ impl ConfigStore {
                 Ok(())
             }
             Err(e) if files::is_full(&e) && fs::remove_file(self.dir.join(RESERVE)).is_ok() => {
-                tracing::warn!("the disk is full; using reserved space to save the configuration from the cloud");
+                tracing::warn!("the disk is full; using reserved space to save the configuration from the server");
                 write()
             }
             Err(e) => Err(e),

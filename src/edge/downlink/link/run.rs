@@ -238,7 +238,7 @@ impl Task {
                 self.reported = None;
                 self.logged.retain(|(channel, _)| channel.is_some());
                 self.pending.set_connected();
-                tracing::info!(generation = self.generation, "control link to the cloud is up");
+                tracing::info!(generation = self.generation, "control link to the server is up");
             }
             Effect::Opened(channel) => {
                 self.logged.retain(|(logged, _)| *logged != Some(channel));
@@ -259,7 +259,7 @@ impl Task {
             }
             Effect::Unreadable(channel, error) => {
                 let reason = error.reason();
-                tracing::warn!(part = ?channel, reason, "skipping an unreadable message from the cloud: {error}");
+                tracing::warn!(part = ?channel, reason, "skipping an unreadable message from the server: {error}");
                 self.pending.set_unreadable(error);
             }
             // Already handled in `handle`.

@@ -235,7 +235,7 @@ fn commands_problem(gateway: &HttpContext) -> Option<Problem> {
     let warning = control.warning.filter(|_| control.state == LinkState::Up);
     let lasted = gateway.vitals.unchanged_for("commands".into(), warning.is_some().into());
     let cause = warning.filter(|_| lasted > OUTAGE_MIN)?;
-    Some(Problem::warning("commands-down", "Commands from the cloud do not arrive", cause))
+    Some(Problem::warning("commands-down", "Commands from the server do not arrive", cause))
 }
 
 fn clock_problem(clock: &Clock) -> Option<Problem> {

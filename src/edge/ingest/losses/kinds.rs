@@ -108,7 +108,7 @@ pub const KINDS: &[LossKind] = &[
         "mqtt_dropped",
         Series::Only(&["slow", "full", "total", "too-large", "not-retained"]),
         "Messages for an MQTT subscriber are dropped",
-        "{} exceeded a limit, as when a subscriber is offline or slow; delivery to the cloud is not affected",
+        "{} exceeded a limit, as when a subscriber is offline or slow; delivery to the server is not affected",
     ),
 ];
 

@@ -410,7 +410,7 @@ impl State {
             JoinReply::Granted(Credentials { gateway, .. }) | JoinReply::Moved { gateway, .. }
                 if gateway_name(&gateway).is_err() =>
             {
-                Some(Outcome::Refused("the cloud sent an invalid name; check the server".to_owned()))
+                Some(Outcome::Refused("the server sent an invalid name; check its log".to_owned()))
             }
             JoinReply::Granted(credentials) => Some(self.granted(credentials)),
             JoinReply::Pending { retry_in_s } => {

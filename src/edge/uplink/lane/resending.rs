@@ -79,7 +79,7 @@ async fn send(
     core.opened(producer.last_id.map(|id| ids.verify(id)).transpose()?);
     if lane.log_throttle.should_log(&resend.suffix) {
         let events: u64 = resend.ranges.iter().map(|range| range.end() - range.start() + 1).sum();
-        tracing::info!(lane = lane.name, events, "the cloud lacks delivered events; sending them again");
+        tracing::info!(lane = lane.name, events, "the server lacks delivered events; sending them again");
     }
 
     let (chunks, queue) = mpsc::channel(1);

@@ -100,7 +100,7 @@ fn assignment_rejection_message_says_what_is_wrong_and_how_to_fix_it() {
             with_document(&document(3), ARTIFACT, 4),
             plain,
             "version-mismatch",
-            "has version 3, but the cloud assigned version 4".to_owned(),
+            "has version 3, but the server assigned version 4".to_owned(),
         ),
         (with_document("[log]\n", ARTIFACT, 4), plain, "document-unreadable", "no [document] version".to_owned()),
         (

@@ -22,7 +22,7 @@ use tidegate_fleet::assignment_number::NEW_EPOCH;
 use tidegate_fleet::device_configs::{CONTENT_BYTES_MAX, Content};
 
 pub const AFTER: &str = "\
-The cloud keeps each configuration until it is unset, and sends it to the gateway again after a new disk. Gateways and
+The server keeps each configuration until it is unset, and sends it to the gateway again after a new disk. Gateways and
 devices may be offline. A device gets it from GET /v1/devices/NAME/config, or on the MQTT topic devices/NAME/config.
 
   tidegate devices config set freezer-2 --gateway store-7 --data '{\"setpoint\":-20}' --wait
@@ -33,7 +33,7 @@ devices may be offline. A device gets it from GET /v1/devices/NAME/config, or on
 
 \"set\" looks devices up among those that have sent events so far. Only a name with --gateway needs no event.
 
-Exit codes: 0 success; 1 with --wait: a gateway has refused it; 64 invalid request; 75 the cloud is unreachable, or
+Exit codes: 0 success; 1 with --wait: a gateway has refused it; 64 invalid request; 75 the server is unreachable, or
 --wait has timed out.";
 
 const JSON: &str = "application/json";
@@ -135,7 +135,7 @@ fn set(args: &SetArgs) -> Result<(), CliError> {
 fn warn_if_ahead(gateways: &[String]) {
     if let Some(first) = gateways.first() {
         eprintln!(
-            "tidegate: the change does not reach {}, whose configurations the cloud does not know; see `tidegate \
+            "tidegate: the change does not reach {}, whose configurations the server does not know; see `tidegate \
              config show --gateway {first} --part device-configs`, and repeat the lost changes, or {NEW_EPOCH}",
             gateways.join(", ")
         );

@@ -31,7 +31,7 @@ The bundle contains the configuration without secrets, the output of \"tidegate 
 running gateway, its log, versions, limits, and the sizes of the data directories. It contains no tokens, passwords,
 keys, events or pushed documents. Anything that looks like a secret is replaced by (removed). Review the bundle before
 you share it, because it includes device and host names. Without --config, it uses the same configuration as \"tidegate
-doctor\". If a cloud process has control.operators_file and requires a token for reading, name a file with a viewer's
+doctor\". If a server process has control.operators_file and requires a token for reading, name a file with a viewer's
 token in TIDEGATE_CLOUD_TOKEN_FILE.
 
   sudo tidegate doctor support-bundle
@@ -63,7 +63,7 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     }
     if args.config.config.is_none() && super::is_operators_machine(&args.remote) {
         return Err(CliError::usage(
-            "the cloud's bundle can be made only on its server; pass --gateway for a gateway's, or --config for that \
+            "the server's bundle can be made only on the server; pass --gateway for a gateway's, or --config for that \
              of a process on this machine",
         ));
     }

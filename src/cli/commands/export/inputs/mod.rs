@@ -85,7 +85,7 @@ pub fn run(args: &ExportArgs, inputs_path: &Path, labels_path: Option<&Path>) ->
     if let Some(first) = summarized.first() {
         let devices = pluralize(summarized.len(), "device");
         print_error(&format!(
-            "tidegate: warning: the cloud has only summaries of {devices}, such as {first:?}; {FETCH_REMEDY}\n"
+            "tidegate: warning: the server has only summaries of {devices}, such as {first:?}; {FETCH_REMEDY}\n"
         ));
     }
     tally.check(&declared)?;

@@ -159,7 +159,7 @@ impl Members {
             let text = format!("the join token {fault}; create a new one with \"tidegate gateways token create\"");
             Err(Refused::new(JoinRefusal::Token, text))
         };
-        let Some(token) = self.tokens.get(digest) else { return refused("is unknown to this cloud") };
+        let Some(token) = self.tokens.get(digest) else { return refused("is unknown to this server") };
         match (token.state(at_ms), &token.spec.gateway) {
             (TokenState::UsedUp, _) => refused("is used up"),
             (TokenState::Revoked, _) => refused("was revoked"),

@@ -29,8 +29,8 @@ pub enum ReportRejection {
     )]
     NotJoined,
     #[error(
-        "the gateway reports configuration number {number}, but this cloud has issued none above {index}; the report \
-         is forged, the rollout log was recreated, or the gateway belongs to another cloud"
+        "the gateway reports configuration number {number}, but this server has issued none above {index}; the report \
+         is forged, the rollout log was recreated, or the gateway belongs to another server"
     )]
     Ahead {
         /// Serial number of the update that the gateway's report refers to.

@@ -202,7 +202,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let current = self.desired_link_settings();
         if source == self.running.source {
             tracing::info!(
-                "cannot reach the cloud with the fallback settings either; switching back to the broker settings of \
+                "cannot reach the server with the fallback settings either; switching back to the broker settings of \
                  {name}"
             );
             self.fallback = None;
@@ -216,7 +216,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             return Err(FallbackError::Reconnected);
         }
         tracing::warn!(
-            "the cloud has been unreachable for a long time; trying the broker settings of {name} as a fallback"
+            "the server has been unreachable for a long time; trying the broker settings of {name} as a fallback"
         );
         self.fallback = Some(FallbackSearch::default());
         self.set_link(Some(settings), generation);
@@ -264,7 +264,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             Err(error) => {
                 tracing::error!(
                     reason = error.to_string(),
-                    "reload failed: the configuration pushed from the cloud is not valid with the new local \
+                    "reload failed: the configuration pushed from the server is not valid with the new local \
                      configuration; keeping the previous configuration"
                 );
                 return;

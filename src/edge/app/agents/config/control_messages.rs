@@ -222,7 +222,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             %number,
             reason = assignment.reason,
             by = assignment.by,
-            "received a new configuration assignment from the cloud"
+            "received a new configuration assignment from the server"
         );
         if let Some(digest) = digest {
             if let Some(version) = documents.iter().map(|document| document.version).max() {

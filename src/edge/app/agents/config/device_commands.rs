@@ -47,7 +47,7 @@ impl CommandQueue {
             confirm_time: Box::new(confirm_time),
         };
         let stopping = context.tasks.stopping().clone();
-        context.tasks.spawn_contained("commands from the cloud", receiver.run(commands, stopping));
+        context.tasks.spawn_contained("commands from the server", receiver.run(commands, stopping));
         (Self(queue), ReturnedMessages { rejected, requests })
     }
 

@@ -406,7 +406,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     async fn handle_sent_report(&mut self, sent: SentReport) {
         let SentReport { report, kind, result } = sent;
         if let Err(reason) = result {
-            tracing::debug!(%reason, ?kind, "cannot send a report to the cloud");
+            tracing::debug!(%reason, ?kind, "cannot send a report to the server");
             if matches!(kind, ReportKind::Model(_)) {
                 self.models.resend_all();
             }

@@ -205,7 +205,7 @@ impl Reporter {
 
     /// Logs, counts and reports that a message from the cloud was rejected.
     pub fn send_rejection(&mut self, header: &ReportHeader, reason: &'static str, detail: &str) {
-        tracing::warn!(reason, detail, "rejected a control message from the cloud");
+        tracing::warn!(reason, detail, "rejected a control message from the server");
         self.metrics.count_rejection(reason);
         let at = Instant::now().into_std();
         let status = RejectionStatus { reason: reason.to_owned(), detail: detail.to_owned(), at };

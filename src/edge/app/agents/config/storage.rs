@@ -131,7 +131,7 @@ impl Storage {
         };
         tracing::info!(
             dir = %store.dir().display(),
-            "the configuration directory is usable again; the gateway can now accept configuration from the cloud"
+            "the configuration directory is usable again; the gateway can now accept configuration from the server"
         );
         self.store = Some(Arc::new(store));
         self.jobs = disk_jobs::start(&self.tasks, self.store.clone(), self.results.clone());

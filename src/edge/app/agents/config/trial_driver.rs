@@ -123,13 +123,13 @@ impl TrialDriver {
             let number = report.number.to_string();
             let failure = report.failure.as_ref();
             if failure.is_none() && report.outcome == Outcome::Committed {
-                tracing::info!(number, "the configuration pushed from the cloud is now permanent");
+                tracing::info!(number, "the configuration pushed from the server is now permanent");
             } else {
                 tracing::warn!(
                     number,
                     outcome = report.outcome.text(),
                     why = failure.map(ToString::to_string).unwrap_or_default(),
-                    "the configuration pushed from the cloud was not adopted"
+                    "the configuration pushed from the server was not adopted"
                 );
             }
         }

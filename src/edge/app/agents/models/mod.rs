@@ -429,7 +429,7 @@ fn log_outcome(report: &PendingReport) {
     let PendingReport { name, version, reason, detail, .. } = report;
     let outcome = report.outcome.text();
     if reason.is_empty() {
-        tracing::info!(%name, version, outcome, "finished applying a model version assigned by the cloud");
+        tracing::info!(%name, version, outcome, "finished applying a model version assigned by the server");
     } else {
         tracing::warn!(
             %name,
@@ -437,7 +437,7 @@ fn log_outcome(report: &PendingReport) {
             outcome,
             reason,
             detail,
-            "a model version assigned by the cloud was not activated"
+            "a model version assigned by the server was not activated"
         );
     }
 }

@@ -251,7 +251,7 @@ impl WillForwarder {
                 tracing::warn!(
                     topic = %message.topic,
                     reason = %refused,
-                    "cannot store an MQTT will message in the outbox; it will not be sent to the cloud"
+                    "cannot store an MQTT will message in the outbox; it will not be sent to the server"
                 );
                 MessageOutcome::Rejected(refused.kind)
             }
