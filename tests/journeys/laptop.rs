@@ -28,7 +28,7 @@ fn doctor_examines_the_cloud_after_a_login() {
     let (_, said) = on_laptop(&server, "doctor");
     assert!(said.starts_with("server at https://"), "{said}");
     wait(|| on_laptop(&server, "doctor").1, |said| said.contains("running version") && said.contains("too-warm"));
-    assert!(on_laptop(&server, "doctor support-bundle").1.contains("only on its server"));
+    assert!(on_laptop(&server, "doctor support-bundle").1.contains("only on the server"));
 
     let anonymous = format!("doctor --cloud {} --cloud-ca-file {}", server.url(), server.ca_file().display());
     wait(

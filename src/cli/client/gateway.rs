@@ -93,7 +93,7 @@ impl GatewayClient {
         if status.is_success() {
             return Ok(serde_json::from_slice(&body).unwrap_or_default());
         }
-        let detail = problem_detail(&body).unwrap_or_else(|| "the server is not a Tidegate gateway".to_owned());
+        let detail = problem_detail(&body).unwrap_or_else(|| "this is not a Tidegate gateway".to_owned());
         let message = match &self.token {
             Err(error) if [401, 403].contains(&status.as_u16()) => {
                 format!("{url} requires a token ({status}): {error}")

@@ -75,9 +75,9 @@ pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
 enum StatusError {
     #[error(transparent)]
     NoResponse(#[from] NoResponseError),
-    #[error("the server at http.listen is not a Tidegate gateway")]
+    #[error("the program at http.listen is not a Tidegate gateway")]
     NotAGateway,
-    #[error("the server at http.listen responded with: {page}")]
+    #[error("the program at http.listen responded with: {page}")]
     NotAStatus { page: String },
 }
 

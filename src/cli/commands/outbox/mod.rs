@@ -97,7 +97,7 @@ pub fn run(command: &OutboxCommand) -> Result<(), CliError> {
 fn remote_status(url: &str, args: &StatusArgs) -> Result<Value, CliError> {
     let status = gateway_status(url.to_owned(), args.place.config.config.clone(), args.token_file.clone())?;
     if !GatewayStatus::deserialize(&status).is_ok_and(|status| status.incarnation.is_some()) {
-        return Err(CliError::usage(format!("the server at {url} is not a Tidegate gateway; check --url")));
+        return Err(CliError::usage(format!("the program at {url} is not a Tidegate gateway; check --url")));
     }
     Ok(marked_as_running(status))
 }
@@ -160,7 +160,7 @@ fn fetch_status(config: &EdgeConfig) -> Result<Value, CliError> {
     let page = local_process::get(config.http.listen, paths::STATUS)
         .map_err(|e| CliError::temporary(format!("cannot query the running gateway either: {e}")))?;
     let status = serde_json::from_str(&page)
-        .map_err(|e| CliError::temporary(format!("the server at http.listen is not a Tidegate gateway: {e}")))?;
+        .map_err(|e| CliError::temporary(format!("the program at http.listen is not a Tidegate gateway: {e}")))?;
     Ok(marked_as_running(status))
 }
 

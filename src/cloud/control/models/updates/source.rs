@@ -100,10 +100,10 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
     let answer = agent.get(url).call().map_err(|e| unreachable(e.to_string()))?;
     match answer.status().as_u16() {
         200 => Ok(Box::new(answer.into_body().into_reader())),
-        status @ (408 | 429 | 500..) => Err(unreachable(format!("the server responded with status {status}"))),
+        status @ (408 | 429 | 500..) => Err(unreachable(format!("the source responded with status {status}"))),
         status => Err(SourceError::Unreadable {
             url: url.to_owned(),
-            reason: format!("the server responded with status {status}"),
+            reason: format!("the source responded with status {status}"),
         }),
     }
 }
