@@ -23,6 +23,9 @@ pub const ROLLOUTS: &str = "rollouts";
 /// forever, because it holds the only copy of each model version.
 pub const MODELS: &str = "models";
 
+/// The namespace into which operators copy replays. Tidegate reads nothing there by itself.
+pub const REPLAYS: &str = "replays";
+
 /// Name of the message property that identifies an event's origin: the gateway, its run and the lane.
 ///
 /// The value has the form `gateway.run.lane`.

@@ -33,7 +33,7 @@ fn second_provisioning_run_changes_nothing() {
     assert_eq!(before["topics"]["persistent://twice/telemetry/episodes-partition-0"], json!(["tidegate-cloud"]));
     assert_eq!(before["topics"]["persistent://twice/telemetry/alarms-dead"], json!(["tidegate-cloud"]));
     assert_eq!(before["namespaces"]["twice/telemetry"]["retention_policies"]["retentionTimeInMinutes"], 7 * 1440);
-    for namespace in ["telemetry", "control", "reports", "rollouts", "models"] {
+    for namespace in ["telemetry", "control", "reports", "rollouts", "models", "replays"] {
         let is_on = !["control", "reports"].contains(&namespace);
         assert_eq!(api.namespace_deduplication("twice", namespace).unwrap(), Some(is_on), "{namespace}");
     }

@@ -142,6 +142,7 @@ impl DesiredSetup {
                 namespace(names::ROLLOUTS, Retention { minutes: -1, megabytes: -1 }, true),
                 // A partly trimmed pack is useless. The cloud deletes a pack whole once no version needs it.
                 namespace(names::MODELS, Retention { minutes: -1, megabytes: -1 }, true),
+                namespace(names::REPLAYS, retention, true),
             ],
             topics: topics(config)?,
             last_shard: Shard::FIRST,

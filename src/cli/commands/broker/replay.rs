@@ -213,7 +213,7 @@ fn wait_until_done(cloud: &CloudClient, replay: ReplayView) -> Result<ReplayView
 /// Says how a replay has ended, and how to continue it.
 fn describe_end(replay: &ReplayView) -> String {
     let problem = replay.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
-    let outcome = format!("replay {} is {}{problem}", replay.id, replay.state.text());
+    let outcome = format!("replay {} {}{problem}", replay.id, replay.state.text());
     if replay.state == ReplayState::Done {
         return outcome;
     }
