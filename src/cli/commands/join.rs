@@ -46,8 +46,8 @@ const INSTALLED: &str = "/etc/tidegate/edge.toml";
 pub struct JoinArgs {
     /// The join token, or - to read it from standard input
     token: String,
-    /// Name of this gateway [default: gateway.id, or else the host name]
-    #[arg(long, value_name = "NAME", value_parser = tidegate_config::gateway_name)]
+    /// ID of this gateway, which never changes [default: gateway.id, or else the host name]
+    #[arg(long, value_name = "ID", value_parser = tidegate_config::gateway_name)]
     id: Option<String>,
     /// Configuration file of the gateway [default: the installed one, or else none]
     #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]

@@ -492,7 +492,7 @@ impl Task {
             if status.is_clone && !before.is_clone {
                 tracing::warn!(
                     gateway,
-                    "this machine is a clone; give it a name of its own with tidegate gateways approve"
+                    "this machine is a clone; give it an ID of its own with tidegate gateways approve"
                 );
             }
             self.log_throttle.reset();

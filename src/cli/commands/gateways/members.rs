@@ -17,7 +17,8 @@ const AFTER_SET: &str = "\
   tidegate gateways set 'Pump station North' --group north --label line=2
 
 Lists, the console, notifications and spreadsheets show the name, and commands take the name or the ID. The ID never
-changes. Events and rules have the ID, and patterns such as store-* match IDs. --group replaces all groups.
+changes. Events and rules have the ID, and patterns such as store-* match IDs. To remove a name, set it to the
+ID. --group replaces all groups.
 
 Exit codes: 0 success; 64 unknown gateway, or the name is taken; 75 the server is unreachable.";
 

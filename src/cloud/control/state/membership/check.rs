@@ -2,6 +2,7 @@
 //!
 //! The parent module defines *receipt*, *claim* and *mover*.
 
+use super::name::look_alike;
 use super::record::{Change, Cleanup, ExclusionKind, Join, Mover, Permit, Profile, TokenSpec};
 use super::{GATEWAYS_MAX, Members, PENDING_MAX, Registration, Standing, TOKENS_MAX, TokenState};
 use crate::state::rollout::GatewayName;
@@ -68,6 +69,7 @@ impl Members {
                 self.check_capacity(id)?;
                 if let Some(name) = name {
                     self.check_name(Some(id), name)?;
+                    self.check_not_promised(name, at_ms)?;
                 }
                 if self.get(id).is_some_and(|gateway| gateway.standing == Standing::Retired) {
                     return Err(Refused::other(format!("{id} has replaced another gateway; use that one")));
@@ -134,9 +136,7 @@ impl Members {
 
     /// Fails if `name` belongs to another gateway than `id`, which is `None` for one that has yet to join.
     pub(super) fn check_name(&self, id: Option<&GatewayName>, name: &str) -> Result<(), Refused> {
-        // People would confuse names that differ only in case.
-        let lower_case = name.to_lowercase();
-        let is_taken = |other: &GatewayName, text: &str| Some(other) != id && text.to_lowercase() == lower_case;
+        let is_taken = |other: &GatewayName, text: &str| Some(other) != id && look_alike(text, name);
         if let Some((_, other)) = self.ids_by_name.iter().find(|(text, other)| is_taken(other, text)) {
             return Err(Refused::other(format!("the name {name} is taken by the gateway {other}; choose another one")));
         }
@@ -198,12 +198,26 @@ impl Members {
         Ok(())
     }
 
+    /// Fails if a valid join token holds `name` for the gateway that will use it.
+    fn check_not_promised(&self, name: &str, at_ms: u64) -> Result<(), Refused> {
+        for token in self.tokens().filter(|token| token.state(at_ms) == TokenState::Valid) {
+            if token.spec.name.as_deref().is_some_and(|promised| look_alike(promised, name)) {
+                let id = token.spec.id();
+                return Err(Refused::other(format!(
+                    "the name {name} is taken by the join token {id}; revoke that, or choose another name"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     fn check_token(&self, spec: &TokenSpec, at_ms: u64) -> Result<(), Refused> {
         if self.tokens.len() >= TOKENS_MAX && self.tokens().all(|token| token.state(at_ms) == TokenState::Valid) {
             return Err(Refused::other(format!("there are {TOKENS_MAX} valid join tokens; revoke some")));
         }
         if let Some(name) = &spec.name {
             self.check_name(None, name)?;
+            self.check_not_promised(name, at_ms)?;
         }
         match &spec.mover {
             Some(mover) => self.check_move(mover, spec.gateway.as_ref(), at_ms),

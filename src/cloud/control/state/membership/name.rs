@@ -41,6 +41,14 @@ pub fn check_request(name: Option<&str>, labels: &Labels) -> Result<(), NameErro
     name.map_or(Ok(()), check)
 }
 
+/// Returns whether people would confuse two names, because they differ only in case, spacing or invisible characters.
+pub fn look_alike(one: &str, other: &str) -> bool {
+    fn skeleton(name: &str) -> impl Iterator<Item = char> {
+        name.chars().filter(|c| c.is_alphanumeric() || c.is_ascii_punctuation()).flat_map(char::to_lowercase)
+    }
+    skeleton(one).eq(skeleton(other))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

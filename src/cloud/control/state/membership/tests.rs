@@ -488,10 +488,11 @@ fn join_token_gives_its_name_only_while_that_is_free() {
     let named = |n, name: &str| Change::TokenCreated(TokenSpec { name: Some(name.to_owned()), ..token(n) });
     let mut log = Log::new();
     log.apply(named(1, "Köln Süd")).unwrap();
-    log.apply(named(2, "Köln Süd")).unwrap();
+    assert!(log.apply(named(2, "Köln Süd")).is_err());
+    log.apply(named(2, "a")).unwrap();
     assert_eq!([log.join("a", 1, 1), log.join("b", 2, 2)], [Ok(()); 2]);
     assert_eq!(["a", "b"].map(|id| log.0.members.names().name_of(id)), ["Köln Süd", "b"]);
-    for taken in ["KÖLN SÜD", "b"] {
+    for taken in ["KÖLN SÜD", "Köln  Süd", "Köln Süd\u{200b}", "b"] {
         assert!(log.apply(named(3, taken)).is_err(), "{taken}");
     }
 }
