@@ -59,6 +59,7 @@ fn login_remembers_the_key_for_every_command_that_signs() {
     login.current_dir(server.path("offline-keys")).env("XDG_CONFIG_HOME", server.path("laptop"));
     let output = login.args(words("operators login --sign artifact.key")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+    expect(&format!("operators login {}", server.token()), 0, "Changes are signed with");
     // The next command saves the login again, with the new trust bundle.
     server.succeed(&words("keys rotate controller --yes"));
 
@@ -77,6 +78,8 @@ fn login_remembers_the_key_for_every_command_that_signs() {
 
     expect(&format!("{set} --sign nowhere.key"), 64, "cannot read nowhere.key");
     expect(&format!("release publish 9.0.2 x86_64={model} --cloud {}", server.url()), 64, "no signing key");
+    fs::remove_file(server.path("offline-keys/artifact.key")).unwrap();
+    expect(set, 64, "the login's signing key");
 }
 
 #[test]

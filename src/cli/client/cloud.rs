@@ -191,7 +191,13 @@ impl CloudArgs {
     /// on this machine.
     fn default_key(&self, name: &str) -> Result<Option<PathBuf>, CliError> {
         if let Some(login) = self.login()? {
-            return Ok(login.key_file(name));
+            return match login.key_file(name) {
+                Some(file) if !file.exists() => Err(CliError::usage(format!(
+                    "the login's signing key {} is missing; name another with `tidegate operators login --sign FILE`",
+                    file.display()
+                ))),
+                file => Ok(file),
+            };
         }
         if self.cloud.is_some() && self.config.is_none() {
             return Ok(None);
@@ -205,7 +211,7 @@ impl CloudArgs {
         let missing = || {
             CliError::usage(format!(
                 "no signing key; pass one with --sign FILE, such as the {name} of `tidegate init`, or see `tidegate \
-                 operators login --help` to name it once"
+                 operators login --help` to name it once for all commands without --config or --cloud"
             ))
         };
         match given {

@@ -58,7 +58,10 @@ pub struct LoginArgs {
 pub fn run(args: &LoginArgs) -> Result<(), CliError> {
     let has_token = args.token.is_some() || args.token_file.is_some();
     let mut login = if has_token { login_of(args, token_of(args)?)? } else { saved_login(args)? };
-    login.artifact_key = args.sign.as_deref().map(checked_key_path).transpose()?;
+    login.artifact_key = match &args.sign {
+        Some(file) => Some(checked_key_path(file)?),
+        None => earlier_key(&login.url),
+    };
     let Operator { name, role } = CloudClient::of_login(login.clone())?.get(Operation::GetOperator)?;
     let file = login.save()?;
     print(&format!("Logged in to {} as {name} ({}). Saved in {}.\n", login.url, role.text(), file.display()));
@@ -73,6 +76,11 @@ fn saved_login(args: &LoginArgs) -> Result<Login, CliError> {
         Some(login) if args.cloud.is_none() => Ok(login.refreshed()),
         _ => Err(CliError::usage("a new login needs a token; pass the one that `tidegate operators add` printed")),
     }
+}
+
+/// Returns the key of the saved login, if that is for the server at `url`. A damaged login has none.
+fn earlier_key(url: &str) -> Option<PathBuf> {
+    Login::load().ok()?.filter(|login| login.url == url)?.artifact_key
 }
 
 /// Returns a path to `file` that works in every directory. Fails unless the file holds a key.
