@@ -27,7 +27,7 @@ pub fn detect(path: &Path, document: &Document) -> Result<Option<Mode>, ConfigEr
 
 /// Detects whether a file configures a gateway or the cloud, from the sections and keys that only one of them has.
 /// Misspelled sections count too, so that their errors can be reported.
-fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
+pub fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
     let mut edge_signs = 0;
     let mut cloud_signs = 0;
     for (name, value) in root {

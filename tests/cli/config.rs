@@ -135,7 +135,12 @@ fn check_tells_a_local_configuration_from_a_document() {
     for name in ["edge.toml", "cloud.toml", "press.toml"] {
         desk.write(name, "[log]\nlevel = \"warn\"\n");
     }
+    desk.write("prod.toml", "[pulsar]\ntenant = \"plant\"\n");
+    assert!(desk.refused(&["check", "./press.toml", "--config", "./prod.toml"]).contains("configures a server"));
+    desk.write("typo.toml", "[log]\nlevl = \"warn\"\n");
+    assert!(desk.refused(&["check", "./press.toml", "--base", "./typo.toml"]).contains("log.levl"));
     for (line, kind) in [
+        ("check ./prod.toml", "cloud"),
         ("check ./edge.toml", "edge"),
         ("check ./cloud.toml", "cloud"),
         ("check --config ./edge.toml", "edge"),
@@ -234,6 +239,8 @@ fn cli_rejects_untrusted_unsigned_and_invalid_documents() {
     );
     desk.write("out", PRESS);
     assert!(desk.ok(&["check", "./out", "--config", "./edge.toml"]).contains("  not signed; "));
+    desk.write("out.signed", PRESS);
+    assert!(desk.refused(&["check", "./out.signed", "--config", "./edge.toml"]).contains("has no signature"));
 
     // Signed or not, a document cannot set local-only keys, and errors include the line.
     desk.write("press.toml", "[log]\nlevel = \"warm\"\n[uplink]\ntenant = \"other\"\n[downlink]\nroot_keys = []\n");

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::Args;
 use super::signed::{self, SignedContent};
+use super::{Args, is_for_server};
 use crate::commands::config::difference::{Difference, reordered_tables};
 use crate::commands::config::{DocumentFile, invalid_document};
 use crate::installation::service::service_env;
@@ -17,6 +17,12 @@ use tidegate_config::{Changes, EdgeConfig, Env};
 pub(super) fn check(file: &Path, args: &Args) -> Result<String, CliError> {
     let name = file.display().to_string();
     let env = service_env(args.config.as_deref());
+    if let Some(config) = args.config.as_deref().filter(|config| is_for_server(config)) {
+        return Err(CliError::usage(format!(
+            "{} configures a server, and documents apply to gateways; pass a gateway's file, or leave out --config",
+            config.display()
+        )));
+    }
     let content = DocumentFile::read(file)?;
     let signature = match (&content, &args.config) {
         (DocumentFile::Signed(envelope), Some(config)) => {
@@ -26,6 +32,9 @@ pub(super) fn check(file: &Path, args: &Args) -> Result<String, CliError> {
             }
         }
         (DocumentFile::Signed(_), None) => "  the signature is not verified; --config does that\n".to_owned(),
+        (DocumentFile::Text(_), _) if file.extension().is_some_and(|extension| extension == "signed") => {
+            return Err(CliError::usage(format!("{name} has no signature; sign it with `tidegate config sign`")));
+        }
         (DocumentFile::Text(_), Some(_)) => "  not signed; a push or `tidegate config sign` signs it\n".to_owned(),
         (DocumentFile::Text(_), None) => String::new(),
     };
@@ -66,6 +75,7 @@ fn check_settings(
 fn compare(base: &Path, new: &LayerDocument) -> Result<String, CliError> {
     let name = base.display().to_string();
     let old = parse(&name, &DocumentFile::document(base)?)?;
+    old.check(&name).map_err(|errors| invalid_document(&name, &errors))?;
     let mut lines = Difference::between(old.settings(), new.settings()).text;
     lines += &reordered_tables(old.settings(), new.settings());
     if lines.is_empty() {

@@ -11,6 +11,8 @@ use crate::terminal::args::one_of;
 use crate::terminal::error::exit_code;
 use crate::terminal::output::print;
 use tidegate_config::Mode;
+use tidegate_config::mode::by_sections;
+use tidegate_config::syntax::document::Document;
 
 pub(super) const AFTER: &str = "\
   tidegate config check                                  this machine's local configuration
@@ -30,7 +32,8 @@ A document is the part of a gateway's configuration that can be pushed: everythi
 password, need downlink.allowed_files or downlink.allowed_servers on the gateway.
 
 With --config, a signed document, assignment or command must also have a signature that the gateway trusts, and must not
-have expired. The command does not know which versions the gateway has already accepted.
+have expired. The command does not know which versions the gateway has already accepted. A file named *.signed
+fails without a signature.
 
 Exit codes: 0 valid; 64 invalid; 75 a file that the local configuration needs is missing or damaged.";
 
@@ -60,7 +63,8 @@ impl Args {
     fn document(&self) -> Option<&Path> {
         let file = self.file.as_deref()?;
         let needs_document = self.config.is_some() || self.base.is_some() || !self.policy.is_empty();
-        let is_local = self.role.is_some() || file.ends_with("edge.toml") || file.ends_with("cloud.toml");
+        let is_local =
+            self.role.is_some() || file.ends_with("edge.toml") || file.ends_with("cloud.toml") || is_for_server(file);
         (needs_document || !is_local).then_some(file)
     }
 
@@ -76,4 +80,13 @@ pub(super) fn run(args: &Args) -> ExitCode {
         Some(file) => exit_code(document::check(file, args).map(|out| print(&out))),
         None => local::run(args.local_file().as_deref(), args.role),
     }
+}
+
+/// Returns whether `file` has a server's sections. It leaves a pipe alone, which can be read only once.
+fn is_for_server(file: &Path) -> bool {
+    if !file.is_file() {
+        return false;
+    }
+    let Ok(document) = Document::load(Some(file)) else { return false };
+    document.parse().is_ok_and(|root| by_sections(&root) == Some(Mode::Cloud))
 }
