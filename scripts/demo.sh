@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 
 if [ "${1:-}" = -h ] || [ "${1:-}" = --help ]; then
   cat <<'HELP'
-usage: scripts/demo.sh [--events N] [--devices N] [--rate N] [--data FILE.csv …] [--exit] [--pulsar]
+usage: scripts/demo.sh [--events N] [--devices N] [--rate N] [--data FILE.csv …] [--dir DIR] [--exit] [--pulsar]
 
 Builds Tidegate, and starts a server, a broker and a gateway on free ports. It then shows and checks four things:
 
@@ -24,6 +24,7 @@ last check. Data and logs are in .work/demo.
   --devices N    number of devices (default: 50)
   --rate N       events per second across all devices in part 1 (default: 1000)
   --data FILE…   send real readings in part 1, from CSV files with a header line
+  --dir DIR      directory for data and logs (default: .work/demo)
   --exit         stop everything after the last check, also in a terminal
   --pulsar       use Apache Pulsar instead of the embedded broker (needs Java and Maven, and downloads 240 MB)
 HELP

@@ -44,7 +44,7 @@ EDGE = [
     ("Bridges", "1 while connected to the remote broker.", "short", 6, [("tidegate_bridge_connected{$select}", "{{instance}} {{bridge}}")]),
     "Control link, certificates and clocks",
     ("Control link", "1 while connected.", "short", 5, [("tidegate_control_connected{$select}", "{{instance}}")]),
-    ("Commands", "Commands waiting for a device's response, and results not yet reported to the cloud.", "short", 5, [("sum(tidegate_commands_waiting{$select})", "waiting"), ("sum(tidegate_commands_unreported{$select})", "to be reported")]),
+    ("Commands", "Commands waiting for a device's response, and results not yet reported to the server.", "short", 5, [("sum(tidegate_commands_waiting{$select})", "waiting"), ("sum(tidegate_commands_unreported{$select})", "to be reported")]),
     ("Certificate expiry", "Time until the first certificate in each server or client certificate file expires.", "s", 5, [("tidegate_tls_certificate_expiry_timestamp_seconds{$select} - time()", "{{instance}} {{file}}"), ("tidegate_client_certificate_expiry_timestamp_seconds{$select} - time()", "{{instance}} {{file}}")]),
     ("Invalid files", "1 if a changed file is invalid and the previous version is still in effect.", "short", 5, [("tidegate_identity_file_bad{$select}", "{{instance}} {{file}}"), ("tidegate_tls_files_bad{$select}", "{{instance}} TLS")]),
     ("Clock offset", "Difference from the clock of the Prometheus server.", "s", 4, [("abs(tidegate_clock_timestamp_seconds{$select} - timestamp(tidegate_clock_timestamp_seconds{$select}))", "{{instance}}")]),
@@ -75,7 +75,7 @@ MODELS = [
     ("Scored and unscored events", "Scored events by model, and unscored events by reason.", "short", 8, [("sum by (model) (rate(tidegate_inference_scored_events_total{$select}[$__rate_interval]))", "scored {{model}}"), ("sum by (reason) (rate(tidegate_inference_unscored_events_total{$select}[$__rate_interval]))", "unscored: {{reason}}")]),
     ("Alarms", "Alarms raised from scores, and alarms that the outbox rejected.", "short", 8, [("sum(rate(tidegate_inference_alarms_total{$select}[$__rate_interval]))", "raised"), ("sum(rate(tidegate_inference_alarms_lost_total{$select}[$__rate_interval]))", "lost")]),
     ("Shadow vs. active model", "Events scored by both versions, and events for which only one would raise an alarm.", "short", 8, [("sum(rate(tidegate_inference_compared_events_total{$select}[$__rate_interval]))", "compared"), ("sum(rate(tidegate_inference_disagreements_total{$select}[$__rate_interval]))", "disagree")]),
-    "In the cloud",
+    "On the server",
     ("Published", "Model versions published per day.", "short", 8, [('sum(increase(tidegate_cloud_models_published_total{job="tidegate-cloud"}[1d]))', "versions")]),
     ("Packs", "Bytes published per day that are not part of an earlier version.", "bytes", 8, [('sum(increase(tidegate_cloud_models_pack_bytes_total{job="tidegate-cloud"}[1d]))', "bytes")]),
     # Not increase(): a series first appears with its first rejection, which increase() would miss.

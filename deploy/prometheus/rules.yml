@@ -1,7 +1,7 @@
 # Alerts for Tidegate. docs/reference/observability.md explains how to respond to each one. scripts/checks/observability.sh checks every
-# metric name against running processes. Only the cloud needs to be scraped, with the job name tidegate-cloud.
+# metric name against running processes. Only the server needs to be scraped, with the job name tidegate-cloud.
 groups:
-  # Gateways report to the cloud, and the control process exports their reports.
+  # Gateways report to the server, and the control process exports their reports.
   - name: tidegate-gateways
     rules:
       - alert: TidegateGatewayOffline
@@ -100,9 +100,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No cloud process is storing lane {{ $labels.lane }} in {{ $labels.sink }}"
-          description: The broker is unreachable or rejects the cloud's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
+          description: The broker is unreachable or rejects the server's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
       # Compares with a day ago, because events that Pulsar deleted before a sink was added stay missing forever. Uses a six-hour
-      # window in case the cloud was down at that time, and a sum because a replacement pod is a new instance.
+      # window in case the server was down at that time, and a sum because a replacement pod is a new instance.
       - alert: TidegateCloudMissing
         expr: >-
           max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_missing) > 0
@@ -163,7 +163,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} assignments cannot be written to gateway inboxes"
-          description: The broker is unreachable or rejects the writes. The cloud keeps retrying.
+          description: The broker is unreachable or rejects the writes. The server keeps retrying.
       - alert: TidegateRolloutPaused
         expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_rollouts_paused) > 0
         for: 15m

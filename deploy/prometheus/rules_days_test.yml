@@ -17,7 +17,7 @@ tests:
           - exp_labels: {severity: critical, lane: telemetry, sink: files}
             exp_annotations:
               summary: No cloud process is storing lane telemetry in files
-              description: The broker is unreachable or rejects the cloud's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
+              description: The broker is unreachable or rejects the server's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
   - name: a sink that was added to an old installation, whose pod moves after an hour's outage two days later, and then a real loss
     interval: 1m
     input_series:

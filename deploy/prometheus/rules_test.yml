@@ -205,7 +205,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "4 assignments cannot be written to gateway inboxes"
-              description: The broker is unreachable or rejects the writes. The cloud keeps retrying.
+              description: The broker is unreachable or rejects the writes. The server keeps retrying.
   - name: a rollout that stays paused and is reported by two processes, and one that is paused briefly
     interval: 1m
     input_series:

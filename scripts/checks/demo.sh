@@ -26,6 +26,12 @@ wait_until() {
 nothing_runs() { [ -z "$(marked_processes "$MARK")" ]; }
 shows_a_freezer() { [[ $(curl -s "$1/v1/devices") = *'Fish freezer 1'* ]]; }
 
+mkdir "$work/demo"
+touch "$work/demo/mine"
+grep -q 'has files of something else' <("${DEMO[@]}" 2>&1)
+rm "$work/demo/mine"
+echo 'ok: the demo deletes no files of others'
+
 timeout 20m "${DEMO[@]}" </dev/null | tee "$work/output"
 nothing_runs
 echo 'ok: the demo ends without a terminal'

@@ -12,6 +12,9 @@ use tidegate_support::process::{Tidegate, run_with_env};
 
 pub const GATEWAY: &str = "cold-store";
 
+/// Marks a directory as the demo's, which may delete it.
+const MARKER_FILE: &str = "DEMO";
+
 /// The exit code that asks to repeat a command, such as while the server still reconnects after the outage.
 const EXIT_TEMPORARY: i32 = 75;
 
@@ -25,10 +28,14 @@ pub struct System {
 impl System {
     pub fn start(options: &Options) -> Result<Self, String> {
         let dir = &options.dir;
-        if dir.exists() {
+        if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
+            if !dir.join(MARKER_FILE).exists() {
+                return Err(format!("{} has files of something else; remove it, or pass another --dir", dir.display()));
+            }
             fs::remove_dir_all(dir).map_err(|e| format!("cannot clear {}: {e}", dir.display()))?;
         }
         fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+        write(&dir.join(MARKER_FILE), "The next demo deletes this directory.\n")?;
         let dir = dir.canonicalize().map_err(|e| e.to_string())?;
         let broker = if options.pulsar { Broker::pulsar(&dir)? } else { Broker::embedded(binary(), &dir) };
         let server = start_server(&dir, &broker)?;

@@ -213,6 +213,12 @@ fn fetch(args: &ActionArgs) -> Result<RolloutView, CliError> {
 }
 
 fn act(args: &ActionArgs, action: &str, wave: Option<NonZeroUsize>) -> Result<String, CliError> {
+    if let Some(wave) = wave {
+        let waves = fetch(args)?.progress.waves;
+        if wave.get() > waves {
+            return Err(CliError::usage(format!("{} has no wave {wave}; its last one is {waves}", args.id)));
+        }
+    }
     let wave = wave.map(|wave| wave.get() - 1);
     let request = RolloutActionRequest { reason: args.reason.clone(), wave, groups: Vec::new() };
     let call = Operation::ActOnRollout.at(&[&args.id, action]);

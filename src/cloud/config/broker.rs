@@ -35,7 +35,7 @@ section! {
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
         /// Names of the Pulsar clusters that the tenant may use. Its topics exist in all of them.
         clusters: Vec<String> = vec!["standalone".into()], key(List(PULSAR_NAME, 16));
-        /// Name of the subscription from which the server processes consume events. The default sink, "files",
+        /// Name of the subscription from which the server and its workers read events. The default sink, "files",
         /// uses this name as is. Other sinks use `<subscription>-<sink name>`.
         subscription: String = "tidegate-cloud".into(), key(PULSAR_NAME);
         /// Authentication token for the broker. Prefer `token_file`, which keeps the secret out of this file.

@@ -96,10 +96,11 @@ async fn resume_starts_a_draft_and_accepts_failures_only_if_told() {
     site.wait(0, "/v1/gateways?state=present", |gateways| gateways["items"].as_array().is_some_and(|n| n.len() == 2));
     site.wait_ready(0);
     let run = |line: &str| site.cli(0, &line.split(' ').collect::<Vec<_>>());
-    let file = site.file("bad.toml", &document(1, BAD));
+    let file = site.file("bad.toml", document(1, BAD));
     let push = format!("config push {} --sign {}", file.display(), site.path("anna.key").display());
     told(&run(&format!("{push} --all --on-failure pause --id bad --wait")), 1, &["paused"]);
     told(&run("rollout resume bad"), 64, &["not-connected", "--yes"]);
+    told(&run("rollout resume bad --wave 9"), 64, &["has no wave 9"]);
     told(&run("rollout resume bad --wave 2"), 0, &["paused"]);
     assert!(!run("config history").1.contains("resumed"));
     told(&run("rollout resume bad --yes"), 0, &[]);

@@ -64,7 +64,7 @@ fn stage_details(rollout: &RolloutView) -> Vec<String> {
         lines.push(format!("aborted: {reason}"));
     }
     if let Some(reason) = &progress.paused {
-        lines.push(format!("paused: {reason}"));
+        lines.push(if reason.is_empty() { "paused without a reason".to_owned() } else { format!("paused: {reason}") });
     }
     if !rollout.reason.is_empty() {
         lines.push(format!("reason: {}", rollout.reason));

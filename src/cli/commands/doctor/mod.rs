@@ -68,7 +68,7 @@ After \"tidegate operators login\" on a machine where no such service is enabled
 server about itself.
 
   sudo tidegate doctor
-  tidegate doctor --gateway press-7      from the center; also --group
+  tidegate doctor --gateway press-7      from the server; also --group
   sudo tidegate doctor --json | jq '.findings[] | select(.level != \"ok\")'
 
 It takes at most 15 s, even without a network, and is safe to run while the gateway is running.

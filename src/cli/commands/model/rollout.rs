@@ -166,11 +166,14 @@ fn assign(cloud: &CloudClient, args: &Args, version: Option<u64>, mode: Mode) ->
     let call = Operation::AssignModel.at(&[args.name.as_str()]);
     let AssignResult { name, version, mode, gateways, warnings, .. } = cloud.post(&call, &request)?;
     print_cloud_warnings(&warnings);
+    let change = if mode == Mode::Off {
+        "is turned off on".to_owned()
+    } else {
+        format!("version {version} is assigned ({}) to", mode.text())
+    };
     // The gateways report the outcome later.
     Ok(format!(
-        "model {name} version {version} is assigned ({}) to {}; see the outcome with `tidegate gateways show GATEWAY \
-         --json`\n",
-        mode.text(),
+        "model {name} {change} {}; see the outcome with `tidegate gateways show GATEWAY --json`\n",
         pluralize(gateways, "gateway"),
     ))
 }

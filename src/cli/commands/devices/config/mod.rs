@@ -185,7 +185,7 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
     } else if args.json {
         print(&found.iter().map(json_line).collect::<String>());
     } else if found.is_empty() {
-        print("no such device has a configuration from the center; set one with `tidegate devices config set`\n");
+        print("no such device has a configuration from the server; set one with `tidegate devices config set`\n");
     } else {
         let names = cloud.names()?;
         for view in &mut found {
@@ -214,5 +214,5 @@ fn fetch_text(cloud: &CloudClient, found: &[GatewayConfigsView]) -> Result<Strin
 }
 
 fn no_config() -> CliError {
-    CliError::usage("no such device has a configuration from the center; see `tidegate devices config list`")
+    CliError::usage("no such device has a configuration from the server; see `tidegate devices config list`")
 }

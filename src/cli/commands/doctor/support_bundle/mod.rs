@@ -35,7 +35,7 @@ doctor\". If a server process has control.operators_file and requires a token fo
 token in TIDEGATE_CLOUD_TOKEN_FILE.
 
   sudo tidegate doctor support-bundle
-  tidegate doctor support-bundle --gateway press-7      from the center; also --group
+  tidegate doctor support-bundle --gateway press-7      from the server; also --group
   tar xzOf tidegate-support-*.tar.gz | less
 
 Exit codes: 0 written; 64 invalid command line; 75 the file cannot be written.";
