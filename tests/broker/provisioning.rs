@@ -25,7 +25,7 @@ fn second_provisioning_run_changes_nothing() {
     let mut config = config_for(&broker, "twice");
     config.lanes = vec![lane("alarms", 1), lane("telemetry", 3)];
     let first = provision(&config, false).unwrap();
-    assert!(first.contains("done: 18 steps"), "{first}");
+    assert!(first.contains("done: 19 steps"), "{first}");
 
     let api = api(&broker);
     let before = everything(&api);
@@ -64,10 +64,10 @@ fn provisioning_dry_run_prints_plan_and_changes_nothing() {
     assert_eq!(everything(&api), empty);
     assert!(plan.contains("1. dry: create tenant dry, allowed in dry\n"), "{plan}");
     assert!(plan.contains("create topic telemetry with 4 partitions"), "{plan}");
-    assert!(plan.contains("14 steps to do; --dry-run: nothing was changed"), "{plan}");
+    assert!(plan.contains("15 steps to do; --dry-run: nothing was changed"), "{plan}");
 
     let done = provision(&config, false).unwrap();
-    assert!(done.contains("done: 14 steps"), "{done}");
+    assert!(done.contains("done: 15 steps"), "{done}");
     let full = everything(&api);
     assert_ne!(full, empty);
     let mut wider = config.clone();

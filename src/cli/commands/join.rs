@@ -64,7 +64,7 @@ pub struct JoinArgs {
     /// Join with a new key although this gateway has joined, or runs with an uplink of its own
     #[arg(long)]
     force: bool,
-    /// Refuse `tidegate release rollout` from the center
+    /// Refuse `tidegate release rollout` from the server
     #[arg(long)]
     no_upgrades: bool,
 }

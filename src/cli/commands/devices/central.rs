@@ -51,6 +51,8 @@ pub struct CentralArgs {
 #[derive(Clone)]
 pub struct CentralList {
     owner: ListOwner,
+    /// The name and ID of the gateway that the options name, if the two differ.
+    pub renamed_gateway: Option<String>,
     args: CentralArgs,
     at: CloudArgs,
     cloud: CloudClient,
@@ -60,19 +62,19 @@ impl CentralArgs {
     /// Returns the list that the options name, if they name one.
     pub fn list(&self, config: Option<&Path>) -> Result<Option<CentralList>, CliError> {
         let at = self.at.with(config);
+        let mut renamed_gateway = None;
         let owner = match (&self.gateway, &self.group) {
             (Some(name), _) => {
                 let gateway = at.client()?.gateway(name)?;
-                // The list is signed for the ID, which only the cloud vouches for.
                 if gateway.gateway != *name || gateway.name != *name {
-                    print_note(&format!("this is the list of {}", gateway.name_and_id()));
+                    renamed_gateway = Some(gateway.name_and_id());
                 }
                 ListOwner::Gateway(gateway.gateway)
             }
             (None, Some(group)) => ListOwner::Group(group.clone()),
             (None, None) => return Ok(None),
         };
-        Ok(Some(CentralList { owner, args: self.clone(), cloud: at.client()?, at }))
+        Ok(Some(CentralList { owner, renamed_gateway, args: self.clone(), cloud: at.client()?, at }))
     }
 }
 

@@ -517,10 +517,14 @@ struct DevicesFile {
 
 impl DevicesFileArgs {
     fn find(&self) -> Result<DeviceStore, CliError> {
-        match self.central.list(self.config.as_deref())? {
-            Some(list) => Ok(DeviceStore::Central(Box::new(list))),
-            None => self.find_file().map(DeviceStore::File),
+        let Some(list) = self.central.list(self.config.as_deref())? else {
+            return self.find_file().map(DeviceStore::File);
+        };
+        // The list is signed for the ID, which only the server vouches for.
+        if let Some(gateway) = &list.renamed_gateway {
+            print_note(&format!("this is the list of {gateway}"));
         }
+        Ok(DeviceStore::Central(Box::new(list)))
     }
 
     fn find_file(&self) -> Result<DevicesFile, CliError> {
