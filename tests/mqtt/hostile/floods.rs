@@ -65,7 +65,7 @@ async fn gateway_survives_qos_0_flood_to_stalled_subscriber() {
         })
         .await;
     assert!(good == 100 && waited < WAIT_MAX, "{waited:?}");
-    assert!(gateway.metric("mqtt_dropped_total{reason=\"slow\"}") > 0.0);
+    assert!(gateway.metric("tidegate_mqtt_dropped_total{reason=\"slow\"}") > 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,7 +113,7 @@ async fn gateway_survives_flood_of_retained_topics_and_subscriptions() {
         })
         .await;
     assert!(waited < WAIT_MAX, "{waited:?}");
-    let retained = gateway.metric("mqtt_retained_messages");
+    let retained = gateway.metric("tidegate_mqtt_retained_messages");
     assert!((5_000.0..=10_000.0).contains(&retained), "{retained}");
     // Each filter matches all retained messages.
     for qos in [0, 1] {
@@ -284,11 +284,11 @@ async fn offline_session_queue_stays_bounded_under_flood() {
     for id in 1..=2000_u16 {
         assert!(flooder.write(&publish_bytes(true, "flood/x", &[0; 100], 1, id % 20 + 1)).await);
         if id % 20 == 0 {
-            let done = || gateway.metric("mqtt_messages_total{qos=\"1\",fate=\"local\"}");
+            let done = || gateway.metric("tidegate_mqtt_messages_total{qos=\"1\",fate=\"local\"}");
             eventually("twenty are answered", WAIT_MAX, done, |n| *n >= f64::from(id)).await;
         }
     }
-    assert!(gateway.metric("mqtt_queued_messages") <= 200.0);
+    assert!(gateway.metric("tidegate_mqtt_queued_messages") <= 200.0);
     flooder.end().await;
     let ((), _) = gateway.under_attack(async {}).await;
 }

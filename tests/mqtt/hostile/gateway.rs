@@ -61,16 +61,21 @@ impl Gateway {
         }
         let result = attack.await.unwrap();
         honest.exchange().await;
-        let open =
-            || ["tcp", "tls", "ws"].map(|kind| self.metric(&format!("mqtt_connections_open{{kind=\"{kind}\"}}")));
+        let open = || {
+            ["tcp", "tls", "ws"].map(|kind| self.metric(&format!("tidegate_mqtt_connections_open{{kind=\"{kind}\"}}")))
+        };
         eventually("the attackers' connections are closed", RECOVERY, open, |open| *open == [1.0, 0.0, 0.0]).await;
-        let sessions = || self.metric("mqtt_sessions");
+        let sessions = || self.metric("tidegate_mqtt_sessions");
         eventually("the attackers' sessions have ended", RECOVERY, sessions, |n| *n == 1.0).await;
         let queued = || {
-            (self.metric("mqtt_queued_messages"), self.metric("mqtt_queued_bytes"), self.metric("mqtt_memory_bytes"))
+            (
+                self.metric("tidegate_mqtt_queued_messages"),
+                self.metric("tidegate_mqtt_queued_bytes"),
+                self.metric("tidegate_mqtt_memory_bytes"),
+            )
         };
         eventually("nothing waits any more", RECOVERY, queued, |q| *q == (0.0, 0.0, 0.0)).await;
-        assert_eq!(self.metric("mqtt_subscriptions"), 1.0);
+        assert_eq!(self.metric("tidegate_mqtt_subscriptions"), 1.0);
         honest.exchange().await;
         // HTTP connections and outbox segments may add a few files.
         assert!(self.open_files() <= files + 8, "{} files are open, {files} before", self.open_files());
@@ -80,11 +85,6 @@ impl Gateway {
         println!("memory grew by at most {} KiB; the honest client waited at most {:?}", grown >> 10, honest.longest);
         assert!(grown < GROWTH_BYTES_MAX, "{grown} bytes more than before");
         (result, honest.longest)
-    }
-
-    /// The value of `tidegate_…`.
-    pub fn metric(&self, name: &str) -> f64 {
-        self.process.metric(&format!("tidegate_{name}"))
     }
 
     fn open_files(&self) -> usize {
