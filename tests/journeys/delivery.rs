@@ -146,3 +146,13 @@ fn wrong_clock_is_reported_and_its_times_are_corrected() {
     plant.wait_output("export --from 10min", "press-7,sensor-1,temperature,21.5,,,corrected");
     plant.wait_output("gateways show press-7", "behind");
 }
+
+#[test]
+fn replay_is_copied_to_a_new_topic_without_preparation() {
+    let plant = Plant::start();
+    plant.post_numbers(0..3);
+    plant.assert_stored(0..3);
+    plant.ok("broker replay read --lane telemetry --device sensor-1 --into tidegate/replays/again");
+    let counted = plant.ok("broker replay read --topic tidegate/replays/again --count");
+    assert!(counted.contains("3 of 3 events"), "{counted}");
+}
