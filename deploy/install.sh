@@ -214,8 +214,7 @@ with_variables() {
 http_address() {
   listen=$(with_variables "$program" config check --role "$role" "$config" 2>/dev/null | sed -n 's/^ *http\.listen = "\(.*\)"$/\1/p')
   case ${listen:-$address} in
-    0.0.0.0:*) echo "127.0.0.1:${listen##*:}" ;;
-    '[::]:'*) echo "[::1]:${listen##*:}" ;;
+    0.0.0.0:* | '[::]:'*) echo "127.0.0.1:${listen##*:}" ;;
     *) echo "${listen:-$address}" ;;
   esac
 }

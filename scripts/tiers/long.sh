@@ -17,6 +17,7 @@ readonly TEST_PARTS=(
   'regions 2 test(/::regions::/)'
   'clusters 2 test(/::(geo_replication|cluster_chaos|cluster_loss|migration|joining::pulsar|pulsar_roles)::/)'
   'load 2 test(/::(scale|many_subscribers|many_gateways|openapi)::|flood|thousand/)'
+  'carriers 3 test(/^uplink::carriers::/)'
   'links 3 test(/^uplink::/) - test(/::kill_nine::/)'
   'kills 3 test(/::(kill_nine|kill|interruptions|faults)::/)'
   # Busy neighbors starve the one thread that fills a model's windows after each kill.

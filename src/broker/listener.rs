@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use crate::broker::Broker;
 use crate::{admin, connection};
 use tidegate_common::listen::{self, BoundListener, Io, SharedConnection};
+use tidegate_common::net;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
@@ -31,7 +32,8 @@ const RESERVED_ONE_IN: usize = 16;
 /// Maximum number of TLS sessions that can be resumed: one for each connection, and those of clients that are away.
 const TLS_SESSIONS_MAX: usize = 2 * CONNECTIONS_MAX;
 
-/// Time limit for each step before a client is authenticated: TLS, the first byte, and the first request.
+/// Time limit for each step before a client is authenticated: TLS, the first byte, and the first request. A slow
+/// link adds [`Client::slack`].
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum length of an HTTP method with its space, in bytes.
@@ -48,6 +50,8 @@ pub struct Client {
     /// The broker's end of the connection.
     pub local: SocketAddr,
     pub is_tls: bool,
+    /// The time that the client's link needs beyond the usual limits.
+    pub slack: Duration,
     /// The client's verified certificate (DER).
     pub certificate: Option<Vec<u8>>,
     pub permit: ConnectionPermit,
@@ -148,13 +152,15 @@ impl Port {
     ) -> io::Result<()> {
         // A consumer may stop reading for as long as it likes. The keep-alive finds dead clients.
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(None);
-        let local = stream.local_addr()?;
+        let local = listen::canonical(stream.local_addr()?);
+        let slack = net::client_slack(&stream);
+        let limit = HANDSHAKE_TIMEOUT + slack;
         let is_tls = self.tls.is_some();
         let mut client =
-            Client { address, local, is_tls, certificate: None, permit, stranger, capacity: self.capacity };
+            Client { address, local, is_tls, slack, certificate: None, permit, stranger, capacity: self.capacity };
         let stream: Box<dyn Io> = match &self.tls {
             Some(tls) => {
-                let (stream, certificate) = Box::pin(tls.accept(stream, HANDSHAKE_TIMEOUT)).await?;
+                let (stream, certificate) = Box::pin(tls.accept(stream, limit)).await?;
                 client.certificate = certificate.map(|certificate| certificate.to_vec());
                 Box::new(stream)
             }
@@ -162,15 +168,15 @@ impl Port {
         };
         let mut stream = BufReader::with_capacity(1, stream);
         // The first frame starts with its size, whose highest byte is zero. An HTTP request starts with a letter.
-        match timeout(HANDSHAKE_TIMEOUT, stream.fill_buf()).await??.first() {
+        match timeout(limit, stream.fill_buf()).await??.first() {
             Some(0) => return Box::pin(connection::serve(&self.broker, stream, &client)).await,
             Some(_) => {}
             None => return Ok(()),
         }
-        match (&self.shared, timeout(HANDSHAKE_TIMEOUT, peek_path(stream)).await??) {
+        match (&self.shared, timeout(limit, peek_path(stream)).await??) {
             (Some(shared), (false, stream)) => {
                 let Client { permit, stranger, .. } = client;
-                let connection = SharedConnection { stream, peer: address, permit, stranger };
+                let connection = SharedConnection { stream, peer: address, slack, permit, stranger };
                 shared.send(connection).map_err(|_| io::Error::other("the server has stopped"))
             }
             (_, (_, stream)) => Box::pin(admin::serve(&self.broker, stream, &client)).await,

@@ -2,7 +2,7 @@
 //! the process runs out of file descriptors.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener as StdListener};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener as StdListener};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,6 +40,7 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 /// Idle time before the first TCP keepalive probe.
 ///
 /// With these keepalive settings, a dead peer is detected after about two minutes, even if it never sends data.
+/// The probes also keep a carrier's NAT from forgetting an idle gateway.
 const PROBE_AFTER: Duration = Duration::from_secs(60);
 const PROBE_EVERY: Duration = Duration::from_secs(15);
 const PROBES: u32 = 4;
@@ -71,6 +72,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 pub struct SharedConnection {
     pub stream: Box<dyn Io>,
     pub peer: SocketAddr,
+    /// The time that the peer's link needs beyond the usual limits.
+    pub slack: Duration,
     pub permit: ConnectionPermit,
     pub stranger: StrangerGuard,
 }
@@ -131,6 +134,7 @@ impl BoundListener {
             };
             match next {
                 (Ok(free), Ok((stream, peer))) => {
+                    let peer = canonical(peer);
                     backoff.reset();
                     let _guard = work.start();
                     match limit.assign(free, peer.ip()) {
@@ -139,7 +143,7 @@ impl BoundListener {
                             connection(stream, peer, permit);
                         }
                         None => {
-                            refusals::report(reported_as, peer.ip().to_canonical());
+                            refusals::report(reported_as, peer.ip());
                         }
                     }
                 }
@@ -173,8 +177,32 @@ fn tune(stream: &TcpStream) {
     let _ = socket.set_send_buffer_size(SEND_BUFFER_BYTES);
 }
 
-fn listen(address: SocketAddr) -> io::Result<StdListener> {
+/// Returns an IPv4 address as such, also if it comes from a socket that listens on both versions.
+pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
+/// Listens on `address`. `[::]` stands for all addresses of both IP versions, also on a machine without IPv6.
+pub fn listen(address: SocketAddr) -> io::Result<StdListener> {
+    match listen_exactly(address) {
+        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && is_ipv6_missing(&error) => {
+            listen_exactly((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        result => result,
+    }
+}
+
+fn is_ipv6_missing(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EPROTONOSUPPORT | libc::EADDRNOTAVAIL))
+}
+
+fn listen_exactly(address: SocketAddr) -> io::Result<StdListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    if address.is_ipv6() {
+        // The default depends on `net.ipv6.bindv6only`.
+        socket.set_only_v6(false)?;
+    }
     // Lets a restarted gateway bind while connections of the previous process are still in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;

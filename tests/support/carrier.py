@@ -181,9 +181,9 @@ async def main(number, words):
     name_server = {4: f"203.0.113.{number}", 6: f"2001:db8:{number}::53"}[versions[0]]
 
     center_fd = open_interface(f"site{number}")
-    for address in [*CENTER.values(), name_server]:
-        add_address(address, "lo")
+    add_address(name_server, "lo")
     for version in versions:
+        add_address(CENTER[version], "lo")
         add_route(site[version], f"site{number}")
     resolver = socket.socket(socket.AF_INET6 if versions[0] == 6 else socket.AF_INET, socket.SOCK_DGRAM)
     resolver.bind((name_server, 53))

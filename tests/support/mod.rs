@@ -11,6 +11,8 @@
 #[cfg(test)]
 pub mod bad_sector;
 pub mod broker;
+#[cfg(test)]
+pub mod carrier;
 pub mod certificates;
 pub mod clickhouse;
 pub mod cloud;

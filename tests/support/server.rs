@@ -38,6 +38,8 @@ pub struct Server {
     pub local_port: u16,
     /// What `tidegate init` printed.
     pub said: String,
+    /// The name or address under which the test reaches the API.
+    api_host: &'static str,
     dir: TempDir,
 }
 
@@ -107,6 +109,11 @@ impl Server {
         Self::start(binary(), None, keys)
     }
 
+    /// Like [`Self::init`], with a name that only the gateways can resolve.
+    pub fn init_named(name: &str) -> Self {
+        Self::start_named(name, binary(), None, &[])
+    }
+
     /// Like [`Self::init`], with another build, which also runs the commands.
     pub fn init_by(binary: &Path) -> Self {
         Self::start(binary, None, &[])
@@ -150,17 +157,22 @@ impl Server {
     }
 
     fn start(binary: &Path, of_pulsar: Option<String>, keys: &[(&str, &str)]) -> Self {
+        Self::start_named(HOST, binary, of_pulsar, keys)
+    }
+
+    fn start_named(name: &str, binary: &Path, of_pulsar: Option<String>, keys: &[(&str, &str)]) -> Self {
+        let api_host = if name == HOST { HOST } else { "127.0.0.1" };
         let (dir, [port, api_port, local_port]) = (tempfile::tempdir().unwrap(), free_ports());
         let port = if of_pulsar.is_some() { api_port } else { port };
         let options = of_pulsar.unwrap_or_else(|| format!("--port {port} --local-port {local_port}"));
-        let line = format!("init --name {HOST} --dir {} --api-port {api_port} {options}", dir.path().display());
+        let line = format!("init --name {name} --dir {} --api-port {api_port} {options}", dir.path().display());
         let (code, said, err) = run(binary, &line.split(' ').collect::<Vec<_>>());
         assert_eq!(code, 0, "tidegate {line}:\n{said}{err}");
         let config = dir.path().join("cloud.toml");
         keys.iter().for_each(|(key, value)| set_key(&config, key, value));
         let api = SocketAddr::from(([127, 0, 0, 1], api_port));
         let process = Tidegate::start_with_file(binary, "cloud", config, api);
-        let mut server = Self { process, port, api_port, local_port, said, dir };
+        let mut server = Self { process, port, api_port, local_port, said, api_host, dir };
         server.wait_until("/readyz", |page| page["status"] == "ready");
         server
     }
@@ -178,7 +190,7 @@ impl Server {
         keys.iter().for_each(|(key, value)| set_key(&config, key, value));
         let api = SocketAddr::from(([127, 0, 0, 1], api_port));
         let process = Tidegate::start_with_file(binary(), "cloud", config, api);
-        let mut server = Self { process, port, api_port, local_port, said: self.said.clone(), dir };
+        let mut server = Self { process, port, api_port, local_port, said: self.said.clone(), api_host: HOST, dir };
         server.wait_until("/readyz", |page| page["status"] == "ready");
         server
     }
@@ -209,7 +221,7 @@ impl Server {
 
     /// Returns the URL of the API.
     pub fn url(&self) -> String {
-        format!("https://{HOST}:{}", self.api_port)
+        format!("https://{}:{}", self.api_host, self.api_port)
     }
 
     /// Returns the first administrator's token, for `tidegate operators login` and as a bearer token.

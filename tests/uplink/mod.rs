@@ -1,6 +1,7 @@
 //! Tests delivery from a gateway's outbox to Pulsar, under faults of the gateway, the link and the cluster.
 
 mod cards;
+mod carriers;
 mod cluster_chaos;
 mod cluster_loss;
 mod connections;

@@ -58,7 +58,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub async fn serve(broker: &Broker, mut stream: Stream, client: &Client) -> io::Result<()> {
     let mut input = Input::new(&broker.receive_memory);
     let (Admitted { identity, peer, _permit, .. }, connect) =
-        timeout(HANDSHAKE_TIMEOUT, handshake(broker, &mut stream, &mut input, client)).await??;
+        timeout(HANDSHAKE_TIMEOUT + client.slack, handshake(broker, &mut stream, &mut input, client)).await??;
     input.share = Some(broker.store.roles.account(&identity.role).receive_memory.clone());
     let announced = Announcement::parse(&connect.client_version);
     let session = Session::new(broker, client, peer.clone());
@@ -176,7 +176,7 @@ async fn read(
     let settings = &session.broker.settings;
     let frame_max = crate::broker::MESSAGE_BYTES_MAX + PADDING_BYTES + COMMAND_BYTES_MAX;
     let ping_after = client_pings_after + settings.keep_alive;
-    let silence_max = ping_after + settings.keep_alive;
+    let silence_max = ping_after + settings.keep_alive + session.client.slack;
     let mut keep_alive = KeepAlive::new(Instant::now());
     let mut requests = FuturesUnordered::new();
     let mut waiting_bytes = 0;

@@ -79,7 +79,7 @@ pub struct Path {
 }
 
 impl Path {
-    pub fn of(stream: &TcpStream) -> Option<Self> {
+    pub(super) fn of(stream: &TcpStream) -> Option<Self> {
         Some(Self { local: stream.local_addr().ok()?, peer: stream.peer_addr().ok()? })
     }
 

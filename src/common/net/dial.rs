@@ -8,12 +8,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-use super::traffic::{connect, lookup};
-use super::{ByteCounter, CountingStream, ProxyError};
-
-/// How long sent data may stay unacknowledged before the kernel closes the connection (TCP_USER_TIMEOUT). This detects
-/// a half-open connection while data is in flight, but keeps a slow one that makes progress.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
+use super::last_addresses::last_address;
+use super::traffic::{connect, lookup, needs_name_server};
+use super::{ByteCounter, CountingStream, DialedAddress, ProxyError, TimeoutError};
 
 /// Delay between TCP connection attempts while none is answered.
 ///
@@ -28,18 +25,39 @@ pub enum DialError {
     #[error("{0}")]
     Connect(io::Error),
     #[error("{0}")]
+    Timeout(#[from] TimeoutError),
+    #[error("{0}")]
     Proxy(ProxyError),
 }
 
-/// Connects directly to `host`, and counts the connection's bytes in `traffic`. The caller sets the time limit.
-pub(super) async fn dial(host: &str, port: u16, traffic: &ByteCounter) -> Result<CountingStream, DialError> {
-    let found = lookup(host, port, traffic).await.map_err(DialError::Dns)?;
-    let counting = connect_any(&found, traffic).await.map_err(DialError::Connect)?;
-    // Both socket options are optimizations, so errors are ignored.
-    let _ = counting.stream.set_nodelay(true);
-    #[cfg(target_os = "linux")]
-    let _ = socket2::SockRef::from(&counting.stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
-    Ok(counting)
+/// Connects directly to `host`, and counts the connection's bytes in `traffic`. The lookup and the connection may each
+/// take `limit`.
+pub(super) async fn dial(
+    host: &str,
+    port: u16,
+    traffic: &ByteCounter,
+    limit: Duration,
+) -> Result<CountingStream, DialError> {
+    let found = resolve(host, port, traffic, limit).await.map_err(DialError::Dns)?;
+    let connected = timeout(limit, connect_any(&found, traffic)).await.map_err(|_| TimeoutError(limit))?;
+    let mut stream = connected.map_err(DialError::Connect)?;
+    if needs_name_server(host) {
+        stream.dialed = stream.peer_ip().map(|ip| DialedAddress { host: host.to_owned(), ip });
+    }
+    Ok(stream)
+}
+
+/// Returns the addresses of `host`, or its last good address if the lookup fails.
+async fn resolve(host: &str, port: u16, traffic: &ByteCounter, limit: Duration) -> io::Result<Vec<SocketAddr>> {
+    let unanswered = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "the DNS server does not respond"));
+    let found = timeout(limit, lookup(host, port, traffic)).await.unwrap_or_else(unanswered);
+    match (found, last_address(host)) {
+        (Err(error), Some(ip)) => {
+            tracing::debug!(host, %ip, %error, "cannot look up the name; trying its last good address");
+            Ok(vec![SocketAddr::new(ip, port)])
+        }
+        (found, _) => found,
+    }
 }
 
 /// Connects to whichever of `addresses` responds first. Fails only after every address has failed.

@@ -5,16 +5,26 @@
 //! closing of a socket. `tests/uplink/data_limits.rs` compares the sum with the counters of a network interface.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 
-use super::{ByteCounter, tcp_info};
+use super::progress::Socket;
+use super::{ByteCounter, DialedAddress, Path, Progress, tcp_info};
+
+/// The largest TCP segment in both directions, which makes a packet of at most 1,280 bytes.
+///
+/// Carriers drop larger packets without an ICMP message, while the modem claims an MTU of 1,500. Small events then
+/// pass, and a backlog never does. Every IPv6 link carries this size (RFC 8200, section 5).
+const SEGMENT_BYTES_MAX: u32 = 1220;
 
 /// A read or write fetches the kernel's counters once this much time has passed, or [`SAMPLE_BYTES`].
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,7 +51,9 @@ const LOOKUP_BYTES: usize = 280;
 /// The count lags by the packets since the last read or write, until the stream is dropped.
 #[derive(Debug)]
 pub struct CountingStream {
-    pub stream: TcpStream,
+    socket: Arc<Mutex<Socket>>,
+    /// The name and address that were dialed, unless that needed no DNS.
+    pub dialed: Option<DialedAddress>,
     traffic: ByteCounter,
     /// Bytes of the IP and TCP headers of one packet, without options.
     header: u64,
@@ -73,22 +85,31 @@ struct Sample {
 
 /// Resolves `host`, and counts an estimate for it even if the future is dropped.
 pub(super) async fn lookup(host: &str, port: u16, traffic: &ByteCounter) -> io::Result<Vec<SocketAddr>> {
-    // A busy machine can be slow to resolve `localhost`, but asks no server for it (RFC 6761, section 6.3).
-    let needs_server = host.parse::<std::net::IpAddr>().is_err() && !host.eq_ignore_ascii_case("localhost");
-    let _guard = needs_server.then(|| LookupGuard { started: Instant::now(), name_bytes: host.len(), traffic });
+    let _guard =
+        needs_name_server(host).then(|| LookupGuard { started: Instant::now(), name_bytes: host.len(), traffic });
     Ok(tokio::net::lookup_host((host, port)).await?.collect())
+}
+
+/// A busy machine can be slow to resolve `localhost`, but asks no server for it (RFC 6761, section 6.3).
+pub(super) fn needs_name_server(host: &str) -> bool {
+    host.parse::<IpAddr>().is_err() && !host.eq_ignore_ascii_case("localhost")
 }
 
 /// Connects to `address`, and counts the attempt even if it fails or the future is dropped.
 pub(super) async fn connect(address: SocketAddr, traffic: &ByteCounter) -> io::Result<CountingStream> {
     let (socket, header) = if address.is_ipv4() { (TcpSocket::new_v4()?, 40) } else { (TcpSocket::new_v6()?, 60) };
+    if !address.ip().is_loopback() {
+        // The SYN announces the size, so this must come first. A kernel without the option can still connect.
+        let _ = SockRef::from(&socket).set_tcp_mss(SEGMENT_BYTES_MAX);
+    }
     let mut attempt = AttemptGuard { socket: Some(socket.as_fd().try_clone_to_owned()?), header, traffic };
-    let stream = socket.connect(address).await?;
+    let socket = Arc::new(Mutex::new(Socket::new(socket.connect(address).await?)));
     attempt.socket = None;
     let sample =
         Sample { at: Instant::now(), payload: 0, overhead: 0, per_packet: header, segment: 1, segments: 0, packets: 0 };
     let traffic = traffic.clone();
-    let mut stream = CountingStream { stream, traffic, header, read: 0, written: 0, calls: 0, counted: 0, sample };
+    let mut stream =
+        CountingStream { socket, dialed: None, traffic, header, read: 0, written: 0, calls: 0, counted: 0, sample };
     stream.fetch_sample();
     stream.count();
     Ok(stream)
@@ -126,9 +147,26 @@ impl Drop for AttemptGuard<'_> {
 }
 
 impl CountingStream {
+    pub fn progress(&self) -> Progress {
+        Progress(Arc::downgrade(&self.socket))
+    }
+
+    pub fn path(&self) -> Option<Path> {
+        Path::of(&self.socket.lock().stream)
+    }
+
+    pub fn peer_ip(&self) -> Option<IpAddr> {
+        self.socket.lock().stream.peer_addr().ok().map(|peer| peer.ip())
+    }
+
+    /// Sets how long sent data may stay unacknowledged on an ordinary link, before the kernel closes the connection.
+    pub fn set_unacknowledged_max(&self, limit: Duration) {
+        self.socket.lock().set_unacknowledged_max(limit);
+    }
+
     /// Fetches the kernel's counters, and returns the state of the connection.
     fn fetch_sample(&mut self) -> u8 {
-        let info = tcp_info::read(&self.stream);
+        let info = self.socket.lock().observe();
         let sample = &mut self.sample;
         let options = if info.tcpi_options & TCPI_OPT_TIMESTAMPS == 0 { 0 } else { TIMESTAMPS_BYTES };
         sample.at = Instant::now();
@@ -195,7 +233,7 @@ impl Drop for CountingStream {
 impl AsyncRead for CountingStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer));
+        let read = ready!(Pin::new(&mut self.socket.lock().stream).poll_read(cx, buffer));
         self.record(buffer.filled().len() - before, 0);
         Poll::Ready(read)
     }
@@ -203,7 +241,7 @@ impl AsyncRead for CountingStream {
 
 impl AsyncWrite for CountingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
+        let written = ready!(Pin::new(&mut self.socket.lock().stream).poll_write(cx, bytes))?;
         self.record(0, written);
         Poll::Ready(Ok(written))
     }
@@ -213,21 +251,21 @@ impl AsyncWrite for CountingStream {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices))?;
+        let written = ready!(Pin::new(&mut self.socket.lock().stream).poll_write_vectored(cx, slices))?;
         self.record(0, written);
         Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        self.socket.lock().stream.is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket.lock().stream).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket.lock().stream).poll_shutdown(cx)
     }
 }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::{Instant, timeout_at};
 use ureq::http::StatusCode;
 
 use super::dial::dial;
@@ -30,7 +29,7 @@ pub struct ProxyError {
 impl ProxyRule {
     /// Connects to `host`, through the proxy if the rule says so, and counts the connection's bytes in `traffic`.
     ///
-    /// The caller enforces `limit`. A proxy gets nine tenths of it, so that the error can say which hop is silent.
+    /// Each step may take `limit`: the lookup, the connection, and the proxy's answer.
     pub async fn dial(
         &self,
         host: &str,
@@ -39,8 +38,8 @@ impl ProxyRule {
         limit: Duration,
     ) -> Result<CountingStream, DialError> {
         match self.proxy_for(host) {
-            None => dial(host, port, traffic).await,
-            Some(proxy) => Box::pin(proxy.tunnel(host, port, traffic, limit / 10 * 9)).await.map_err(DialError::Proxy),
+            None => dial(host, port, traffic, limit).await,
+            Some(proxy) => Box::pin(proxy.tunnel(host, port, traffic, limit)).await.map_err(DialError::Proxy),
         }
     }
 }
@@ -72,7 +71,6 @@ impl Proxy {
         traffic: &ByteCounter,
         limit: Duration,
     ) -> Result<CountingStream, ProxyError> {
-        let deadline = Instant::now() + limit;
         let source = self.source;
         // A broker chooses the hosts in its lookup responses, and must not be able to add lines to the request.
         if !is_host(host) {
@@ -84,16 +82,15 @@ impl Proxy {
             let remedy = format!("check {source}, and that no firewall blocks the way to the proxy");
             of_proxy(format!("cannot connect to the proxy {self}: {reason}"), remedy)
         };
-        let mut stream = match timeout_at(deadline, dial(&self.host, self.port, traffic)).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(DialError::Dns(e))) => {
+        let mut stream = match dial(&self.host, self.port, traffic, limit).await {
+            Ok(stream) => stream,
+            Err(DialError::Dns(e)) => {
                 let remedy = format!("check {source} and this machine's DNS, or write the proxy's IP address");
                 return Err(of_proxy(format!("cannot find the address of the proxy {}: {e}", self.host), remedy));
             }
-            Ok(Err(e)) => return Err(unreachable(e.to_string())),
-            Err(_) => return Err(unreachable(format!("no answer within {} ms", limit.as_millis()))),
+            Err(e) => return Err(unreachable(e.to_string())),
         };
-        match timeout_at(deadline, exchange(&mut stream, &request)).await {
+        match stream.progress().timeout(limit, exchange(&mut stream, &request)).await {
             Ok(Ok(Response { status: 200..=299, .. })) => Ok(stream),
             Ok(Ok(response)) => Err(self.refusal(&server, port, response)),
             Ok(Err(reason)) => Err(self.not_a_proxy(&reason.to_string())),
@@ -250,7 +247,7 @@ mod tests {
         let injected = rule.dial("a\r\nb", 1, &traffic, limit).await.unwrap_err().to_string();
         assert!(injected.contains("is not a host name"), "{injected}");
         let silent = rule.dial("a", 1, &traffic, Duration::from_millis(100)).await.unwrap_err().to_string();
-        assert!(silent.contains("the proxy") && silent.contains("within 90 ms"), "{silent}");
+        assert!(silent.contains("the proxy") && silent.contains("within 100 ms"), "{silent}");
     }
 
     #[tokio::test]

@@ -27,7 +27,7 @@ section! {
         allowed_servers: Vec<String> = Vec::new(),
             key(List(ServerPattern, 256)).example("[\"pulsar+ssl://*.example.com\"]");
         /// Time limit for testing a configuration pushed from the server. It is reverted unless the gateway connects to
-        /// the broker and gets an event confirmed within this time.
+        /// the broker and gets an event confirmed within this time. A link with a long round trip adds up to 12 minutes.
         trial_timeout: Duration = Duration::from_secs(85),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
         /// How long the server may be unreachable before the gateway tries older broker settings. Applies only while a

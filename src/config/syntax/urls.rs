@@ -2,7 +2,7 @@
 //!
 //! A URL that contains `user:password@` is rejected without being quoted in the error.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use super::value_error::ValueError;
 use super::value_types::{Resource, ValueType, quoted};
@@ -106,11 +106,8 @@ impl ValueType for ServerUrl {
 
 /// Returns the URL under which programs on this machine reach a server that listens on `listen`.
 pub fn local_url(scheme: &str, listen: SocketAddr) -> String {
-    let ip = match listen.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
+    // `[::]` includes IPv4, and a machine without IPv6 has no `::1`.
+    let ip = if listen.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen.ip() };
     format!("{scheme}://{}", SocketAddr::new(ip, listen.port()))
 }
 

@@ -28,7 +28,7 @@ use tokio_rustls::TlsConnector;
 
 use super::state::State;
 use super::store::StoreError;
-use tidegate_common::net::{ByteCounter, DialError};
+use tidegate_common::net::{ByteCounter, DialError, DialedAddress, Progress};
 use tidegate_common::security::clock_skew::SkewTolerantServerVerifier;
 use tidegate_common::sys::BoxError;
 use tidegate_config::edge::Uplink;
@@ -86,13 +86,14 @@ pub trait InProcessCloud: Send + Sync {
 
 /// A connection to a server that may be anybody.
 pub enum Connection {
-    Tls { http: Http, name: ServerName<'static>, chain: Vec<CertificateDer<'static>> },
+    Tls { http: Http, name: ServerName<'static>, chain: Vec<CertificateDer<'static>>, dialed: Option<DialedAddress> },
     Loopback(Http),
     InProcess(Arc<dyn InProcessCloud>),
 }
 
 pub struct Http {
     address: String,
+    progress: Progress,
     sender: SendRequest<Full<Bytes>>,
     /// hyper's future that moves the bytes. No task runs it, so each call must poll it.
     driver: Fuse<BoxFuture<'static, ()>>,
@@ -125,7 +126,7 @@ impl Connection {
         }
         let connect = async {
             let stream = timeout(Uplink::CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
-            Ok::<_, BoxError>(Http::over(stream, address).await?)
+            Ok::<_, BoxError>(Http::over(stream, address, Progress::default()).await?)
         };
         match connect.await {
             Ok(http) => Ok(Self::Loopback(http)),
@@ -141,26 +142,23 @@ impl Connection {
         let name = ServerName::try_from(host.to_owned()).map_err(|e| unreachable(address, e))?;
         let connector = TlsConnector::from(client_config().map_err(|e| unreachable(address, e))?);
         let limit = Uplink::CONNECT_TIMEOUT;
-        let connect = async {
-            let stream = match uplink.pulsar_proxy_rule().dial(host, port, traffic, limit).await {
-                Ok(stream) => stream,
-                Err(DialError::Proxy(error)) => return Err(ContactError::new(error)),
-                Err(error) => return Err(unreachable(address, error)),
-            };
-            connector.connect(name.clone(), stream).await.map_err(|error| {
-                ContactError::new(format!(
-                    "TLS handshake with {address} failed: {error}; check that this is the server's port"
-                ))
-            })
+        let mut stream = match uplink.pulsar_proxy_rule().dial(host, port, traffic, limit).await {
+            Ok(stream) => stream,
+            Err(DialError::Proxy(error)) => return Err(ContactError::new(error)),
+            Err(error) => return Err(unreachable(address, error)),
         };
-        let stream = match timeout(limit, connect).await {
-            Ok(connected) => connected?,
-            Err(_) => return Err(unreachable(address, format!("no answer within {} ms", limit.as_millis()))),
-        };
+        let progress = stream.progress();
+        let dialed = stream.dialed.take();
+        let secured = progress.timeout(limit, connector.connect(name.clone(), stream)).await;
+        let stream = secured.map_err(|e| unreachable(address, e))?.map_err(|error| {
+            ContactError::new(format!(
+                "TLS handshake with {address} failed: {error}; check that this is the server's port"
+            ))
+        })?;
         let (_, session) = stream.get_ref();
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let http = Http::over(stream, address).await.map_err(|e| unreachable(address, e))?;
-        Ok(Self::Tls { http, name, chain })
+        let http = Http::over(stream, address, progress).await.map_err(|e| unreachable(address, e))?;
+        Ok(Self::Tls { http, name, chain, dialed })
     }
 
     /// Requests a challenge, and the trust bundles unless the newest has this `version`.
@@ -176,12 +174,17 @@ impl Connection {
     /// Checks the server's certificate and host name against `cas`.
     pub fn verify(self, cas: &[CaCertificate]) -> Result<TrustedConnection, ContactError> {
         let (address, verified) = match &self {
-            Self::Tls { http, name, chain } => (&http.address, verify_certificate(chain, name, cas)),
+            Self::Tls { http, name, chain, .. } => (&http.address, verify_certificate(chain, name, cas)),
             Self::Loopback(http) if !cas.is_empty() => (&http.address, Err(CertificateError::Missing)),
             Self::Loopback(_) | Self::InProcess(_) => return Ok(TrustedConnection(self)),
         };
         match verified {
-            Ok(()) => Ok(TrustedConnection(self)),
+            Ok(()) => {
+                if let Self::Tls { dialed: Some(dialed), .. } = &self {
+                    dialed.clone().remember();
+                }
+                Ok(TrustedConnection(self))
+            }
             Err(reason) => Err(ContactError::untrusted(format!(
                 "the fleet's CA does not vouch for the certificate of {address}: {reason}; check this machine's clock, \
                  the server's certificate, and that no proxy inspects TLS"
@@ -211,14 +214,18 @@ fn verify_certificate(
 }
 
 impl Http {
-    async fn over(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, address: &str) -> hyper::Result<Self> {
+    async fn over(
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        address: &str,
+        progress: Progress,
+    ) -> hyper::Result<Self> {
         let handshake = http1::Builder::new().max_buf_size(MESSAGE_BYTES_MAX).handshake(TokioIo::new(stream));
         let (sender, driver) = handshake.await?;
-        Ok(Self { address: address.to_owned(), sender, driver: driver.map(drop).boxed().fuse() })
+        Ok(Self { address: address.to_owned(), progress, sender, driver: driver.map(drop).boxed().fuse() })
     }
 
     async fn call<T: DeserializeOwned>(&mut self, method: Method, path: &str, body: String) -> Result<T, ContactError> {
-        let Self { address, sender, driver } = self;
+        let Self { address, progress, sender, driver } = self;
         let request = Request::builder().method(method).uri(path).header(header::HOST, address.as_str());
         let request = request.header(header::CONTENT_TYPE, "application/json").body(Full::from(body));
         let exchange = async {
@@ -237,7 +244,7 @@ impl Http {
         };
         let unanswered =
             |reason: &str| ContactError::new(format!("{address} did not answer: {reason}; check the server's log"));
-        let answer = timeout(REQUEST_MAX, driven).await.map_err(|_| unanswered("timeout"))?;
+        let answer = progress.timeout(REQUEST_MAX, driven).await.map_err(|_| unanswered("timeout"))?;
         let (head, body) = answer.map_err(|e| unanswered(&e.to_string()))?;
         serde_json::from_slice(&body).map_err(|_| unexpected_response(address, &head, &body))
     }

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::contact::Contact;
 use super::exchange::ContactError;
@@ -26,6 +26,11 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(90);
 /// The longest `Retry-After` that the command waits for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 const RETRIES_MAX: usize = 5;
+
+/// An attempt that fails after this time has waited in vain, while a wrong address is refused at once. On a poor link
+/// the next one is likely to succeed.
+const TIMED_OUT_AFTER: Duration = Duration::from_secs(5);
+const TIMEOUTS_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct JoinOptions {
@@ -179,12 +184,20 @@ fn result_of(state: State) -> JoinResult {
     if state.standing == Standing::Joined { JoinResult::Joined { gateway } } else { JoinResult::Pending { gateway } }
 }
 
-/// Contacts the cloud, and waits briefly for one that is busy.
+/// Contacts the cloud. Tries again if it is busy, or if the link has lost the first packets.
 async fn run_with_retries(contact: &mut Contact<'_>, state: &mut State) -> Result<Outcome, ContactError> {
+    let mut timeouts = 0;
     for _ in 0..RETRIES_MAX {
+        let started = Instant::now();
         match contact.run(state).await {
             Err(ContactError { retry_after, .. }) if !retry_after.is_zero() && retry_after <= RETRY_AFTER_MAX => {
                 tokio::time::sleep(retry_after).await;
+            }
+            Err(error) if !error.is_untrusted && !contact.has_sent && started.elapsed() >= TIMED_OUT_AFTER => {
+                timeouts += 1;
+                if timeouts > TIMEOUTS_MAX {
+                    return Err(error);
+                }
             }
             result => return result,
         }

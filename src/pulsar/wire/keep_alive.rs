@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-/// Slowest supported link speed (64 kbit/s).
+use tidegate_common::net::Grace;
+
+/// The slowest link for which the fixed time limits allow (64 kbit/s). A slower one gets its [`Grace`].
 const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 
 /// Returns the time that `bytes` need on the slowest supported link. Timeouts allow for it.
@@ -39,6 +41,8 @@ impl Announcement {
 pub struct KeepAlive {
     received: Instant,
     pinged: Option<Instant>,
+    /// Extends the wait for a pong.
+    pub grace: Grace,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +56,7 @@ pub enum Check {
 
 impl KeepAlive {
     pub fn new(now: Instant) -> Self {
-        Self { received: now, pinged: None }
+        Self { received: now, pinged: None, grace: Grace::default() }
     }
 
     pub fn received(&mut self, now: Instant) {
@@ -101,7 +105,7 @@ impl KeepAlive {
         let Some(pinged) = self.pinged else { return self.received + ping_after };
         // If the ping was sent late because this machine was suspended or busy, extend the deadline by that delay.
         let due = self.received + ping_after;
-        self.received + silence_max + pinged.saturating_duration_since(due)
+        self.grace.extend(self.received + silence_max + pinged.saturating_duration_since(due))
     }
 }
 

@@ -13,16 +13,24 @@ use tidegate_common::sys::tasks;
 /// Timeout of one check. Checks run concurrently, so this also roughly bounds the total time.
 const CHECK_MAX: Duration = Duration::from_secs(13);
 
+const LINK_CHECK_MAX: Duration = Duration::from_secs(600);
+
 /// A named diagnostic check. Blocking checks start when they are created, async checks when they are first polled.
 pub struct Check {
     name: &'static str,
+    limit: Duration,
     work: BoxFuture<'static, Vec<Finding>>,
 }
 
 impl Check {
     /// Creates an async check, typically one that waits for the network.
     pub fn new(name: &'static str, work: impl Future<Output = Vec<Finding>> + Send + 'static) -> Self {
-        Self { name, work: work.boxed() }
+        Self { name, limit: CHECK_MAX, work: work.boxed() }
+    }
+
+    /// Creates a check whose steps have their own time limits, which a slow link extends.
+    pub fn over_link(name: &'static str, work: impl Future<Output = Vec<Finding>> + Send + 'static) -> Self {
+        Self { limit: LINK_CHECK_MAX, ..Self::new(name, work) }
     }
 
     /// Runs a blocking check on its own thread, which is abandoned if the check times out.
@@ -63,8 +71,8 @@ impl Check {
                 )];
             }
         };
-        let bounded = checks.into_iter().map(|Self { name, work }| async move {
-            timeout(CHECK_MAX, work).await.unwrap_or_else(|_| vec![timed_out(name)])
+        let bounded = checks.into_iter().map(|Self { name, limit, work }| async move {
+            timeout(limit, work).await.unwrap_or_else(|_| vec![timed_out(name, limit)])
         });
         let found = runtime.block_on(join_all(bounded));
         // Do not wait for blocking tasks: an unresponsive DNS server blocks a thread for half a minute.
@@ -73,8 +81,8 @@ impl Check {
     }
 }
 
-fn timed_out(name: &'static str) -> Finding {
-    let what = format!("no response within {} s", CHECK_MAX.as_secs());
+pub(super) fn timed_out(name: &'static str, limit: Duration) -> Finding {
+    let what = format!("no response within {} s", limit.as_secs());
     let (why, remedy) = match name {
         "disk" => (
             "the disk is not responding, so no events can be stored",

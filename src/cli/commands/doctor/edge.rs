@@ -117,7 +117,7 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     };
     let mut endpoints = uplink.clusters().into_iter().map(endpoint).collect::<Vec<_>>().into_iter();
     let config = config.clone();
-    Check::new("broker", async move {
+    Check::over_link("broker", async move {
         let whole = config.clone();
         let read = timeout(OUTBOX_MAX, spawn_blocking(move || lanes(&whole, run_state))).await;
         // The disk check reports a hung disk. The topics can still be checked without the outbox.

@@ -4,20 +4,24 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
+use super::check::timed_out;
 use super::finding::{Finding, Level};
 use super::gateway::RunState;
 use super::inspection;
+use tidegate_common::net::DialError;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 use tidegate_uplink::{Destination, Route, Routes};
 
 const NAME: &str = "broker";
 
-/// Timeout of each step in connecting to Pulsar, such as DNS lookup or TCP connect. Separate timeouts show which step
-/// fails.
+/// Timeout of each handshake on an ordinary link. It is shorter than the gateway's, because somebody is waiting.
 const STEP_MAX: Duration = Duration::from_secs(4);
+
+/// Timeout for checking the topics on an ordinary link, and how many times a slow link's slack is added to it.
+const TOPICS_MAX: Duration = Duration::from_secs(12);
+const SLACKS_FOR_TOPICS: u32 = 4;
 
 const WHY: &str = "events wait on disk until the connection works; nothing is lost while there is space";
 
@@ -53,39 +57,45 @@ pub struct PulsarEndpoint {
 impl PulsarEndpoint {
     /// Connects to every URL, and checks the lanes' topics through the first one that works.
     pub async fn check(mut self, lanes: Vec<LaneTarget>) -> Vec<Finding> {
-        self.connector.connect_timeout = STEP_MAX;
-        let mut findings = join_all(self.urls.iter().map(|url| self.check_url(url))).await;
-        let works = findings.iter().position(|finding| finding.level == Level::Ok);
-        if let Some(url) = works.map(|index| &self.urls[index]) {
+        let checked = join_all(self.urls.iter().map(|url| self.check_url(url))).await;
+        let (mut findings, slacks): (Vec<_>, Vec<_>) = checked.into_iter().unzip();
+        if let Some(index) = findings.iter().position(|finding| finding.level == Level::Ok) {
             // The uplink tries the URLs in turn, so one is enough. Failures of the others are only warnings.
             findings = findings.into_iter().map(Finding::downgrade).collect();
-            let lanes = join_all(lanes.iter().map(|lane| self.lane(url, lane))).await;
-            findings.extend(lanes.into_iter().flatten());
+            self.connector.connect_timeout = STEP_MAX + slacks[index];
+            let limit = TOPICS_MAX + SLACKS_FOR_TOPICS * slacks[index];
+            let lanes = join_all(lanes.iter().map(|lane| self.lane(&self.urls[index], lane)));
+            match timeout(limit, lanes).await {
+                Ok(lanes) => findings.extend(lanes.into_iter().flatten()),
+                Err(_) => findings.push(timed_out(NAME, limit)),
+            }
         }
         findings
     }
 
-    async fn check_url(&self, url: &str) -> Finding {
+    /// Also returns the slack of the link to a broker that works.
+    async fn check_url(&self, url: &str) -> (Finding, Duration) {
         let started = Instant::now();
         let address = match Address::parse(url) {
             Ok(address) => address,
-            Err(error) => return self.error_finding(NAME, &error, WHY),
+            Err(error) => return (self.error_finding(NAME, &error, WHY), Duration::ZERO),
         };
-        let error = match self.connect(&address).await {
-            Ok(way) => {
-                return Finding::ok(
-                    NAME,
-                    format!("connected to {url} ({way}) in {} ms", started.elapsed().as_millis()),
-                );
+        match self.connect(&address).await {
+            Ok(Way { description, slack }) => {
+                let what = format!("connected to {url} ({description}) in {} ms", started.elapsed().as_millis());
+                (Finding::ok(NAME, what), slack)
             }
-            Err(error) => error,
-        };
+            Err(error) => (self.explain(&address, error).await, Duration::ZERO),
+        }
+    }
+
+    async fn explain(&self, address: &Address, error: LinkError) -> Finding {
         let inspected = match error {
             LinkError::Proxy { .. } => return self.error_finding("proxy", &error, WHY),
             LinkError::Tls { .. } | LinkError::Protocol { .. } | LinkError::Lost { .. } | LinkError::Timeout { .. }
                 if address.tls =>
             {
-                inspection::check(&self.connector, &address).await
+                inspection::check(&self.connector, address).await
             }
             _ => None,
         };
@@ -96,14 +106,17 @@ impl PulsarEndpoint {
         finding
     }
 
-    /// Connects with TLS and the token. Returns the broker's IP address, or the proxy on the way.
-    async fn connect(&self, address: &Address) -> Result<String, LinkError> {
+    /// Connects with TLS and the token.
+    async fn connect(&self, address: &Address) -> Result<Way, LinkError> {
         let way = match self.connector.proxy.proxy_for(&address.host) {
-            Some(proxy) => format!("through the proxy {proxy} of {}", proxy.source),
-            None => reach_directly(address).await?,
+            Some(proxy) => {
+                Way { description: format!("through the proxy {proxy} of {}", proxy.source), slack: Duration::ZERO }
+            }
+            None => reach_directly(&self.connector, address).await?,
         };
+        let connector = Connector { connect_timeout: STEP_MAX + way.slack, ..self.connector.clone() };
         let step = if address.tls { "the handshakes with TLS and the broker" } else { "the handshake with the broker" };
-        match self.connector.connect(address, None).await {
+        match connector.connect(address, None).await {
             Ok(_) => Ok(way),
             Err(LinkError::Timeout { broker, limit, .. }) => Err(LinkError::Timeout { broker, step, limit }),
             Err(error) => Err(error),
@@ -153,20 +166,23 @@ impl PulsarEndpoint {
     }
 }
 
-/// Resolves the host and opens a TCP connection. Returns the IP address.
-async fn reach_directly(address: &Address) -> Result<String, LinkError> {
-    let dns_error = |reason: String| LinkError::Dns { host: address.host.clone(), reason };
-    let looked_up = timeout(STEP_MAX, lookup_host((address.host.as_str(), address.port))).await;
-    let found: Vec<_> = match looked_up {
-        Err(_) => return Err(dns_error("the DNS server does not respond".to_owned())),
-        Ok(found) => found.map_err(|e| dns_error(e.to_string()))?.collect(),
-    };
-    let connect = timeout(STEP_MAX, TcpStream::connect(found.as_slice())).await;
-    connect
-        .map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))
-        .flatten()
-        .map_err(|e| LinkError::Connect { broker: address.authority(), reason: e.to_string() })?;
-    Ok(found.first().map_or_else(String::new, |first| first.ip().to_string()))
+/// How a broker was reached.
+struct Way {
+    /// The broker's IP address, or the proxy.
+    description: String,
+    /// The additional time that this link needs for a wait.
+    slack: Duration,
+}
+
+/// Resolves the host and opens a TCP connection, as the gateway does.
+async fn reach_directly(connector: &Connector, address: &Address) -> Result<Way, LinkError> {
+    let dialed = connector.proxy.dial(&address.host, address.port, &connector.traffic, connector.connect_timeout).await;
+    let stream = dialed.map_err(|error| match error {
+        DialError::Dns(reason) => LinkError::Dns { host: address.host.clone(), reason: reason.to_string() },
+        other => LinkError::Connect { broker: address.authority(), reason: other.to_string() },
+    })?;
+    let description = stream.peer_ip().map(|ip| ip.to_string()).unwrap_or_default();
+    Ok(Way { description, slack: stream.progress().grace().slack })
 }
 
 /// Infers whether Pulsar deduplication is enabled for `topic`.

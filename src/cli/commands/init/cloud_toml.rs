@@ -1,7 +1,7 @@
 //! The `cloud.toml` that `tidegate init` writes, and the example that it may replace. `[pure]`
 
 use super::staging::Place;
-use super::{BUNDLE_FILE, InitArgs, OPERATORS_FILE, SERVICE_DIR};
+use super::{BUNDLE_FILE, InitArgs, OPERATORS_FILE, SERVICE_DIR, everywhere};
 use tidegate_backup::repository::PASSWORD_FILE;
 use tidegate_cloud_config::Pulsar;
 use tidegate_config::CONFIG_DIR;
@@ -57,7 +57,7 @@ pub fn text(args: &InitArgs, place: &Place, clusters: &[Pulsar]) -> String {
          [control]\noperators_file = \"{CONFIG_DIR}/{OPERATORS_FILE}\"\n{controller}\n\
          [join]\nbundle_file = \"{CONFIG_DIR}/{BUNDLE_FILE}\"\n{secret}{issuer}required = true\n",
         tenant = quoted(&args.tenant),
-        api = args.listen(args.api_port()),
+        api = everywhere(args.api_port()),
         controller = file_key("controller_key", "controller.key"),
         secret = file_key("secret_file", "join.secret"),
     )
@@ -96,7 +96,7 @@ fn embedded_broker_keys(args: &InitArgs) -> String {
          [broker]\nlisten = \"127.0.0.1:{local_port}\"\ntls_listen = \"{tls_listen}\"\n\
          {certificate}{secret}",
         local_port = args.local_port,
-        tls_listen = args.listen(args.broker_port().unwrap_or_default()),
+        tls_listen = everywhere(args.broker_port().unwrap_or_default()),
         certificate = certificate_keys(),
         secret = file_key("secret_file", "broker.secret"),
     )

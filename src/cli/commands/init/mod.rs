@@ -15,7 +15,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -39,6 +39,7 @@ use crate::terminal::output::print;
 use tidegate_backup::repository::{PASSWORD_FILE, Password};
 use tidegate_cloud::api::sessions;
 use tidegate_cloud_config::CloudConfig;
+use tidegate_common::listen::listen;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::{Env, PASSPHRASE_VARIABLE};
@@ -144,11 +145,6 @@ impl InitArgs {
         if self.is_ipv6() { format!("[{}]:{port}", self.name) } else { format!("{}:{port}", self.name) }
     }
 
-    /// Returns the address that listens on `port` on all interfaces.
-    fn listen(&self, port: u16) -> SocketAddr {
-        if self.is_ipv6() { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
-    }
-
     /// With a Pulsar cluster, gateways join on the API's port, so `--port` sets it.
     fn api_port(&self) -> u16 {
         match self.port {
@@ -227,8 +223,7 @@ fn create(args: &InitArgs, place: &Place, clock: &Clock) -> Result<Secrets, CliE
 /// Creates the CA, the certificate and the secrets that the running process uses.
 fn create_service_keys(args: &InitArgs, dir: &Path, now: Timestamp) -> Result<(), CliError> {
     // Commands on the server verify the certificate at the loopback address.
-    let loopback = if args.is_ipv6() { "::1" } else { "127.0.0.1" };
-    let mut hosts = vec![args.name.clone(), loopback.to_owned()];
+    let mut hosts = vec![args.name.clone(), "127.0.0.1".to_owned()];
     hosts.dedup();
     let authority = CertificateAuthority::create(dir, now)?;
     let overwrites = false;
@@ -309,12 +304,17 @@ fn check_ports(args: &InitArgs, place: &Place) -> Result<(), CliError> {
         // The installed service may already run with the example configuration, and then holds `API_PORT` itself.
         let is_taken = place.is_installed()
             && port != API_PORT
-            && TcpListener::bind(args.listen(port)).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse);
+            && listen(everywhere(port)).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse);
         if is_duplicate || is_taken {
             return Err(CliError::usage(format!("port {port} is already in use; choose another with {option}")));
         }
     }
     Ok(())
+}
+
+/// Returns the address that listens on `port` on all interfaces, with both IP versions.
+fn everywhere(port: u16) -> SocketAddr {
+    (Ipv6Addr::UNSPECIFIED, port).into()
 }
 
 fn start_service() -> Result<(), CliError> {

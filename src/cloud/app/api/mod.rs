@@ -45,6 +45,7 @@ use tidegate_backup::BackupMonitor;
 use tidegate_cloud_config::{CloudConfig, Http};
 use tidegate_clusters::ClusterMonitor;
 use tidegate_common::listen::{BindError, BoundListener, SharedConnection};
+use tidegate_common::net::client_slack;
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::metrics::{self, Metrics};
 use tidegate_common::observe::refusals::{self};
@@ -91,7 +92,7 @@ mod stream;
 /// subscribers have a separate limit.
 const CONNECTIONS_MAX: usize = 512;
 
-/// Time limit for receiving the headers of a request.
+/// Time limit for receiving the headers of a request. A slow link adds [`Peer::slack`].
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time limit for a whole connection on the embedded broker's port, which serves one exchange with a gateway.
@@ -184,23 +185,24 @@ async fn serve_broker_port(
     shared: ApiContext,
 ) -> Result<(), Infallible> {
     while let Some(Some(connection)) = shared.tasks.stopping().run_until_cancelled(connections.recv()).await {
-        let SharedConnection { stream, peer, permit, stranger } = connection;
-        let peer = Peer { from: peer.ip(), certificate: None, is_on_broker_port: true };
+        let SharedConnection { stream, peer, slack, permit, stranger } = connection;
+        let peer = Peer { from: peer.ip(), certificate: None, slack, is_on_broker_port: true };
         let work = serve_connection(stream, peer, shared.clone(), ConnectionSlot::default());
         shared.tasks.spawn_contained("cloud connection", async move {
             // A request can outlast its connection, and must not keep the slot after an eviction.
             let _permit = permit;
-            let _ = tokio::time::timeout(BROKER_PORT_TIMEOUT, stranger.evicted().run_until_cancelled(work)).await;
+            let _ =
+                tokio::time::timeout(BROKER_PORT_TIMEOUT + slack, stranger.evicted().run_until_cancelled(work)).await;
         });
     }
     Ok(())
 }
 
 async fn handle_connection(stream: TcpStream, from: IpAddr, slot: ConnectionSlot, shared: ApiContext, group: Tasks) {
-    let peer = Peer { from, certificate: None, is_on_broker_port: false };
+    let peer = Peer { from, certificate: None, slack: client_slack(&stream), is_on_broker_port: false };
     match shared.tls.clone() {
         None => serve_connection(stream, peer, shared, slot.clone()).await,
-        Some(tls) => match tls.accept(stream, HEADER_TIMEOUT).await {
+        Some(tls) => match tls.accept(stream, HEADER_TIMEOUT + peer.slack).await {
             Ok((stream, certificate)) => {
                 let certificate = certificate.map(|leaf| sha256(&leaf));
                 // Boxed because the TLS future is larger, and plain connections should not pay for that.
@@ -217,6 +219,8 @@ struct Peer {
     from: IpAddr,
     /// SHA-256 of the client certificate, which the TLS handshake has verified.
     certificate: Option<[u8; 32]>,
+    /// The time that the peer's link needs beyond the usual limits.
+    slack: Duration,
     is_on_broker_port: bool,
 }
 
@@ -228,7 +232,7 @@ where
     let stopping = shared.tasks.stopping().clone();
     let mut server = http1::Builder::new();
     // The timer starts as soon as a request may arrive, so it also closes idle connections.
-    server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT + peer.slack);
     if peer.is_on_broker_port {
         server.max_buf_size(BROKER_PORT_BUFFER_BYTES);
     }

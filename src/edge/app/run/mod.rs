@@ -194,6 +194,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     plan.log();
     let hang_up = listen_for_reloads()?;
     known_time::restore(&config.gateway.data_dir, &clock);
+    tidegate_common::net::keep_last_addresses(&config.gateway.data_dir);
     let metrics = Metrics::of_process(&clock);
     let ingest = Tasks::new();
     let authenticator = Authenticator::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use pulsar::message::proto::BaseCommand;
 
 use super::MESSAGE_BYTES_MAX;
+use tidegate_common::net::Grace;
 use tidegate_pulsar::wire::connection::Event;
 use tidegate_pulsar::wire::{Connection, frame};
 
@@ -51,6 +52,11 @@ impl Connections {
         if let Some(wire) = self.0.iter_mut().find(|w| w.id == id) {
             write(wire.connection.output());
         }
+    }
+
+    /// Returns the time that the slowest connection needs, or `None` if there is none.
+    pub fn grace(&self) -> Option<Grace> {
+        self.0.iter().map(|w| w.connection.progress.grace()).reduce(Grace::union)
     }
 
     /// Returns the time at which [`Connections::expire`] must be called next.

@@ -264,7 +264,7 @@ impl Link {
     /// Reports the broker's denials to `links`, which renews the credentials. In a large fleet, a gateway that was
     /// revoked or moved loses only its inbox.
     pub fn report_denials_to(&self, links: Links) {
-        let _ = self.status.1.set(links);
+        let _ = self.status.links.set(links);
     }
 
     /// Sends `report` and waits up to [`RECEIPT_MAX`] for Pulsar's receipt. Fails immediately while the link is down.
@@ -283,16 +283,26 @@ impl Link {
     }
 
     pub fn status(&self) -> LinkStatus {
-        self.status.0.lock().clone()
+        self.status.shown.lock().clone()
+    }
+
+    /// Returns the additional time that a wait needed on the link's last connection. It is zero on an ordinary link.
+    pub fn slack(&self) -> Duration {
+        *self.status.slack.lock()
     }
 }
 
 #[derive(Clone, Default)]
-struct Status(Arc<Mutex<LinkStatus>>, Arc<OnceLock<Links>>);
+struct Status {
+    shown: Arc<Mutex<LinkStatus>>,
+    slack: Arc<Mutex<Duration>>,
+    /// Where denials are reported.
+    links: Arc<OnceLock<Links>>,
+}
 
 impl Status {
     fn update(&self, change: impl FnOnce(&mut LinkStatus)) {
-        change(&mut self.0.lock());
+        change(&mut self.shown.lock());
     }
 }
 

@@ -192,6 +192,13 @@ impl Task {
     fn handle(&mut self, input: Input) {
         let Some(core) = &mut self.core else { return };
         let was_connected = core.is_connected();
+        if let Some(grace) = self.connections.grace() {
+            core.set_grace(grace);
+            // A connection that is lost has no grace any more, but the link is as slow as before.
+            if !matches!(input, Input::Lost(..)) {
+                *self.status.slack.lock() = grace.slack;
+            }
+        }
         core.handle(input, Instant::now(), &mut self.effects);
         let mut failed = None;
         // Effects produce no immediate inputs, so one pass is enough.
@@ -461,7 +468,7 @@ impl Task {
         self.reserve.record_failure();
         if error.is_denial()
             && channel == Some(LinkChannel::Inbox)
-            && let Some(links) = self.status.1.get()
+            && let Some(links) = self.status.links.get()
         {
             links.report_failure(BrokerFailure::Denied);
         }

@@ -140,7 +140,7 @@ impl Machine {
         };
         let generation = self.next_id();
         self.link_loss.fallback = next.map(|config| {
-            let until = now.saturating_add(self.policy.timeout_ms);
+            let until = now.saturating_add(self.timeout_ms());
             FallbackLink { generation, config, until }
         });
         if next.is_none() {

@@ -14,6 +14,8 @@ use super::{
 #[derive(Debug)]
 pub struct Machine {
     pub(super) policy: TrialPolicy,
+    /// Time that a slow link adds to [`TrialPolicy::timeout_ms`].
+    extension_ms: Millis,
     pub(super) record: TrialRecord,
     pub(super) phase: Phase,
     pub(super) disk: Disk,
@@ -109,6 +111,7 @@ impl Machine {
         let reports = record.next_report;
         Self {
             policy,
+            extension_ms: 0,
             phase: Phase::Idle,
             disk: Disk { durable_reports: if stored { reports } else { 0 }, ..Disk::default() },
             running: Running {
@@ -147,12 +150,22 @@ impl Machine {
     pub fn left_ms(&self, now: Millis) -> Option<Millis> {
         let Phase::Trial { counted_until, .. } = self.phase else { return None };
         let used = self.used_ms().saturating_add(now.saturating_sub(counted_until).min(STEP_MS_MAX));
-        Some(self.policy.timeout_ms.saturating_sub(used))
+        Some(self.timeout_ms().saturating_sub(used))
     }
 
     /// Replaces the limits for testing new configurations. They also apply to a test that is already running.
     pub fn set_policy(&mut self, policy: TrialPolicy) {
         self.policy = policy;
+    }
+
+    /// Gives trials the additional time that a slow link needs. A trial that has begun loses none.
+    pub fn set_extension(&mut self, extension_ms: Millis) {
+        let least = if self.status() == Status::OnTrial { self.extension_ms } else { 0 };
+        self.extension_ms = extension_ms.max(least);
+    }
+
+    pub(super) fn timeout_ms(&self) -> Millis {
+        self.policy.timeout_ms.saturating_add(self.extension_ms)
     }
 
     /// Returns where the most recently applied configuration came from: the local file or a stored document from the
@@ -183,7 +196,7 @@ impl Machine {
         let phase = match self.phase {
             Phase::Trial { counted_until, .. } => {
                 let used = self.used_ms();
-                Some(counted_until.saturating_add(self.policy.timeout_ms.saturating_sub(used).clamp(1, STEP_MS_MAX)))
+                Some(counted_until.saturating_add(self.timeout_ms().saturating_sub(used).clamp(1, STEP_MS_MAX)))
             }
             Phase::Watching { until } => Some(until),
             Phase::Waiting { next_trial } => Some(next_trial),
@@ -270,7 +283,7 @@ impl Machine {
         let proof = &self.running.proof;
         match self.phase {
             Phase::Trial { .. } if proof.acknowledged && (proof.healthy || !self.policy.health) => self.commit(),
-            Phase::Trial { .. } if self.used_ms() >= self.policy.timeout_ms => self.handle_timeout(now),
+            Phase::Trial { .. } if self.used_ms() >= self.timeout_ms() => self.handle_timeout(now),
             Phase::Watching { .. } | Phase::Waiting { .. } if proof.acknowledged => self.handle_link_proven(),
             Phase::Watching { until } if until <= now => self.schedule_next_trial(now),
             Phase::Waiting { next_trial } if next_trial <= now => self.start_trial(false),
@@ -298,7 +311,7 @@ impl Machine {
     /// It is saved after each quarter of the timeout, so repeated crashes extend a trial by less than the time that it
     /// has already had.
     fn count_time(&mut self, now: Millis) {
-        let save_every_ms = self.policy.timeout_ms / 4;
+        let save_every_ms = self.timeout_ms() / 4;
         let Phase::Trial { counted_until, saved_ms } = &mut self.phase else { return };
         let Some(candidate) = &mut self.record.candidate else { return };
         candidate.used_ms = candidate.used_ms.saturating_add(now.saturating_sub(*counted_until).min(STEP_MS_MAX));
@@ -572,6 +585,7 @@ impl Machine {
     }
 
     fn resume_candidate(&mut self, found: &SlotContents, now: Millis) {
+        let timeout_ms = self.timeout_ms();
         let Some(candidate) = &mut self.record.candidate else { return };
         if !found.holds(&candidate.config.source) {
             let failure = Failure::new(ConfigFailureReason::SlotDamaged, "the document on trial cannot be read");
@@ -581,7 +595,7 @@ impl Machine {
         // After a restart the network, especially a modem, may need longer than the trial timeout to come up.
         candidate.grounded = false;
         if candidate.stage == Stage::Waiting {
-            let soon = self.policy.timeout_ms.saturating_add(self.policy.control_ms);
+            let soon = timeout_ms.saturating_add(self.policy.control_ms);
             let next_trial = now.saturating_add(next_trial_delay(candidate.offline_attempts).min(soon));
             self.phase = Phase::Waiting { next_trial };
             return;

@@ -76,7 +76,7 @@ impl Machine {
     /// Handles a new configuration that did not pass its checks in time. Reverts it if it is clearly at fault;
     /// otherwise runs the old one to test the network.
     pub(super) fn handle_timeout(&mut self, now: Millis) {
-        let (failure, is_known) = self.running.proof.verdict(self.policy.timeout_ms);
+        let (failure, is_known) = self.running.proof.verdict(self.timeout_ms());
         if is_known {
             self.finish(Outcome::Reverted, Some(failure));
             return;

@@ -9,14 +9,14 @@ use bytes::BytesMut;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{self, AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tokio_rustls::TlsConnector;
 
 use super::codec::{Codec, CodecError, ConnectOptions, Incoming, IncomingPublish};
 use super::error::BridgeError;
 use super::window::AckWindow;
 use crate::mqtt::transport::Stream;
-use tidegate_common::net::{ByteCounter, DialError, ProxyRule};
+use tidegate_common::net::{ByteCounter, CountingStream, DialError, ProxyRule};
 use tidegate_mqtt::packet::Oversized;
 
 /// Timeout for DNS, the TCP and TLS handshakes, and the CONNACK together.
@@ -57,7 +57,6 @@ const BEHIND_TIME: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `TCP_USER_TIMEOUT` of the socket. It detects a dead link even while reading is paused.
-#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Target {
@@ -116,24 +115,28 @@ impl Writer {
 }
 
 impl Connection {
-    /// Connects and completes the MQTT handshake within [`CONNECT_TIMEOUT`].
+    /// Connects and completes the MQTT handshake. Each step may take [`CONNECT_TIMEOUT`], or more on a slow link.
     pub async fn open(target: Target, proxy: &ProxyRule) -> Result<Self, BridgeError> {
         let url = target.url.clone();
-        let opened = timeout(CONNECT_TIMEOUT, Self::connect(target, proxy)).await;
         let late = || unreachable(&url, format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()));
-        opened.unwrap_or_else(|_| Err(late()))
+        let dialed = proxy.dial(&target.host, target.port, &ByteCounter::default(), CONNECT_TIMEOUT).await;
+        let mut tcp = dialed.map_err(|error| match error {
+            DialError::Proxy(error) => BridgeError::Proxy(error),
+            DialError::Timeout(_) => late(),
+            other => unreachable(&url, other.to_string()),
+        })?;
+        tcp.set_unacknowledged_max(TCP_USER_TIMEOUT);
+        let address = tcp.dialed.take();
+        let opened = tcp.progress().timeout(CONNECT_TIMEOUT, Self::log_in(target, tcp)).await;
+        let connection = opened.map_err(|_| late())??;
+        if let Some(address) = address {
+            address.remember();
+        }
+        Ok(connection)
     }
 
-    async fn connect(target: Target, proxy: &ProxyRule) -> Result<Self, BridgeError> {
-        let Target { url, host, port, tls, codec, login } = target;
-        let tcp =
-            proxy.dial(&host, port, &ByteCounter::default(), CONNECT_TIMEOUT).await.map_err(|error| match error {
-                DialError::Proxy(error) => BridgeError::Proxy(error),
-                other => unreachable(&url, other.to_string()),
-            })?;
-        // The socket option is only an optimization, so an error is ignored.
-        #[cfg(target_os = "linux")]
-        let _ = socket2::SockRef::from(&tcp.stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+    async fn log_in(target: Target, tcp: CountingStream) -> Result<Self, BridgeError> {
+        let Target { url, host, tls, codec, login, .. } = target;
         let handshake = |reason: String| BridgeError::Handshake { url: url.clone(), reason };
         let stream: Box<dyn Stream> = match tls {
             None => Box::new(tcp),
@@ -399,7 +402,7 @@ mod tests {
         let (ours, _theirs) = io::duplex(READ_BYTES);
         let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));
         connection.keep_alive = Some(Duration::from_secs(5));
-        let ended = timeout(Duration::from_secs(60), connection.next(false)).await.unwrap();
+        let ended = tokio::time::timeout(Duration::from_secs(60), connection.next(false)).await.unwrap();
         assert!(matches!(ended, Err(BridgeError::Timeout { .. })), "{ended:?}");
     }
 }

@@ -16,8 +16,11 @@ use tidegate_pulsar::wire::entry::Limits;
 use tidegate_pulsar::wire::requests::{self, NO_ENTRY, Start, unexpected};
 use tidegate_pulsar::wire::{Cluster, Connection, Entry, Frame, LinkError};
 
-/// Time to wait for the next message of a model download. It is enough to transfer one megabyte at 70 kbit/s.
+/// Time to wait until the next message of a model download begins to arrive.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Time limit for a message whose bytes keep arriving. One megabyte needs 20 minutes on the poorest link.
+const RECEIVING_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Limits for decoding a Pulsar entry of model data. An entry holds only one message, because the cloud publishes
 /// models without batching.
@@ -112,14 +115,15 @@ impl PackReader {
     /// Waits for the next message. Cancel safe.
     pub async fn next(&mut self) -> Result<TopicMessage, LinkError> {
         loop {
+            let limit = if self.connection.is_receiving() { RECEIVING_TIMEOUT } else { MESSAGE_TIMEOUT };
             let frame = match self.ahead {
                 0 => self.connection.next().await?,
-                _ => match timeout_at((self.waiting_since + MESSAGE_TIMEOUT).into(), self.connection.next()).await {
+                _ => match timeout_at((self.waiting_since + limit).into(), self.connection.next()).await {
                     Ok(frame) => frame?,
                     Err(_) => {
                         let broker = self.connection.broker.clone();
                         let step = "sending a message";
-                        return Err(LinkError::Timeout { broker, step, limit: MESSAGE_TIMEOUT });
+                        return Err(LinkError::Timeout { broker, step, limit });
                     }
                 },
             };

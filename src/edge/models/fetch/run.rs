@@ -489,12 +489,13 @@ impl FetchRun<'_> {
     /// Starts reading a model version's topic, reusing the previous connection if it is for the same topic. Returns
     /// `None` if the topic is empty.
     async fn read(
-        &self,
+        &mut self,
         before: Option<OpenPack>,
         (pack, reader_id): (u64, u64),
         from: ReadStart,
         locator: &mut EntryLocator,
     ) -> Result<Option<OpenPack>, LinkError> {
+        let begun = Instant::now();
         let (mut reader, mut at_first) = match before.filter(|reading| reading.pack == pack) {
             Some(reading) => (reading.reader, false),
             None => (PackReader::connect(&self.job.link, &self.topic(pack)).await?, true),
@@ -511,6 +512,8 @@ impl FetchRun<'_> {
             if !std::mem::take(&mut at_first) || guess(locator) == at {
                 let requests = VecDeque::new();
                 let done = Instant::now();
+                // On a slow link, this can take a whole slice, and two downloads would then only take turns.
+                self.started += done - begun;
                 return Ok(Some(OpenPack { pack, reader_id, reader, ended: false, requests, done }));
             }
         }

@@ -10,6 +10,7 @@ use super::{BrokerConnection, DeliverySession, TICK};
 use crate::error::LaneError;
 use crate::open::PRODUCER_ID;
 use crate::pump::BrokerMessage;
+use tidegate_common::net::Progress;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::keep_alive::{Check, on_slowest_link};
 use tidegate_pulsar::wire::{LinkError, frame, requests};
@@ -115,6 +116,8 @@ impl DeliverySession<'_> {
         let ping_after = if self.awaits_answer() { Some(PING_AFTER) } else { idle_ping_after };
         let now = Instant::now();
         let wire = &mut self.connection;
+        let grace = wire.progress.grace();
+        wire.keep_alive.grace = grace;
         let written = wire.pipe.written.load(Ordering::Relaxed);
         let ping_unsent =
             if wire.keep_alive.is_pinged() { wire.written < wire.ping_end } else { !self.sent.is_empty() };
@@ -130,7 +133,7 @@ impl DeliverySession<'_> {
         let waits = largest.is_some();
         let more = largest.unwrap_or(0).saturating_sub(self.lane.batch_bytes);
         let limit = self.lane.receipt_timeout + on_slowest_link(more);
-        if waits && now - self.progress > limit {
+        if waits && now > grace.extend(self.progress + limit) {
             return Err(LaneError::NoReceipt { broker: wire.broker.clone(), limit });
         }
         let in_flight = if waits { self.lane.batch_bytes.min(self.core.outstanding_bytes() as u64) } else { 0 };
@@ -140,7 +143,7 @@ impl DeliverySession<'_> {
             Check::Ping => wire.ping(now),
             Check::Alive => {}
         }
-        if self.probe.as_ref().is_some_and(|probe| now - probe.started > REQUEST_TIMEOUT) {
+        if self.probe.as_ref().is_some_and(|probe| now > grace.extend(probe.started + REQUEST_TIMEOUT)) {
             let broker = wire.broker.clone();
             return Err(LinkError::Timeout { broker, step: "reopening the producer", limit: REQUEST_TIMEOUT }.into());
         }
@@ -156,8 +159,8 @@ impl DeliverySession<'_> {
         self.is_moving = if self.connection.path.is_none() { !may_share } else { may_share && !self.awaits_answer() };
     }
 
-    /// Waits for outstanding receipts and then closes the producer, each with a timeout.
-    pub(super) async fn stop(&mut self) {
+    /// Waits for outstanding receipts and then closes the producer, each with a timeout that `progress` extends.
+    pub(super) async fn stop(&mut self, progress: Progress) {
         self.stopping = true;
         let receipts = async {
             while self.core.awaits_receipts() {
@@ -165,7 +168,7 @@ impl DeliverySession<'_> {
             }
             Ok::<(), LaneError>(())
         };
-        if let Ok(Err(error)) = tokio::time::timeout(STOP_RECEIPTS, receipts).await {
+        if let Ok(Err(error)) = progress.timeout(STOP_RECEIPTS, receipts).await {
             tracing::debug!(lane = self.lane.name, %error, "the connection failed while waiting for the last receipts");
             return;
         }
@@ -176,9 +179,8 @@ impl DeliverySession<'_> {
             {}
         };
         tokio::select! {
-            () = closed => {}
+            _ = progress.timeout(STOP_CLOSE, closed) => {}
             _ = &mut self.driver => {}
-            () = tokio::time::sleep(STOP_CLOSE) => {}
         }
     }
 

@@ -32,7 +32,7 @@ use super::wire::{self, OutgoingEvent};
 use keepalive::DedupProbe;
 use queue::Queue;
 use tidegate_common::event::record;
-use tidegate_common::net::{Changes, Path};
+use tidegate_common::net::{Changes, Path, Progress};
 use tidegate_pulsar::names::{RunStart, Stream};
 use tidegate_pulsar::wire::error::refused;
 use tidegate_pulsar::wire::frame::{self, Sender};
@@ -66,6 +66,7 @@ struct BrokerConnection {
     path: Option<Path>,
     /// The reads from a shared connection, and their number at the last tick.
     shared_reads: (Arc<AtomicU64>, u64),
+    progress: Progress,
     /// Encoded frames not yet passed to the connection's writer.
     out: BytesMut,
     keep_alive: KeepAlive,
@@ -195,6 +196,7 @@ impl<'a> DeliverySession<'a> {
         let message_max = connection.message_max;
         let path = connection.path;
         let shared_reads = (connection.shared_reads.clone(), 0);
+        let progress = connection.progress.clone();
         let (sender, broker_messages) = mpsc::channel(BROKER_MESSAGES_MAX);
         let (pipe, driver) = pump::start(connection, sender);
         let now = Instant::now();
@@ -204,6 +206,7 @@ impl<'a> DeliverySession<'a> {
             broker,
             path,
             shared_reads,
+            progress,
             out: BytesMut::new(),
             keep_alive: KeepAlive::new(now),
             ping_end: 0,
@@ -265,7 +268,12 @@ impl<'a> DeliverySession<'a> {
             };
             self.start_probe();
             if self.is_paused || self.is_moving {
-                self.stop().await;
+                // Unconfirmed events would be sent again, and would end a shared connection for all its users.
+                let progress = self.connection.progress.clone();
+                tokio::select! {
+                    () = self.stop(progress) => {}
+                    () = &mut stop => break,
+                }
                 return if self.is_paused { SessionEnd::Paused } else { SessionEnd::Moving };
             }
             if !std::mem::replace(&mut was_waiting, self.awaits_answer()) && was_waiting {
@@ -299,7 +307,8 @@ impl<'a> DeliverySession<'a> {
                 return error.into();
             }
         }
-        self.stop().await;
+        // A stop does not wait for a slow link.
+        self.stop(Progress::default()).await;
         SessionEnd::Stopped
     }
 

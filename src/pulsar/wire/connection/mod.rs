@@ -26,7 +26,7 @@ use super::multiplex::Multiplexer;
 use super::requests;
 use crate::credentials::Credentials;
 pub use tidegate_common::listen::Io;
-use tidegate_common::net::{ByteCounter, CountingStream, DialError, Path, ProxyRule};
+use tidegate_common::net::{ByteCounter, CountingStream, DialError, Path, Progress, ProxyRule, TimeoutError};
 use tidegate_common::security::tls::{self, CaSource};
 use tidegate_config::edge;
 
@@ -71,7 +71,7 @@ pub struct Connector {
     /// client's role.
     pub identity: Option<(PathBuf, PathBuf)>,
     pub proxy: ProxyRule,
-    /// Total time limit for the TCP, TLS and Pulsar handshakes.
+    /// Time limit for each step of connecting: the lookup, TCP, TLS and the login. A slow link extends the last two.
     pub connect_timeout: Duration,
     /// Counts the bytes sent and received on all connections of this connector.
     pub traffic: ByteCounter,
@@ -102,6 +102,8 @@ pub struct Connection {
     /// Counts the reads from a shared connection's socket. They show a channel that the broker is alive, even while
     /// its own answer waits behind another channel's large frame.
     pub shared_reads: Arc<AtomicU64>,
+    /// Of a channel, this is the progress of its shared connection.
+    pub progress: Progress,
     /// Bytes read and not yet decoded.
     input: BytesMut,
     /// Encoded frames that have not been written to the socket yet.
@@ -142,7 +144,7 @@ impl From<&edge::Uplink> for Connector {
     }
 }
 
-/// Connects without credentials, and allows 10 s for it.
+/// Connects without credentials, and allows 10 s for each step.
 impl Default for Connector {
     fn default() -> Self {
         Self {
@@ -163,20 +165,11 @@ impl Default for Connector {
 impl Connector {
     /// Connects to `address`. If that is a proxy, `proxied` names the broker behind it.
     pub async fn connect(&self, address: &Address, proxied: Option<&str>) -> Result<Connection, LinkError> {
-        let broker = address.authority();
-        let limit = self.connect_timeout;
-        let connecting = async {
-            match &self.multiplexer {
-                Some(multiplexer) => multiplexer.connect(self, address, proxied).await,
-                None => self.connect_unbounded(address, proxied).await,
-            }
-        };
-        // Boxed, because this future is large and short-lived. Otherwise every caller's future would keep space for it.
-        timeout(limit, Box::pin(connecting)).await.map_err(|_| LinkError::Timeout {
-            broker,
-            step: "connecting",
-            limit,
-        })?
+        // Boxed, because these futures are large and short-lived. Otherwise every caller's future would keep space.
+        match &self.multiplexer {
+            Some(multiplexer) => Box::pin(multiplexer.connect(self, address, proxied)).await,
+            None => Box::pin(self.connect_alone(address, proxied)).await,
+        }
     }
 
     /// Returns a connector whose connections are not shared.
@@ -184,24 +177,37 @@ impl Connector {
         Self { multiplexer: None, instance: self.multiplexer.as_ref().map(|shared| shared.instance), ..self.clone() }
     }
 
-    pub(super) async fn connect_unbounded(
+    pub(super) async fn connect_alone(
         &self,
         address: &Address,
         proxied: Option<&str>,
     ) -> Result<Connection, LinkError> {
         let broker = address.authority();
-        let dialed = self.proxy.dial(&address.host, address.port, &self.traffic, self.connect_timeout).await;
-        let stream = dialed.map_err(|error| match error {
+        let limit = self.connect_timeout;
+        let timed_out = |_: TimeoutError| LinkError::Timeout { broker: address.authority(), step: "connecting", limit };
+        let dialed = self.proxy.dial(&address.host, address.port, &self.traffic, limit).await;
+        let mut stream = dialed.map_err(|error| match error {
             DialError::Proxy(error) => LinkError::Proxy { broker: broker.clone(), error },
             DialError::Dns(e) => LinkError::Dns { host: address.host.clone(), reason: e.to_string() },
             DialError::Connect(e) => LinkError::Connect { broker: broker.clone(), reason: e.to_string() },
+            DialError::Timeout(e) => timed_out(e),
         })?;
-        let path = Path::of(&stream.stream);
-        let io: Box<dyn Io> = if address.tls { self.secure(stream, address).await? } else { Box::new(stream) };
+        let path = stream.path();
+        let progress = stream.progress();
+        let dialed_address = stream.dialed.take();
+        let io: Box<dyn Io> = if address.tls {
+            progress.timeout(limit, self.secure(stream, address)).await.map_err(timed_out)??
+        } else {
+            Box::new(stream)
+        };
         let mut connection = Connection::new(io, broker, self.credentials.clone());
         connection.is_tls = address.tls;
         connection.path = path;
-        connection.handshake(self, proxied).await?;
+        progress.timeout(limit, connection.handshake(self, proxied)).await.map_err(timed_out)??;
+        connection.progress = progress;
+        if let Some(address) = dialed_address {
+            address.remember();
+        }
         Ok(connection)
     }
 
@@ -258,6 +264,7 @@ impl Connection {
             is_embedded: false,
             path: None,
             shared_reads: Arc::default(),
+            progress: Progress::default(),
             input: BytesMut::new(),
             output: BytesMut::new(),
             is_unflushed: false,
@@ -338,6 +345,7 @@ impl Connection {
     ) -> Result<BaseCommand, LinkError> {
         let id = self.next_id();
         let broker = self.broker.clone();
+        let progress = self.progress.clone();
         // Boxed, because a `BaseCommand` is large and callers are already deep in the stack.
         let request = Box::new(make(id));
         let exchange = Box::pin(async {
@@ -353,24 +361,25 @@ impl Connection {
                 }
             }
         });
-        let outcome = timeout(REQUEST_TIMEOUT, exchange).await;
+        let outcome = progress.timeout(REQUEST_TIMEOUT, exchange).await;
         outcome.map_err(|_| LinkError::Timeout { broker, step, limit: REQUEST_TIMEOUT })?
     }
 
     /// Returns the next frame that the connection does not handle itself, or `None` if none arrived for [`PING_AFTER`].
     /// Fails if the broker does not answer pings.
     pub async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
-        match timeout(PING_AFTER, self.next_frame()).await {
-            Ok(frame) => frame.map(Some),
-            Err(_) => match self.keep_alive.check(now(), PING_AFTER, SILENCE_MAX) {
-                Check::Dead(silence) => Err(LinkError::Silent { broker: self.broker.clone(), silence }),
-                Check::Ping => {
-                    self.queue(&requests::ping());
-                    Ok(None)
-                }
-                Check::Alive => Ok(None),
-            },
+        if let Ok(frame) = timeout(PING_AFTER, self.next_frame()).await {
+            return frame.map(Some);
         }
+        self.keep_alive.grace = self.progress.grace();
+        match self.keep_alive.check(now(), PING_AFTER, SILENCE_MAX) {
+            Check::Dead(silence) => return Err(LinkError::Silent { broker: self.broker.clone(), silence }),
+            Check::Ping => self.queue(&requests::ping()),
+            // The broker's ping waits behind this frame, and a broker closes a connection on which nothing arrives.
+            Check::Alive if self.is_receiving() => self.queue(&requests::pong()),
+            Check::Alive => {}
+        }
+        Ok(None)
     }
 
     async fn next_frame(&mut self) -> Result<Frame, LinkError> {
@@ -425,7 +434,8 @@ impl Connection {
 
     /// Writes all queued frames to the socket. Fails if that takes longer than [`SILENCE_MAX`].
     pub async fn flush(&mut self) -> Result<(), LinkError> {
-        let written = timeout(SILENCE_MAX, poll_fn(|cx| self.poll_write(cx))).await;
+        let progress = self.progress.clone();
+        let written = progress.timeout(SILENCE_MAX, poll_fn(|cx| self.poll_write(cx))).await;
         let taken_nothing = || std::io::Error::other(format!("the write timed out after {} s", SILENCE_MAX.as_secs()));
         written.unwrap_or_else(|_| Err(taken_nothing())).map_err(|e| self.lost(&e))
     }

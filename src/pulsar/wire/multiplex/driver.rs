@@ -23,7 +23,7 @@ use crate::wire::connection::{
 };
 use crate::wire::keep_alive::{Check, KeepAlive, on_slowest_link};
 use crate::wire::{Connection, Connector, LinkError, frame};
-use tidegate_common::net::{ByteCounter, Changes, Path};
+use tidegate_common::net::{ByteCounter, Changes, Path, Progress};
 
 /// Time for which a connection without channels stays open. A lookup's channel is followed by one for the topic.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
@@ -83,6 +83,7 @@ pub struct Driver {
     broker: String,
     path: Option<Path>,
     reads: Arc<AtomicU64>,
+    progress: Progress,
     connector: Connector,
     router: Router,
     users: BTreeMap<ChannelNumber, User>,
@@ -98,6 +99,7 @@ impl Driver {
     pub fn new(connection: Connection, connector: Connector, traffic: TrafficShare) -> Self {
         let path = connection.path;
         let reads = connection.shared_reads.clone();
+        let progress = connection.progress.clone();
         let (io, input, broker) = connection.into_parts();
         let mut router = Router::default();
         router.from_broker = input;
@@ -107,6 +109,7 @@ impl Driver {
             broker,
             path,
             reads,
+            progress,
             connector,
             router,
             users: BTreeMap::new(),
@@ -165,13 +168,21 @@ impl Driver {
                 () = changes.next() => check_path(self.path, &self.broker)?,
                 moved = poll_fn(|cx| self.poll_io(cx)) => moved?,
                 () = stop.cancelled(), if is_unused => {}
-                () = sleep_until(deadline.into()) => match self.keep_alive.check(now(), ping_after, silence_max) {
-                    Check::Alive => {}
-                    Check::Ping => self.router.ping(),
-                    Check::Dead(silence) => return Err(LinkError::Silent { broker: self.broker.clone(), silence }),
-                },
+                () = sleep_until(deadline.into()) => self.check_silence()?,
             }
         }
+    }
+
+    /// Pings a silent broker, and fails if it has not answered in time.
+    fn check_silence(&mut self) -> Result<(), LinkError> {
+        let (ping_after, silence_max) = self.patience();
+        self.keep_alive.grace = self.progress.grace();
+        match self.keep_alive.check(now(), ping_after, silence_max) {
+            Check::Alive => {}
+            Check::Ping => self.router.ping(),
+            Check::Dead(silence) => return Err(LinkError::Silent { broker: self.broker.clone(), silence }),
+        }
+        Ok(())
     }
 
     /// Adds a user after removing those that have left. If one left messages unconfirmed, the connection fails first,

@@ -19,11 +19,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use super::{Address, Connection, Connector, LinkError};
 use crate::credentials;
 use driver::{Driver, Joining, TrafficShare, User};
-use tidegate_common::net::ByteCounter;
+use tidegate_common::net::{ByteCounter, Progress};
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Secret;
@@ -81,6 +82,7 @@ struct SharedConnection {
     is_tls: bool,
     is_embedded: bool,
     reads: Arc<AtomicU64>,
+    progress: Progress,
     /// See [`TrafficShare::charged`].
     charged: Arc<AtomicU64>,
     failure: Arc<OnceLock<LinkError>>,
@@ -95,7 +97,7 @@ impl Multiplexer {
         Self { tasks: tasks.clone(), instance: random::bits(), slots: Arc::default() }
     }
 
-    /// Opens a channel to the broker, and connects first if necessary. The caller sets the time limit.
+    /// Opens a channel to the broker, and connects first if necessary.
     pub(super) async fn connect(
         &self,
         connector: &Connector,
@@ -105,7 +107,9 @@ impl Multiplexer {
         loop {
             let (channel, admission) = self.join_or_open(connector, address, proxied).await?;
             let Some(admission) = admission else { return Ok(channel) };
-            if admission.await.is_ok() {
+            let limit = connector.connect_timeout;
+            let timed_out = |_| LinkError::Timeout { broker: address.authority(), step: "connecting", limit };
+            if channel.progress.timeout(limit, admission).await.map_err(timed_out)?.is_ok() {
                 return Ok(channel);
             }
         }
@@ -120,7 +124,8 @@ impl Multiplexer {
     ) -> Result<(Connection, Option<Admission>), LinkError> {
         // The connection attempt reports files that cannot be read.
         let started = Instant::now();
-        let token = connector.credentials.token().await.ok().flatten();
+        let token = timeout(connector.connect_timeout, connector.credentials.token()).await;
+        let token = token.ok().and_then(Result::ok).flatten();
         let role = token.map(|token| credentials::subject(&token).map_or(token, Secret::new));
         let tls = address.tls.then(|| connector.tls_config().ok()).flatten();
         let slot = |proxied: Option<&str>| {
@@ -167,14 +172,16 @@ impl Multiplexer {
     ) -> Result<SharedConnection, LinkError> {
         let traffic = TrafficShare::new(&connector.traffic);
         let socket = Connector { traffic: traffic.socket.clone(), ..connector.dedicated() };
-        let connection = socket.connect_unbounded(address, proxied).await?;
+        let connection = socket.connect_alone(address, proxied).await?;
         let (users, joining) = mpsc::unbounded_channel();
         let Connection { message_max, is_tls, is_embedded, .. } = connection;
         let broker = connection.broker.clone();
         let reads = connection.shared_reads.clone();
+        let progress = connection.progress.clone();
         let charged = traffic.charged.clone();
         let failure = Arc::default();
-        let shared = SharedConnection { users, broker, message_max, is_tls, is_embedded, reads, charged, failure };
+        let shared =
+            SharedConnection { users, broker, message_max, is_tls, is_embedded, reads, progress, charged, failure };
         let driver = Driver::new(connection, socket, traffic);
         let running = driver.run(joining, shared.failure.clone(), self.tasks.stopping().clone());
         self.tasks.spawn_contained("shared connection", running);
@@ -232,6 +239,7 @@ impl SharedConnection {
         connection.message_max = self.message_max;
         connection.is_tls = self.is_tls;
         connection.shared_reads = self.reads.clone();
+        connection.progress = self.progress.clone();
         Some((connection, admission))
     }
 

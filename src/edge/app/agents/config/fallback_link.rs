@@ -9,7 +9,7 @@ use tidegate_common::observe::status::LinkState;
 use tidegate_downlink::link::{Link, Settings};
 use tidegate_pulsar::wire::Address;
 
-/// Time for a last attempt with the current settings.
+/// Time for a last attempt with the current settings, on an ordinary link.
 const LAST_ATTEMPT_MAX: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -63,6 +63,6 @@ pub(super) async fn reconnects(link: &Link) -> bool {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let _ = tokio::time::timeout(LAST_ATTEMPT_MAX, attempt).await;
+    let _ = tokio::time::timeout(LAST_ATTEMPT_MAX + 2 * link.slack(), attempt).await;
     link.status().state == LinkState::Up
 }

@@ -298,6 +298,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             let before = status::running(self.trial.record());
+            self.trial.set_link_slack(self.control.link().slack());
             let actions = self.trial.handle(input);
             inputs.extend(self.apply_if_committed().await);
             if status::running(self.trial.record()) != before {

@@ -18,6 +18,10 @@ use tidegate_fleet::artifact::Sha256Digest;
 /// Number of documents whose versions the status page can show: two on disk, an incoming one, and one spare.
 const VERSIONS_MAX: usize = 4;
 
+/// A trial gets this many times the link's slack, which is 12 minutes at most. New settings need about 15 round trips
+/// for their first receipt, and the slack is at least four.
+const SLACKS_PER_TRIAL: u32 = 6;
+
 pub(super) struct TrialDriver {
     machine: Machine,
     /// The instant from which the machine's milliseconds count.
@@ -50,6 +54,11 @@ impl TrialDriver {
 
     pub fn set_policy(&mut self, local: &EdgeConfig) {
         self.machine.set_policy(policy(local));
+    }
+
+    /// Adapts the time of a trial to the link. See `Link::slack`.
+    pub fn set_link_slack(&mut self, slack: Duration) {
+        self.machine.set_extension(millis(slack * SLACKS_PER_TRIAL));
     }
 
     pub fn record(&self) -> &TrialRecord {

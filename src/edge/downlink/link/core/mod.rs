@@ -19,7 +19,7 @@ use super::unpack::Incoming;
 use super::{RECEIPT_MAX, ReportError, Settings};
 use last_message::LastMessageSearch;
 use opening::Step;
-use tidegate_common::net::{Failure, Outage};
+use tidegate_common::net::{Failure, Grace, Outage};
 use tidegate_pulsar::wire::connection::{REQUEST_TIMEOUT, response_id};
 use tidegate_pulsar::wire::lookup::BrokerAddress;
 use tidegate_pulsar::wire::{Address, EntryError, LinkError, requests};
@@ -154,6 +154,8 @@ pub struct LinkCore {
     search: LastMessageSearch,
     sent: VecDeque<SentReport>,
     last_seq: u64,
+    /// Extends each wait for the broker.
+    grace: Grace,
     /// The name of this link's producer and consumers. Its random part is never saved, so neither a copy of this
     /// gateway nor an earlier process can occupy the name or have used its sequence IDs.
     name: String,
@@ -190,6 +192,7 @@ impl LinkCore {
             search: LastMessageSearch::default(),
             sent: VecDeque::new(),
             last_seq: 0,
+            grace: Grace::default(),
             name,
         }
     }
@@ -205,6 +208,10 @@ impl LinkCore {
     pub fn outage(&self) -> Option<Outage> {
         let needed = [LinkChannel::Inbox, LinkChannel::Reports].map(|channel| self.slot(channel));
         needed.iter().find(|slot| !matches!(slot.state, ChannelState::Open { .. })).map(|slot| slot.outage)
+    }
+
+    pub fn set_grace(&mut self, grace: Grace) {
+        self.grace = grace;
     }
 
     pub fn settings(&self) -> &Settings {
@@ -250,11 +257,14 @@ impl LinkCore {
     pub fn deadline(&self) -> Option<Instant> {
         let slots = self.slots.iter().filter_map(|slot| match &slot.state {
             ChannelState::Waiting(until) => Some(*until),
-            ChannelState::Opening(step) => step.deadline(),
+            ChannelState::Opening(step) => step.deadline(self.grace),
             ChannelState::Open { .. } => None,
         });
-        let receipt = self.sent.front().map(|s| s.at + RECEIPT_MAX);
-        slots.chain(receipt).chain(self.unacked.deadline()).chain(self.search.deadline()).min()
+        slots.chain(self.receipt_deadline()).chain(self.unacked.deadline()).chain(self.search.deadline()).min()
+    }
+
+    fn receipt_deadline(&self) -> Option<Instant> {
+        self.sent.front().map(|report| self.grace.extend(report.at + RECEIPT_MAX))
     }
 
     /// Closes all channels and connections, so that the broker releases their consumer and producer names immediately.
@@ -267,7 +277,7 @@ impl LinkCore {
     }
 
     fn handle_timers(&mut self, now: Instant, out: &mut Vec<Effect>) {
-        if self.sent.front().is_some_and(|s| now.saturating_duration_since(s.at) >= RECEIPT_MAX) {
+        if self.receipt_deadline().is_some_and(|at| at <= now) {
             let broker = self.broker_of(LinkChannel::Reports);
             self.fail(
                 LinkChannel::Reports,
@@ -286,7 +296,7 @@ impl LinkCore {
         for &channel in LinkChannel::VARIANTS {
             match &self.slot(channel).state {
                 ChannelState::Waiting(until) if *until <= now => self.start_opening(channel, now, out),
-                ChannelState::Opening(step) if step.deadline().is_some_and(|at| at <= now) => {
+                ChannelState::Opening(step) if step.deadline(self.grace).is_some_and(|at| at <= now) => {
                     let step = step.description();
                     let broker = self.broker_of(channel);
                     self.fail(channel, LinkError::Timeout { broker, step, limit: REQUEST_TIMEOUT }, now, out);

@@ -16,6 +16,7 @@ use pulsar::message::proto::{
 
 use super::{BrokerConnection, ChannelState, Effect, LinkChannel, LinkCore, send, unacked};
 use crate::link::COMMANDS_MAX;
+use tidegate_common::net::Grace;
 use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::lookup::{BrokerAddress, Lookup};
@@ -65,8 +66,8 @@ impl Step {
     }
 
     /// Returns the time at which the pending request times out. Connecting has its own timeout.
-    pub fn deadline(&self) -> Option<Instant> {
-        self.request.map(|(_, at)| at + REQUEST_TIMEOUT)
+    pub fn deadline(&self, grace: Grace) -> Option<Instant> {
+        self.request.map(|(_, at)| grace.extend(at + REQUEST_TIMEOUT))
     }
 
     /// Returns a phrase such as "looking up the topic" that describes the current step in a timeout error.

@@ -187,7 +187,7 @@ impl LinkCore {
             return;
         }
         let request = self.next_id();
-        self.search.expect_backlog(request, now + REQUEST_TIMEOUT);
+        self.search.expect_backlog(request, self.grace.extend(now + REQUEST_TIMEOUT));
         out.push(send(wire, requests::consumer_stats(id, request)));
     }
 
