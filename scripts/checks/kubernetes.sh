@@ -43,6 +43,8 @@ printf '[[sink]]\nkind = "postgres"\nurl = "postgres://tidegate@db.example/tideg
 render workers.yaml -s templates/workers.yaml --set cloud.workers=3 --set-file "cloud.config=$work/database"
 render servicemonitor.yaml -s templates/servicemonitor.yaml "${monitors[@]}"
 render kubeedge.yaml -f $chart/values-kubeedge.yaml
+render host-ports.yaml -f $chart/values-kubeedge.yaml --set edge.httpsPort=443,edge.mqttsPort=9883
+render extras.yaml -f scripts/checks/kubernetes_extras.yaml
 helm lint --quiet --strict --kube-version 1.32.0 $chart
 ok "the chart renders, and passes helm lint"
 
@@ -80,10 +82,19 @@ for side in edge:8800 cloud:8900; do
   [ "$(wins "$role" "#listen = \"[::]:$port\"")" = "0.0.0.0:$port" ]
 done
 ok "the configured address is used if the probes can reach it, including on IPv6-only clusters"
+printf '[http]\ntls_listen = "[::]:9443"\n' >"$work/http"
+render own-port --set-file "edge.config=$work/http"
+grep -qF 'containerPort: 9443, hostPort: 9443}' "$work/own-port"
+render mapped-port --set-file "edge.config=$work/http" --set edge.httpsPort=443
+grep -qF 'containerPort: 9443, hostPort: 443}' "$work/mapped-port"
+render moved-port --set-file "edge.config=$work/http" --set edge.httpsPort=443,edge.hostNetwork=true
+grep -qF 'TIDEGATE_HTTP_TLS_LISTEN, value: "[::]:443"' "$work/moved-port"
+grep -qF 'TIDEGATE_MQTT_TLS_LISTEN, value: "0.0.0.0:9883"' "$work/host-ports.yaml"
+ok "the node's ports lead to the gateway's listeners"
 
 # ServiceMonitor belongs to the Prometheus operator and is not in the Kubernetes schemas.
 for version in 1.25.0 1.37.0; do
-  validate -k $version "$work"/{edge-daemonset,cloud,workers,kubeedge}.yaml
+  validate -k $version "$work"/{edge-daemonset,cloud,workers,kubeedge,extras}.yaml
   ok "the schemas of Kubernetes $version"
 done
 
@@ -109,13 +120,22 @@ for path in sorted(glob.glob(f"{work}/*.yaml")):
             assert container["image"] == f"tidegate:{version}", f"{path}: {container['image']}"
             port = next(port["containerPort"] for port in container["ports"] if port["name"] == "http")
             assert f'\nlisten = "0.0.0.0:{port}"\n' in config, f"{path}: the probes do not reach port {port}"
+            if template["spec"].get("hostNetwork"):
+                are_equal = all(port.get("hostPort") in (None, port["containerPort"]) for port in container["ports"])
+                assert are_equal, f"{path}: the API server refuses a mapped port on the host's network"
+            if path.endswith("/extras.yaml"):
+                extras = yaml.safe_load(open("scripts/checks/kubernetes_extras.yaml"))[container["name"]]
+                assert template["metadata"]["annotations"]["prometheus.io/scrape"] == "true", path
+                assert container["env"][-1:] == extras["extraEnv"], path
+                assert container["volumeMounts"][-1:] == extras["extraVolumeMounts"], path
+                assert template["spec"]["volumes"][-1:] == extras["extraVolumes"], path
             if container["name"] == "edge":
                 token = next(e["value"] for e in container["env"] if e["name"] == "TIDEGATE_GATEWAY_JOIN_TOKEN_FILE")
                 assert token.removesuffix("/token") in (mount["mountPath"] for mount in container["volumeMounts"]), path
                 assert "[uplink]" not in config, f"{path}: the configuration would override the trust bundle"
             assert "TIDEGATE_HTTP_LISTEN" not in str(container), f"{path}: an IPv6-only configuration would be overridden"
 PYTHON
-ok "names and versions"
+ok "names, versions, ports and additions"
 "$tidegate" keys server --name gw.plant.example --dir "$work/keys" >/dev/null
 mkdir -p "$work/tls" "$work/devices"
 cp "$work/keys/server.pem" "$work/tls/tls.crt"

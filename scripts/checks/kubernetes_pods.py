@@ -28,6 +28,7 @@ TIDEGATE = sys.argv[1]
 CHART = Path(__file__).resolve().parents[2] / "deploy/helm/tidegate"
 PATIENCE_S = 180
 EVENTS = 5
+NODE, GATEWAY = "ip-10-0-1-7.ec2.internal", "ip-10-0-1-7-ec2-internal"
 
 # Other checks listen on the default ports of all addresses. The tests use the ports from 10,000.
 API_PORT, BROKER_PORT, LOCAL_PORT = 9900, 9651, 9650
@@ -153,7 +154,7 @@ class Pod:
 class Release:
     """The chart, installed with the files of `tidegate init`."""
 
-    def __init__(self, workers=0, init_options=(), sink=""):
+    def __init__(self, workers=0, init_options=(), sink="", edge="edge.hostNetwork=false"):
         address = next(addresses)
         self.passphrase = re.search("TIDEGATE_PASSPHRASE=(.*)", init("server", address, *init_options))[1]
         self.token = Path("server/admin.token").read_text().strip()
@@ -163,7 +164,7 @@ class Release:
             "tidegate-cloud-keys": files_of(*glob.glob("server/cloud/*")),
             "tidegate-cloud-trust": files_of("server/bundle.json", "server/operators.toml"),
         }
-        values = ["--set-file", f"cloud.config={config}", "--set", f"cloud.workers={workers},cloud.backupClaim=backup"]
+        values = ["--set-file", f"cloud.config={config}", "--set", f"cloud.workers={workers},cloud.backupClaim=backup,{edge}"]
         manifests = yaml.safe_load_all(run("helm", "template", "tidegate", CHART, *values))
         self.objects = {(manifest["kind"], manifest["metadata"]["name"]): manifest for manifest in manifests if manifest}
 
@@ -202,9 +203,9 @@ class Release:
         device_token = run(TIDEGATE, "devices", "add", "press-7", "--file", "devices.toml").strip()
         self.secrets["tidegate-devices"] = files_of("devices.toml")
 
-        gateway = Pod(self, self.objects["DaemonSet", "tidegate-edge"], "node-1", next(addresses))
+        gateway = Pod(self, self.objects["DaemonSet", "tidegate-edge"], NODE, next(addresses))
         gateway.wait_ready()
-        wait("the gateway's first report", lambda: self.get("/v1/gateways/node-1")["present"])
+        wait("the gateway's first report", lambda: self.get(f"/v1/gateways/{GATEWAY}")["present"])
         for _ in range(EVENTS):
             request(gateway.url("https") + "/v1/devices/press-7/events", device_token, b'{"t": 21}')
 
@@ -283,7 +284,7 @@ def empty_directory():
 
 
 def check_embedded_broker():
-    release = Release()
+    release = Release(edge="edge.hostNetwork=true,edge.httpsPort=9443")
     release.check_exposed(API_PORT)
     release.check_exposed(BROKER_PORT)
     release.join_gateway()

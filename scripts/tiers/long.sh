@@ -34,7 +34,7 @@ readonly TEST_PARTS=(
   'other-tests 6 all()'
 )
 readonly PULSAR_SHARES=8
-readonly OTHER_PARTS=(pulsar-2.10.5 pulsar-5.0.1 readme systemd libreoffice upgrade anomaly)
+readonly OTHER_PARTS=(pulsar-2.10.5 pulsar-5.0.1 readme systemd kube-apiserver libreoffice upgrade anomaly)
 
 long_parts() {
   printf '%s\n' "${TEST_PARTS[@]%% *}"
@@ -81,6 +81,7 @@ run_part() {
       cargo test --locked
       ;;
     systemd) scripts/checks/systemd.sh ;;
+    kube-apiserver) scripts/checks/kube_apiserver.sh ;;
     libreoffice) TIDEGATE_BIN=${CARGO_TARGET_DIR:-target}/debug/tidegate tests/clients/libreoffice.sh ;;
     upgrade) scripts/checks/upgrade.sh ;;
     anomaly) examples/anomaly/run.sh --quick ;;

@@ -41,13 +41,20 @@ edge:
   joinSecret: tidegate-join
   # The host directory for events. It must exist and be owned by 10001: install -d -o 10001 -g 10001 -m 750 /var/lib/tidegate
   hostPath: /var/lib/tidegate
-  httpsPort: 8843 # host port
-  mqttsPort: 8883 # host port
-  # Enable on nodes without a network plugin (KubeEdge).
+  # The ports for devices on each node. If empty, they are those of tls_listen above.
+  httpsPort: ""
+  mqttsPort: ""
+  # Enable on nodes without a network plugin (KubeEdge). Port 8800 is then open on the node too. A port below 1024 needs
+  # a setting on each node, such as: sysctl net.ipv4.ip_unprivileged_port_start=443
   hostNetwork: false
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
+  # Additions to the pod and its container, as Kubernetes writes them.
+  podAnnotations: {}
+  extraEnv: [] # such as {name: HTTPS_PROXY, value: "http://proxy.example:3128"}
+  extraVolumes: []
+  extraVolumeMounts: []
   resources:
     requests: {cpu: 50m, memory: 64Mi, ephemeral-storage: 16Mi}
     # "tidegate config check" prints the most memory that clients can use: 668 MiB with the [mqtt] defaults.
@@ -117,6 +124,11 @@ cloud:
     limits: {memory: 2Gi, ephemeral-storage: 64Mi}
   nodeSelector: {}
   tolerations: []
+  # As above, for the control pod and the workers.
+  podAnnotations: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
   # Admits pods in this namespace and in namespaces with these labels. With TLS, the control pod also admits the clients.
   networkPolicy:
     enabled: true

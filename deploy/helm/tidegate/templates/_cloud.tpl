@@ -1,32 +1,18 @@
-{{- /* Returns the tables of cloud.config that match the pattern .keep, each with its header and its keys. */ -}}
-{{- define "tidegate.tables" -}}
-{{- $marked := regexReplaceAll `(?m)^[ \t]*\[` .root.Values.cloud.config "\x00[" }}
-{{- range splitList "\x00" $marked }}
-{{- if regexMatch $.keep . }}{{ . }}{{ end }}
-{{- end }}
-{{- end }}
-
-{{- /* Returns the port of the address .key in the table .table of cloud.config, or nothing. */ -}}
-{{- define "tidegate.portOf" -}}
-{{- $table := include "tidegate.tables" (dict "root" .root "keep" (printf `^\[%s\]` .table)) }}
-{{- $table | regexFind (printf `(?m)^\s*%s\s*=\s*["'][^"'\n]*:\d+` .key) | regexFind `\d+$` }}
-{{- end }}
-
 {{- /* The ports are those of cloud.config, because the trust bundle and the tokens name them. */ -}}
 {{- define "tidegate.apiPort" -}}
-{{- include "tidegate.portOf" (dict "root" . "table" "http" "key" "listen") | default "8900" }}
+{{- include "tidegate.portOf" (dict "config" .Values.cloud.config "table" "http" "key" "listen") | default "8900" }}
 {{- end }}
 
 {{- define "tidegate.brokerPort" -}}
-{{- include "tidegate.portOf" (dict "root" . "table" "broker" "key" "tls_listen") }}
+{{- include "tidegate.portOf" (dict "config" .Values.cloud.config "table" "broker" "key" "tls_listen") }}
 {{- end }}
 
 {{- /* Returns the cloud.toml of .role. A worker's lacks the jobs and the keys that only the control process has. */ -}}
 {{- define "tidegate.cloudConfig" -}}
 {{- if eq .role "worker" }}
-{{- $common := include "tidegate.tables" (dict "root" .root "keep" `^\[+(pulsar|cluster|http|tls|lane|control|join|log)\]`) }}
+{{- $common := include "tidegate.tables" (dict "config" .root.Values.cloud.config "keep" `^\[+(pulsar|cluster|http|tls|lane|control|join|log)\]`) }}
 {{- $common = regexReplaceAll `(?m)^[ \t]*(controller_key|token_key_file)\s*=.*\n?` $common "" }}
-{{- $sinks := include "tidegate.tables" (dict "root" .root "keep" `(?s)^\[\[sink\]\].*\n\s*kind\s*=\s*.(postgres|clickhouse)`) }}
+{{- $sinks := include "tidegate.tables" (dict "config" .root.Values.cloud.config "keep" `(?s)^\[\[sink\]\].*\n\s*kind\s*=\s*.(postgres|clickhouse)`) }}
 {{- if regexMatch `(?m)^\s*service\s*=\s*.embedded` $common }}
 {{- fail "cloud.workers needs a Pulsar cluster; take cloud.config from \"tidegate init --pulsar\", or set cloud.workers to 0" }}
 {{- end }}
@@ -46,8 +32,8 @@
 {{- $hasBackupVolume := and $isControl $cloud.backupClaim -}}
 metadata:
   labels: {{- include "tidegate.labels" . | nindent 4 }}
-  annotations:
-    tidegate/config: {{ include "tidegate.cloudConfig" . | sha256sum }} # recreates the pod when the configuration changes
+  {{- $annotations := dict "config" (include "tidegate.cloudConfig" .) "extra" $cloud.podAnnotations }}
+  annotations: {{- include "tidegate.podAnnotations" $annotations | nindent 4 }}
 spec:
   serviceAccountName: tidegate-cloud
   {{- include "tidegate.podSecurity" . | nindent 2 }}
@@ -73,6 +59,9 @@ spec:
         {{- with include "tidegate.httpListen" (dict "root" .root "role" "cloud") }}
         - {name: TIDEGATE_HTTP_LISTEN, value: {{ . | quote }}}
         {{- end }}
+        {{- with $cloud.extraEnv }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       ports:
         - {name: http, containerPort: {{ include "tidegate.apiPort" .root }}}
         {{- with and $isControl (include "tidegate.brokerPort" .root) }}
@@ -88,6 +77,9 @@ spec:
         - {name: data, mountPath: /var/lib/tidegate-cloud}
         {{- if $hasBackupVolume }}
         - {name: backup, mountPath: /mnt/backup/tidegate}
+        {{- end }}
+        {{- with $cloud.extraVolumeMounts }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumes:
     - name: config
@@ -116,5 +108,8 @@ spec:
     {{- if $hasBackupVolume }}
     - name: backup
       persistentVolumeClaim: {claimName: {{ $cloud.backupClaim }}}
+    {{- end }}
+    {{- with $cloud.extraVolumes }}
+    {{- toYaml . | nindent 4 }}
     {{- end }}
 {{- end }}

@@ -15,6 +15,32 @@ app.kubernetes.io/component: {{ .role }}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
+{{- /* Returns the tables of the TOML text .config that match the pattern .keep, each with its header and its keys. */ -}}
+{{- define "tidegate.tables" -}}
+{{- $marked := regexReplaceAll `(?m)^[ \t]*\[` .config "\x00[" }}
+{{- range splitList "\x00" $marked }}
+{{- if regexMatch $.keep . }}{{ . }}{{ end }}
+{{- end }}
+{{- end }}
+
+{{- /* Returns the address .key in the table .table of .config, or nothing. */ -}}
+{{- define "tidegate.addressOf" -}}
+{{- $table := include "tidegate.tables" (dict "config" .config "keep" (printf `^\[%s\]` .table)) }}
+{{- $table | regexFind (printf `(?m)^\s*%s\s*=\s*["'][^"'\n]*:\d+` .key) | regexFind `[^"']+$` }}
+{{- end }}
+
+{{- define "tidegate.portOf" -}}
+{{- include "tidegate.addressOf" . | regexFind `\d+$` }}
+{{- end }}
+
+{{- /* Kubernetes takes only strings here, and --set makes numbers and booleans. */ -}}
+{{- define "tidegate.podAnnotations" -}}
+tidegate/config: {{ .config | sha256sum }} # recreates the pod when the configuration changes
+{{- range $name, $value := .extra }}
+{{ $name | quote }}: {{ $value | quote }}
+{{- end }}
+{{- end }}
+
 {{- /* All roles use the same pod and container security settings. */ -}}
 {{- define "tidegate.podSecurity" -}}
 automountServiceAccountToken: false
@@ -38,7 +64,7 @@ securityContext:
 
 {{- /* With a certificate, the cloud's port serves only HTTPS. The edge has a separate HTTPS port. */ -}}
 {{- define "tidegate.scheme" -}}
-{{- $tls := include "tidegate.tables" (dict "root" .root "keep" `^\[tls\]`) }}
+{{- $tls := include "tidegate.tables" (dict "config" .root.Values.cloud.config "keep" `^\[tls\]`) }}
 {{- $certified := regexMatch `(?m)^\s*certificate_file *=` $tls }}
 {{- ternary "HTTPS" "HTTP" (and (ne .role "edge") $certified) }}
 {{- end }}
@@ -50,6 +76,24 @@ securityContext:
 {{- $listen := regexFind (printf `(?m)^[^#\n]*\blisten *= *["'][^"'\n]+:%s["']` $port) $side.config }}
 {{- $unreached := or (not $listen) (regexMatch `["'](127\.|\[::1\])` $listen) }}
 {{- $side.httpListen | default (ternary (printf "0.0.0.0:%s" $port) "" $unreached) }}
+{{- end }}
+
+{{- /*
+Returns the ports of the gateway's TLS listener in .table, as YAML. Nothing maps ports on the host's network, so there
+the gateway itself must listen on .hostPort. "override" is then the address that replaces the configured one.
+*/ -}}
+{{- define "tidegate.listener" -}}
+{{- $address := include "tidegate.addressOf" (dict "config" .edge.config "table" .table "key" "tls_listen") }}
+{{- $address = $address | default (printf "0.0.0.0:%d" .default) }}
+{{- $port := regexFind `\d+$` $address }}
+{{- $hostPort := .hostPort | default $port | toString }}
+hostPort: {{ $hostPort }}
+{{- if and .edge.hostNetwork (ne $hostPort $port) }}
+containerPort: {{ $hostPort }}
+override: {{ regexReplaceAll `\d+$` $address $hostPort | quote }}
+{{- else }}
+containerPort: {{ $port }}
+{{- end }}
 {{- end }}
 
 {{- /* Liveness only requires a response, because a restart fixes neither a full disk nor an unreachable broker. */ -}}

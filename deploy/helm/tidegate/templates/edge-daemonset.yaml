@@ -1,6 +1,8 @@
 {{- if .Values.edge.enabled }}
 {{- $who := dict "root" . "role" "edge" }}
 {{- with .Values.edge }}
+{{- $https := include "tidegate.listener" (dict "edge" . "table" "http" "default" 8843 "hostPort" .httpsPort) | fromYaml }}
+{{- $mqtts := include "tidegate.listener" (dict "edge" . "table" "mqtt" "default" 8883 "hostPort" .mqttsPort) | fromYaml }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -33,8 +35,7 @@ spec:
   template:
     metadata:
       labels: {{- include "tidegate.labels" $who | nindent 8 }}
-      annotations:
-        tidegate/config: {{ .config | sha256sum }} # recreates the pod when the configuration changes
+      annotations: {{- include "tidegate.podAnnotations" (dict "config" .config "extra" .podAnnotations) | nindent 8 }}
     spec:
       serviceAccountName: tidegate-edge
       {{- include "tidegate.podSecurity" $who | nindent 6 }}
@@ -61,16 +62,25 @@ spec:
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           args: [edge, --config, /etc/tidegate/config/edge.toml]
           env:
-            - name: TIDEGATE_GATEWAY_ID # only letters, digits, - and _; a node whose name has dots needs a separate ID
+            - name: TIDEGATE_NODE_NAME # becomes the gateway's ID, with dashes for its dots
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - {name: TIDEGATE_GATEWAY_JOIN_TOKEN_FILE, value: /etc/tidegate/join/token}
             {{- with include "tidegate.httpListen" $who }}
             - {name: TIDEGATE_HTTP_LISTEN, value: {{ . | quote }}}
             {{- end }}
+            {{- with $https.override }}
+            - {name: TIDEGATE_HTTP_TLS_LISTEN, value: {{ . | quote }}}
+            {{- end }}
+            {{- with $mqtts.override }}
+            - {name: TIDEGATE_MQTT_TLS_LISTEN, value: {{ . | quote }}}
+            {{- end }}
+            {{- with .extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - {name: http, containerPort: 8800}
-            - {name: https, containerPort: 8843, hostPort: {{ .httpsPort }}}
-            - {name: mqtts, containerPort: 8883, hostPort: {{ .mqttsPort }}}
+            - {name: https, containerPort: {{ $https.containerPort }}, hostPort: {{ $https.hostPort }}}
+            - {name: mqtts, containerPort: {{ $mqtts.containerPort }}, hostPort: {{ $mqtts.hostPort }}}
           {{- include "tidegate.probes" $who | nindent 10 }}
           resources: {{- toYaml .resources | nindent 12 }}
           {{- include "tidegate.containerSecurity" $who | nindent 10 }}
@@ -80,6 +90,9 @@ spec:
             - {name: devices, mountPath: /etc/tidegate/devices, readOnly: true}
             - {name: join, mountPath: /etc/tidegate/join, readOnly: true}
             - {name: data, mountPath: /var/lib/tidegate}
+            {{- with .extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: tidegate-edge}
@@ -93,6 +106,9 @@ spec:
         # if the kubelet created it, root would own it.
         - name: data
           hostPath: {path: {{ .hostPath }}, type: Directory}
+        {{- with .extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
 ---
 # A headless service, so that Prometheus can discover every gateway.
 apiVersion: v1
