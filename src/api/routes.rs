@@ -74,6 +74,8 @@ pub enum Prerequisite {
 macro_rules! operations {
     ($($name:ident = $route:expr;)*) => {
         /// One method on one path. The pages of the web console are not included.
+        ///
+        /// A variant's name is also its `operationId`, so a new name breaks the programs that use a generated client.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Operation {
             $($name,)*

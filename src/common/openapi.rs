@@ -37,12 +37,18 @@ pub fn schemas(requests: &[AddSchema], responses: &[AddSchema]) -> Map<String, V
     let settings = SchemaSettings::draft2020_12;
     let mut all = generate(settings().for_deserialize(), requests);
     all.extend(generate(settings().for_serialize().with_transform(RecursiveTransform(forbid_omitted_null)), responses));
+    name_variants(&mut all);
     all
 }
 
 /// Forbids undocumented fields, and removes Rust's own formats (`uint64`) and words (`None`).
 fn normalize(schema: &mut Schema) {
-    let Some(schema) = schema.as_object_mut() else { return };
+    if schema.as_bool() == Some(false) {
+        return;
+    }
+    // This turns `true` into `{}`. Both allow any value, but openapi-python-client 0.29.1 reads only the second.
+    let schema = schema.ensure_object();
+    merge_unit_variants(schema);
     if schema.contains_key("properties") {
         schema.entry("additionalProperties").or_insert(false.into());
     }
@@ -50,6 +56,67 @@ fn normalize(schema: &mut Schema) {
     if let Some(Value::String(text)) = schema.get_mut("description") {
         *text = text.replace("`None`", "`null`").replace("\n\n", " ").replace('\n', " ");
     }
+}
+
+/// Replaces the strings of a `oneOf` with one `enum`, which generators of clients turn into one type.
+fn merge_unit_variants(schema: &mut Map<String, Value>) {
+    let Some(Value::Array(variants)) = schema.get("oneOf").cloned() else { return };
+    let (units, mut others): (Vec<_>, Vec<_>) = variants.into_iter().partition(|variant| variant["type"] == "string");
+    if units.is_empty() {
+        return;
+    }
+    let mut names = Vec::new();
+    let mut sentences = Vec::new();
+    if others.is_empty() {
+        sentences.extend(schema.get("description").and_then(Value::as_str).map(str::to_owned));
+    }
+    for unit in &units {
+        let Some(name) = unit["const"].as_str() else {
+            names.extend_from_slice(unit["enum"].as_array().unwrap());
+            continue;
+        };
+        names.push(name.into());
+        sentences.extend(unit["description"].as_str().map(|text| format!("`{name}`: {text}")));
+    }
+    let mut merged = Map::new();
+    merged.insert("type".to_owned(), "string".into());
+    merged.insert("enum".to_owned(), names.into());
+    if !sentences.is_empty() {
+        merged.insert("description".to_owned(), sentences.join(" ").into());
+    }
+    if others.is_empty() {
+        schema.remove("oneOf");
+        schema.extend(merged);
+    } else {
+        others.insert(0, merged.into());
+        schema.insert("oneOf".to_owned(), others.into());
+    }
+}
+
+/// Gives each object in a `oneOf` a schema of its own, such as `GatewayActionLogs`. Generators name their classes
+/// after it, and openapi-python-client 0.29.1 drops a nested object that has none.
+fn name_variants(schemas: &mut Map<String, Value>) {
+    let originals = schemas.clone();
+    for (name, original) in &originals {
+        for (at, variant) in original["oneOf"].as_array().into_iter().flatten().enumerate() {
+            let Some(first_field) = variant["required"][0].as_str() else { continue };
+            let tag = variant["properties"][first_field]["const"].as_str().unwrap_or(first_field);
+            let words: Vec<_> = tag.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect();
+            let variant_name = format!("{name}{}", words.concat());
+            schemas[name]["oneOf"][at] = reference(&variant_name);
+            let previous = schemas.insert(variant_name, with_referenced_fields(variant, &originals));
+            assert!(previous.is_none(), "the name of the variant {tag} of {name} is taken; rename one of the two");
+        }
+    }
+}
+
+/// Copies the fields of a variant's `$ref` beside its tag. Otherwise each of the two forbids the other's fields.
+fn with_referenced_fields(variant: &Value, schemas: &Map<String, Value>) -> Value {
+    let Some(target) = variant["$ref"].as_str() else { return variant.clone() };
+    let mut whole = schemas[target.rsplit('/').next().unwrap()].clone();
+    whole["properties"].as_object_mut().unwrap().extend(variant["properties"].as_object().unwrap().clone());
+    whole["required"].as_array_mut().unwrap().extend_from_slice(variant["required"].as_array().unwrap());
+    whole
 }
 
 /// Forbids `null` in the optional fields of a response, which are omitted instead.
@@ -71,10 +138,15 @@ pub fn reference(name: &str) -> Value {
 
 /// Returns the `content` object of a request or response body, given a schema name or a media type.
 pub fn content(schema_or_media_type: &str) -> Value {
-    if schema_or_media_type.contains('/') {
-        return json!({ schema_or_media_type: { "schema": {} } });
+    const BYTES: &str = "application/octet-stream";
+    let file = json!({ "schema": { "type": "string", "format": "binary" } });
+    match schema_or_media_type {
+        // Generators of clients need one type that they know.
+        "*/*" => json!({ "*/*": { "schema": {} }, BYTES: file }),
+        BYTES => json!({ BYTES: file }),
+        media_type if media_type.contains('/') => json!({ media_type: { "schema": {} } }),
+        schema => json!({ "application/json": { "schema": reference(schema) } }),
     }
-    json!({ "application/json": { "schema": reference(schema_or_media_type) } })
 }
 
 /// Returns a `$ref` to the shared error response that [`document`] defines.

@@ -489,7 +489,10 @@ fn describe(description: &Description) -> Value {
     for (status, content) in &description.responses {
         responses.insert(status.to_string(), json!({ "description": summary, "content": content.describe() }));
     }
-    let mut described = json!({ "summary": summary, "parameters": parameters(route), "responses": responses });
+    let mut id = format!("{:?}", description.operation);
+    id[..1].make_ascii_lowercase();
+    let mut described =
+        json!({ "operationId": id, "summary": summary, "parameters": parameters(route), "responses": responses });
     if route.role != Role::Guest {
         described["description"] = format!("Requires the role {}.", route.role.text()).into();
         described["security"] = json!([{ "token": [] }, { "certificate": [] }, {}]);

@@ -321,12 +321,25 @@ fn cloud_event() -> Value {
     })
 }
 
+/// Returns the schemas of the JSON bodies of [`events`].
+///
+/// A client from openapi-python-client 0.29.1 chooses the media type by the body's class, and fails unless each type
+/// has one. An `allOf` with one schema makes a class, and allows the same values.
+fn event_schemas() -> [(&'static str, Value); 4] {
+    let senml = "Like every other type that ends with +json, it is stored as it is sent";
+    [
+        ("EventData", json!({ "description": "Any JSON value", "allOf": [{}] })),
+        ("SenmlPack", json!({ "description": senml, "allOf": [{}] })),
+        ("CloudEvent", cloud_event()),
+        ("CloudEventBatch", json!({ "allOf": [{ "type": "array", "items": reference("CloudEvent") }] })),
+    ]
+}
+
 fn events() -> Value {
-    let event = reference("CloudEvent");
     json!({
-        "application/json": { "schema": {}, "example": { "temperature": 21.5 } },
+        "application/json": { "schema": reference("EventData"), "example": { "temperature": 21.5 } },
         "application/senml+json": {
-            "schema": { "description": "Like every other type that ends with +json, it is stored as it is sent" },
+            "schema": reference("SenmlPack"),
             "example": [{ "n": "temperature", "u": "Cel", "v": 21.5 }],
         },
         "application/x-ndjson": {
@@ -341,8 +354,8 @@ fn events() -> Value {
             "schema": { "type": "string", "description": "JSON, Influx line protocol or other text" },
             "example": "open",
         },
-        "application/cloudevents+json": { "schema": event },
-        "application/cloudevents-batch+json": { "schema": { "type": "array", "items": event } },
+        "application/cloudevents+json": { "schema": reference("CloudEvent") },
+        "application/cloudevents-batch+json": { "schema": reference("CloudEventBatch") },
     })
 }
 
@@ -405,7 +418,7 @@ fn document() -> Value {
         admin::Status, history::HistoryResponse, Liveness, admin::Ready,
     };
     let mut schemas = openapi::schemas(requests, responses);
-    schemas.insert("CloudEvent".to_owned(), cloud_event());
+    schemas.extend(event_schemas().map(|(name, schema)| (name.to_owned(), schema)));
     let security = json!({
         "token": { "type": "http", "scheme": "bearer" },
         "password": { "type": "http", "scheme": "basic" },
