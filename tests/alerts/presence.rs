@@ -35,8 +35,11 @@ fn killed_gateway_is_disconnected_at_once_and_its_problems_are_old() {
     assert!(press["disconnected_at"].is_string() && press["problems"] == json!([]), "{press}");
     assert!(server.metrics().contains("tidegate_cloud_gateway_online{gateway=\"press-7\"} 0"));
     let shown = server.succeed(&["gateways", "show", "press-7"]);
-    assert!(shown.contains("disconnected, when last seen: No connection to the broker for unknown"), "{shown}");
-    assert!(shown.contains(" s ago: error: No connection") || shown.contains(" min ago: error: No"), "{shown}");
+    assert!(shown.contains("disconnected, when last seen: Lane unknown is not delivering"), "{shown}");
+    assert!(
+        shown.contains(" s ago: error: Lane unknown") || shown.contains(" min ago: error: Lane unknown"),
+        "{shown}"
+    );
 
     wait_for_count("saved disconnects", 0, || u64::from(server.path("data/disconnected").exists()));
     server.stop();

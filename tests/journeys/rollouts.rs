@@ -65,7 +65,7 @@ fn release_is_kept_if_it_works_and_reverted_if_not() {
 #[test]
 fn problems_logs_checks_and_restarts_work_from_the_center() {
     let mut plant = Plant::with("[[lane]]\nname = 'telemtry'");
-    plant.wait_output("gateways list", "No connection to the broker for telemtry");
+    plant.wait_output("gateways list", "Lane telemtry is not delivering");
     plant.fails("doctor --gateway press-7", "telemtry");
     plant.ok("gateways restart press-7");
     plant.server.wait_until("/v1/gateways/press-7", |view| view["health"]["restarts"] == 1);

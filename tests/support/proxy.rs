@@ -31,6 +31,8 @@ struct State {
     closed: AtomicBool,
     portal: AtomicBool,
     slices: AtomicBool,
+    /// See [`Proxy::lose_writes_above`].
+    write_bytes_max: Mutex<Option<usize>>,
 }
 
 /// A modem-like link with one queue for all connections.
@@ -138,6 +140,11 @@ impl Proxy {
         self.state.silent.store(silent, Ordering::Relaxed);
     }
 
+    /// Silences each connection from its first write of more than `bytes` on, like a link that drops large packets.
+    pub fn lose_writes_above(&self, bytes: Option<usize>) {
+        *self.state.write_bytes_max.lock() = bytes;
+    }
+
     /// Limits each connection to `bytes_per_s` in each direction; 0 is unlimited.
     pub fn slow(&self, bytes_per_s: u64) {
         self.state.rate.store(bytes_per_s, Ordering::Relaxed);
@@ -207,6 +214,7 @@ fn forward(mut from: TcpStream, mut into: TcpStream, state: &State) {
         }
         // TCP has no gaps, so nothing may follow dropped data on this connection.
         is_lost |= state.silent.load(Ordering::Relaxed);
+        is_lost |= state.write_bytes_max.lock().is_some_and(|max| n > max);
         let size = if state.slices.load(Ordering::Relaxed) { 1 } else { n };
         if !is_lost && buffer[..n].chunks(size).any(|piece| into.write_all(piece).is_err()) {
             break;

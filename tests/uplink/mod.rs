@@ -15,6 +15,7 @@ mod geo_replication;
 mod key_shared;
 mod kill_nine;
 mod link_chaos;
+mod not_delivering;
 mod proxy;
 mod scheduling;
 mod tls;

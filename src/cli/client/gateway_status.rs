@@ -38,11 +38,16 @@ impl GatewayStatus {
         Some(format!("{kept} raw events are kept{reach}, and {expired} have expired"))
     }
 
-    /// Returns for how long the problem `code` has lasted, in seconds. With a `lane`, only a problem that names it counts.
-    pub fn lasted_s(&self, code: &str, lane: Option<&str>) -> Option<u64> {
-        let names = |problem: &Problem, lane| problem.summary.split([' ', ',']).any(|word| word == lane);
+    /// Returns the problem `code`. With a `lane`, only a problem of that lane counts.
+    pub fn problem(&self, code: &str, lane: Option<&str>) -> Option<&Problem> {
+        let names = |problem: &Problem, lane| problem.summary.split(' ').nth(1) == Some(lane);
         let mut with_code = self.problems.iter().filter(|problem| problem.code == code);
-        with_code.find(|problem| lane.is_none_or(|lane| names(problem, lane)))?.lasted_s
+        with_code.find(|problem| lane.is_none_or(|lane| names(problem, lane)))
+    }
+
+    /// Returns for how long that problem has lasted, in seconds.
+    pub fn lasted_s(&self, code: &str, lane: Option<&str>) -> Option<u64> {
+        self.problem(code, lane)?.lasted_s
     }
 }
 

@@ -193,7 +193,7 @@ fn check_outages(mut site: Site, browser: &Browser) {
     site.gateways[0].wait_drained(PATIENCE);
     site.broker.kill9();
     browser.open(&site.gateways[0].url());
-    browser.wait("#troubles", |text| text.contains("No connection to the broker for telemetry"));
+    browser.wait("#troubles", |text| text.contains("Lane telemetry is not delivering"));
     site.post_events("press-1", 2);
     browser.wait("#numbers", |text| text.contains("disconnected") && text.contains("Waiting\n2\n"));
     browser.assert_usable_at_both_sizes("console-edge-no-broker");

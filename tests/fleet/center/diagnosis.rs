@@ -23,10 +23,9 @@ fn the_center_shows_why_a_gateway_does_not_deliver() {
 
     site.wait_gateway("gw-0", |healthy| healthy["problems"][0].is_null());
     let listed = site.ok("gateways list");
-    assert!(listed.contains("  ok\n") && listed.contains("No connection to the broker for telemtry"), "{listed}");
+    assert!(listed.contains("  ok\n") && listed.contains("Lane telemtry is not delivering"), "{listed}");
     assert!(
-        site.ok("gateways show gw-1")
-            .contains("gw-1: error: No connection to the broker for telemtry: events are kept on disk")
+        site.ok("gateways show gw-1").contains("gw-1: error: Lane telemtry is not delivering: events are kept on disk")
     );
     let problem = "tidegate_cloud_gateway_problem{gateway=\"gw-1\",problem=\"uplink-down\",severity=\"error\"} 1";
     assert!(site.server.metrics().contains(problem));

@@ -151,20 +151,28 @@ fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Fin
         findings.push(Finding::warning("lanes", about(&format!("{} dead letters", lane.dead_letters)), why, remedy));
     }
     let waiting = lane.backlog_events;
-    match (link.state, &link.last_error) {
-        (LinkState::Down | LinkState::Connecting, Some(error)) => {
+    match (link.state, &link.last_error, status.problem("uplink-down", Some(&lane.name))) {
+        (LinkState::Down | LinkState::Connecting, Some(error), _) => {
             let why = format!("nothing is lost: {waiting} events are waiting on disk");
             let finding = Finding::from_error("lanes", &about(error), &why, "see the broker findings below");
             findings.push(finding.lasting(lasted_s("uplink-down")));
         }
-        (LinkState::Off, _) => {}
-        (LinkState::Held, _) if !link.paused_by.contains("quiet_hours") => {
+        // The checks of the broker send only small requests, which may well succeed.
+        (state, _, Some(problem)) => {
+            let what = about(&format!("{}, but not delivering: {}", state.text(), problem.detail));
+            let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
+            let remedy = "if the broker findings below are ok, look for a link that drops large packets, or a broker \
+                 that cannot store";
+            findings.push(Finding::error("lanes", what, &why, remedy).lasting(problem.lasted_s));
+        }
+        (LinkState::Off, ..) => {}
+        (LinkState::Held, ..) if !link.paused_by.contains("quiet_hours") => {
             let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
             let remedy = "wait, or raise the limit with a push or a reload";
             findings
                 .push(Finding::warning("lanes", about(&link.paused_by), &why, remedy).lasting(lasted_s("lane-paused")));
         }
-        (state, _) => {
+        (state, ..) => {
             findings.push(Finding::ok("lanes", about(&format!("{}, {waiting} events waiting", state.text()))));
         }
     }
@@ -231,6 +239,15 @@ mod tests {
         let found = said(dead);
         assert!(found[1].level == Level::Warning && found[1].what == "lane a: 3 dead letters", "{found:?}");
         assert!(read("{}").is_err() && read("<html>").unwrap_err().to_string().contains("not a Tidegate gateway"));
+    }
+
+    #[test]
+    fn connected_lane_that_does_not_deliver_is_an_error() {
+        let lanes = ["a", "not"].map(|name| json!({ "name": name, "link": { "state": "up" } }));
+        let problem = json!({ "code": "uplink-down", "severity": "error", "summary": "Lane a is not delivering" });
+        let page = json!({ "lanes": lanes, "problems": [problem] }).to_string();
+        let found = status_findings(&read(&page).unwrap(), None);
+        assert_eq!([found[1].level, found[2].level], [Level::Error, Level::Ok], "{found:?}");
     }
 
     #[test]

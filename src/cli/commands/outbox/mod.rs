@@ -212,6 +212,8 @@ fn lane_lines(gateway: &GatewayStatus, lane: &Lane) -> String {
     }
     if let (LinkState::Down | LinkState::Connecting, Some(error)) = (lane.link.state, &lane.link.last_error) {
         out += &format!("  last error: {}{}\n", escape_control(error), duration_of("uplink-down"));
+    } else if let Some(problem) = gateway.problem("uplink-down", Some(&lane.name)) {
+        out += &format!("  not delivering: {}{}\n", escape_control(&problem.detail), lasted(problem.lasted_s));
     }
     if !lane.lost.is_empty() {
         let lost: Vec<String> = lane.lost.iter().map(|(reason, events)| format!("{events} {reason}")).collect();

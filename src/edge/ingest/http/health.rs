@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::delivery::{DeliveryWatch, EventCounts};
 use super::{HttpContext, admin};
 use crate::listeners::ListenerFaults;
 use crate::losses::Losses;
@@ -31,10 +32,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 const EXPIRY_WARNING_S: i64 = 21 * 86_400;
 /// Age of the oldest undelivered event from which it is a problem, in milliseconds.
 const BACKLOG_AGE_MS_MAX: i64 = 6 * 3_600_000;
-/// Time for which a connected lane may have a backlog without a receipt.
-const STALL_MAX: Duration = Duration::from_secs(120);
-/// Time without a connection after which that time starts again. A saturated link breaks and returns sooner.
-const OUTAGE_MIN: Duration = Duration::from_secs(60);
+/// Time for which the commands may be down while the control link is up.
+const COMMANDS_DOWN_MAX: Duration = Duration::from_secs(60);
 /// Share of the outbox's capacity that must be left for new events.
 const ROOM_MIN: f64 = 0.2;
 /// Time for which a write may wait for the disk, in seconds.
@@ -59,6 +58,7 @@ pub struct Vitals {
     /// The same for [`Self::has_grown`], with the time online at the last change.
     rises: Arc<Mutex<BTreeMap<String, (u64, Duration)>>>,
     onsets: Arc<Mutex<Onsets>>,
+    deliveries: Arc<Mutex<BTreeMap<String, DeliveryWatch>>>,
     losses: Losses,
 }
 
@@ -113,14 +113,34 @@ impl Vitals {
         known.1.elapsed()
     }
 
-    /// Sets for how long each problem has lasted, and forgets the problems that have ended.
+    /// Notes each lane's receipts and failures. The time between two calls is the precision of a problem's age.
+    pub(super) fn observe_deliveries(&self, lanes: &[LaneStatus], links: &BTreeMap<String, LinkStatus>) {
+        let now = Instant::now();
+        let mut deliveries = self.deliveries.lock();
+        deliveries.retain(|name, _| links.contains_key(name));
+        for (name, link) in links {
+            let counts = lanes.iter().find(|lane| lane.lane == *name).map(|lane| EventCounts {
+                confirmed: lane.confirmed,
+                lost: lost_events(lane),
+                backlog: lane.backlog_events,
+            });
+            deliveries.entry(name.clone()).or_default().observe(counts.unwrap_or_default(), link, now);
+        }
+    }
+
+    fn delivery_problems(&self) -> Vec<Problem> {
+        let now = Instant::now();
+        self.deliveries.lock().iter().filter_map(|(lane, watch)| watch.problem(lane, now)).collect()
+    }
+
+    /// Sets for how long each problem has lasted unless it knows that itself, and forgets the problems that have ended.
     fn add_durations(&self, problems: &mut [Problem]) {
         let now = Instant::now();
         let mut onsets = self.onsets.lock();
         let mut by_summary = BTreeMap::new();
         for problem in problems {
             let onset = onsets.by_summary.get(&problem.summary).copied().unwrap_or(now);
-            problem.lasted_s = Some(now.saturating_duration_since(onset).as_secs());
+            problem.lasted_s.get_or_insert(now.saturating_duration_since(onset).as_secs());
             by_summary.insert(problem.summary.clone(), onset);
         }
         *onsets = Onsets { checked_at: Some(now), by_summary };
@@ -155,8 +175,11 @@ pub fn check(gateway: &HttpContext) -> Health {
     let links = gateway.links.snapshot();
     let samples = vitals.losses.update(&gateway.metrics, is_online(gateway));
     let free_bytes = vitals.data_dir.as_deref().and_then(|dir| files::free_bytes(dir).ok());
-    let mut problems = fleet_problems(gateway, &links);
-    for lane in gateway.outbox.status().into_iter().chain(gateway.outbox.raw().map(|raw| raw.status())) {
+    let lanes = gateway.outbox.status();
+    vitals.observe_deliveries(&lanes, &links);
+    let mut problems = vitals.delivery_problems();
+    problems.extend(fleet_problems(gateway, &links));
+    for lane in lanes.into_iter().chain(gateway.outbox.raw().map(|raw| raw.status())) {
         problems.extend(lane_problems(vitals, &lane, &links.get(&lane.lane).cloned().unwrap_or_default(), now_ms));
     }
     problems.extend(clock_problem(&gateway.clock).or_else(|| disputed_clock_problem(&gateway.clock)));
@@ -234,7 +257,7 @@ fn commands_problem(gateway: &HttpContext) -> Option<Problem> {
     let control = gateway.downlink.snapshot().link;
     let warning = control.warning.filter(|_| control.state == LinkState::Up);
     let lasted = gateway.vitals.unchanged_for("commands".into(), warning.is_some().into());
-    let cause = warning.filter(|_| lasted > OUTAGE_MIN)?;
+    let cause = warning.filter(|_| lasted > COMMANDS_DOWN_MAX)?;
     Some(Problem::warning("commands-down", "Commands from the server do not arrive", cause))
 }
 
@@ -269,16 +292,7 @@ fn disputed_clock_problem(clock: &Clock) -> Option<Problem> {
 }
 
 fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -> Vec<Problem> {
-    let (mut found, mut unlinked) = (Vec::new(), BTreeMap::<&str, Vec<&str>>::new());
-    for (lane, link) in links {
-        if link.state == LinkState::Down || link.state == LinkState::Connecting && link.last_error.is_some() {
-            unlinked.entry(link.last_error.as_deref().unwrap_or_default()).or_default().push(lane);
-        }
-    }
-    for (why, lanes) in unlinked {
-        let summary = format!("No connection to the broker for {}", lanes.join(", "));
-        found.push(Problem::error("uplink-down", summary, format!("events are kept on disk: {why}")));
-    }
+    let mut found = Vec::new();
     match gateway.links.membership() {
         Some(member) => {
             if member.is_clone {
@@ -312,23 +326,13 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
     let mut found = Vec::new();
     let about = |what: &str| format!("Lane {name} {what}");
     found.extend(lane.refusing.iter().map(|why| Problem::error("events-refused", about("is rejecting events"), why)));
-    if vitals.has_grown(format!("lost {name}"), lane.lost.iter().map(|(_, events)| events).sum(), DAY) {
+    if vitals.has_grown(format!("lost {name}"), lost_events(lane), DAY) {
         let lost: Vec<_> =
             lane.lost.iter().map(|(why, events)| format!("{} {}", count(*events, "event"), why.code())).collect();
         let detail = format!("{}; \"tidegate audit\" shows which", lost.join(", "));
         found.push(Problem::error("events-lost", about("has lost events"), detail));
     }
-    let is_up = link.state == LinkState::Up;
-    let is_away = vitals.unchanged_for(format!("up {name}"), is_up.into()) > OUTAGE_MIN && !is_up;
-    let is_due = !is_away && link.paused_by.is_none() && lane.backlog_events > link.lingering;
-    let waited = vitals.unchanged_for(format!("confirmed {name}"), if is_due { lane.confirmed } else { u64::MAX });
-    if is_due && is_up && waited > STALL_MAX {
-        let detail = format!(
-            "it is connected, with a backlog of {}; the link is too slow or loses packets, or the broker is stuck",
-            count(lane.backlog_events, "event")
-        );
-        found.push(Problem::error("uplink-stalled", about("gets no receipts"), detail));
-    } else if let Some(age_ms) = lane.oldest_ms.map(|at| now_ms - at).filter(|age| *age > BACKLOG_AGE_MS_MAX) {
+    if let Some(age_ms) = lane.oldest_ms.map(|at| now_ms - at).filter(|age| *age > BACKLOG_AGE_MS_MAX) {
         let detail = format!("{} wait, the oldest for {} h", count(lane.backlog_events, "event"), age_ms / 3_600_000);
         found.push(Problem::warning("backlog-old", about("has an old backlog"), detail));
     }
@@ -342,6 +346,10 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
         found.push(Problem::warning("dead-letters", about("has dead letters"), detail));
     }
     found
+}
+
+fn lost_events(lane: &LaneStatus) -> u64 {
+    lane.lost.iter().map(|(_, events)| events).sum()
 }
 
 fn listener_problems(faults: &ListenerFaults) -> Vec<Problem> {

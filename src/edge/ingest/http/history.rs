@@ -76,7 +76,9 @@ impl History {
     /// Samples all lanes now, and then periodically until `tasks` stops. The same wake-ups serve to notice problems.
     pub fn start(self, tasks: &Tasks, gateway: HttpContext) {
         let sample = move |gateway: &HttpContext| {
-            self.add(self.started.elapsed().as_secs(), &gateway.outbox.status(), &gateway.links);
+            let lanes = gateway.outbox.status();
+            self.add(self.started.elapsed().as_secs(), &lanes, &gateway.links);
+            gateway.vitals.observe_deliveries(&lanes, &gateway.links.snapshot());
         };
         sample(&gateway);
         polls::start(tasks, "status history", Duration::from_secs(RINGS[0].step_s), move || {

@@ -18,6 +18,7 @@ pub mod commands;
 mod commit;
 mod connection;
 mod dapr;
+mod delivery;
 mod devices;
 mod events;
 pub mod health;
