@@ -44,7 +44,8 @@ render workers.yaml -s templates/workers.yaml --set cloud.workers=3 --set-file "
 render servicemonitor.yaml -s templates/servicemonitor.yaml "${monitors[@]}"
 render kubeedge.yaml -f $chart/values-kubeedge.yaml
 render host-ports.yaml -f $chart/values-kubeedge.yaml --set edge.httpsPort=443,edge.mqttsPort=9883
-render extras.yaml -f scripts/checks/kubernetes_extras.yaml
+render edge-extras.yaml -f scripts/checks/kubernetes_extras.yaml --set cloud.enabled=false
+render cloud-extras.yaml -f scripts/checks/kubernetes_extras.yaml --set edge.enabled=false
 helm lint --quiet --strict --kube-version 1.32.0 $chart
 ok "the chart renders, and passes helm lint"
 
@@ -94,7 +95,7 @@ ok "the node's ports lead to the gateway's listeners"
 
 # ServiceMonitor belongs to the Prometheus operator and is not in the Kubernetes schemas.
 for version in 1.25.0 1.37.0; do
-  validate -k $version "$work"/{edge-daemonset,cloud,workers,kubeedge,extras}.yaml
+  validate -k $version "$work"/{edge-daemonset,cloud,workers,kubeedge,edge-extras,cloud-extras}.yaml
   ok "the schemas of Kubernetes $version"
 done
 
@@ -123,7 +124,7 @@ for path in sorted(glob.glob(f"{work}/*.yaml")):
             if template["spec"].get("hostNetwork"):
                 are_equal = all(port.get("hostPort") in (None, port["containerPort"]) for port in container["ports"])
                 assert are_equal, f"{path}: the API server refuses a mapped port on the host's network"
-            if path.endswith("/extras.yaml"):
+            if path.endswith("-extras.yaml"):
                 extras = yaml.safe_load(open("scripts/checks/kubernetes_extras.yaml"))[container["name"]]
                 assert template["metadata"]["annotations"]["prometheus.io/scrape"] == "true", path
                 assert container["env"][-1:] == extras["extraEnv"], path
