@@ -26,14 +26,14 @@ const NOT_CONFIGURATION: [&str; 12] = [
     "TIDEGATE_CONFIG",
     "TIDEGATE_EDGE",
     "TIDEGATE_LOG",
-    NODE_NAME_VARIABLE,
+    HOST_NAME_VARIABLE,
     PASSPHRASE_VARIABLE,
     "TIDEGATE_REWRITE_CONFIG",
     "TIDEGATE_PULSAR_CACHE", // deploy/pulsar/pulsar.sh
 ];
 
 /// The name of a Kubernetes node. A pod's manifest can pass it on, but cannot replace its dots.
-const NODE_NAME_VARIABLE: &str = "TIDEGATE_NODE_NAME";
+const HOST_NAME_VARIABLE: &str = "TIDEGATE_HOST_NAME";
 
 /// Prefixes of variables for tests and benchmarks, which the configuration ignores.
 const IGNORED_PREFIXES: [&str; 2] = ["TIDEGATE_TEST_", "TIDEGATE_BENCH_"];
@@ -80,13 +80,13 @@ impl Env {
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
             .filter(|(name, _)| is_relevant(name))
             .collect();
-        Self { variables, host_name: machine::name(), ..Self::default() }.with_id_of_node()
+        Self { variables, host_name: machine::name(), ..Self::default() }.with_id_of_host()
     }
 
-    /// Derives the gateway's ID from the node's whole name. Only that is unique, as in `gw.plant-7` or `10.0.1.7`.
-    fn with_id_of_node(mut self) -> Self {
-        if let Some(Ok(node)) = self.get(NODE_NAME_VARIABLE) {
-            let id = to_gateway_name(node);
+    /// Derives the gateway's ID from the whole name of the host. Only that is unique, as in `gw.plant-7` or `10.0.1.7`.
+    fn with_id_of_host(mut self) -> Self {
+        if let Some(Ok(host)) = self.get(HOST_NAME_VARIABLE) {
+            let id = to_gateway_name(host);
             self.set_default("TIDEGATE_GATEWAY_ID", id);
         }
         self
@@ -226,14 +226,14 @@ mod tests {
     use crate::syntax::names::gateway_name;
 
     #[test]
-    fn node_name_becomes_the_gateway_id_unless_that_is_set() {
-        for (node, set, id) in [
+    fn whole_host_name_becomes_the_gateway_id_unless_that_is_set() {
+        for (host, set, id) in [
             ("node-1", "", Some("node-1")),
             ("10.0.1.7", "", Some("10-0-1-7")),
             ("ip-10-0-1-7.ec2.internal", "press-7", Some("press-7")),
             ("", "", None),
         ] {
-            let env = Env::of([(NODE_NAME_VARIABLE, node), ("TIDEGATE_GATEWAY_ID", set)]).with_id_of_node();
+            let env = Env::of([(HOST_NAME_VARIABLE, host), ("TIDEGATE_GATEWAY_ID", set)]).with_id_of_host();
             assert_eq!(env.get("TIDEGATE_GATEWAY_ID").and_then(Result::ok), id);
         }
     }

@@ -62,7 +62,7 @@ spec:
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           args: [edge, --config, /etc/tidegate/config/edge.toml]
           env:
-            - name: TIDEGATE_NODE_NAME # becomes the gateway's ID, with dashes for its dots
+            - name: TIDEGATE_HOST_NAME # becomes the gateway's ID, with dashes for its dots
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - {name: TIDEGATE_GATEWAY_JOIN_TOKEN_FILE, value: /etc/tidegate/join/token}
             {{- with include "tidegate.httpListen" $who }}
