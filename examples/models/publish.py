@@ -8,6 +8,7 @@ If model.inputs.json and model.self-test.json exist next to model.onnx, they go 
 This script does not run the self-test. Gateways do, when they load the model.
 
 For HTTP, set TIDEGATE_CLOUD_TOKEN to an operator's token or to the content of the cloud's local.token.
+For Pulsar, PULSAR_TOKEN holds the pipeline's token, and PULSAR_CA_FILE names the cluster's CA.
 
 Requires cryptography and blake3, plus requests (HTTP) or pulsar-client (Pulsar)."""
 import base64, json, os, pathlib, sys, uuid
@@ -43,7 +44,10 @@ if to.startswith("http"):
     sys.exit(None if answer.ok else answer.json()["detail"])
 
 import pulsar
-client, topic = pulsar.Client(to), f"persistent://{(tenant or ['tidegate'])[0]}/models/"
+token = os.environ.get("PULSAR_TOKEN")
+client = pulsar.Client(to, authentication=pulsar.AuthenticationToken(token) if token else None,
+                       tls_trust_certs_file_path=os.environ.get("PULSAR_CA_FILE"), tls_validate_hostname=True)
+topic = f"persistent://{(tenant or ['tidegate'])[0]}/models/"
 update, parts = str(uuid.uuid4()), [manifest] + [model[i:i + (1 << 20)] for i in range(0, len(model), 1 << 20)]
 results = client.create_reader(topic + "results", pulsar.MessageId.latest)
 producer = client.create_producer(topic + "updates")

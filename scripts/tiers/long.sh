@@ -15,7 +15,7 @@ readonly TEST_PARTS=(
   'five-years 1 test(/^five_years::/)'
   'hostile-configs 1 test(/::hostile_configs::/)'
   'regions 2 test(/::regions::/)'
-  'clusters 2 test(/::(geo_replication|cluster_chaos|cluster_loss|migration|joining::pulsar|pulsar_roles)::/)'
+  'clusters 2 test(/::(geo_replication|cluster_chaos|cluster_loss|migration|joining::pulsar|company_pulsar|pulsar_roles)::/)'
   'load 2 test(/::(scale|many_subscribers|many_gateways|openapi)::|flood|thousand/)'
   'links 3 test(/^uplink::/) - test(/::kill_nine::/)'
   'kills 3 test(/::(kill_nine|kill|interruptions|faults)::/)'

@@ -108,6 +108,16 @@ impl AdminError {
         matches!(self, Self::Refused { status: 412, reason, .. } if reason.contains("Clusters do not exist"))
     }
 
+    /// Returns whether the broker has rejected the token, or its role may not make this request.
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Self::Refused { status: 401 | 403, .. })
+    }
+
+    /// Returns whether a namespace names a cluster that its tenant may not use.
+    pub fn is_cluster_forbidden(&self) -> bool {
+        matches!(self, Self::Refused { status: 403, reason, .. } if reason.contains("allowed clusters"))
+    }
+
     pub fn class(&self) -> ErrorClass {
         match self {
             Self::Unreachable { .. } => ErrorClass::Retry,
@@ -184,11 +194,14 @@ fn tls_remedy(error: &rustls::Error) -> &'static str {
 /// Converts an HTTP error status into an [`AdminError`] with a remedy. `reason` is Pulsar's error text, if any.
 pub fn status_error(url: &str, status: u16, reason: Option<String>, with_token: bool) -> AdminError {
     let remedy = match (status, with_token, reason.is_some()) {
-        (401, false, _) => "the cluster requires a token: set token_file to a superuser's token",
+        (401, false, _) => "the cluster requires a token: set token_file to a tenant admin's token",
         (401, true, false) => "the token is wrong, expired, or signed with another key: create a new one",
-        (403, false, _) => "the cluster denies this to anonymous clients: set token_file to a superuser's token",
+        (403, false, _) => "the cluster denies this to anonymous clients: set token_file to a tenant admin's token",
         // 4.0.7 returns 401 with a reason if the role is authenticated but not authorized.
-        (401 | 403, true, _) => "the token's role may not do this: use the token of one of the broker's superUserRoles",
+        (401 | 403, true, _) => {
+            "the token's role may not do this: ask the cluster's administrator to add it to the tenant's admins, with \
+             \"pulsar-admin tenants update TENANT --admin-roles ROLES\""
+        }
         (404, _, false) => "this is not the broker's admin interface: check host, port and path of `admin`",
         (404, ..) => {
             "the resource was removed in the meantime, or `admin` points to another cluster: run the command again"

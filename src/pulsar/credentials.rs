@@ -104,8 +104,13 @@ pub fn subject(token: &Secret) -> Option<String> {
 }
 
 fn claim(token: &Secret, name: &str) -> Option<serde_json::Value> {
+    claims(token)?.get(name).cloned()
+}
+
+/// Returns the claims of a JWT without verifying it, or `None` for any other kind of token.
+pub fn claims(token: &Secret) -> Option<serde_json::Value> {
     let claims = URL_SAFE_NO_PAD.decode(token.reveal().split('.').nth(1)?).ok()?;
-    serde_json::from_slice::<serde_json::Value>(&claims).ok()?.get(name).cloned()
+    serde_json::from_slice(&claims).ok().filter(serde_json::Value::is_object)
 }
 
 fn read_error(path: &Path, reason: io::Error) -> CredentialsError {

@@ -25,7 +25,7 @@ fn second_provisioning_run_changes_nothing() {
     let mut config = config_for(&broker, "twice");
     config.lanes = vec![lane("alarms", 1), lane("telemetry", 3)];
     let first = provision(&config, false).unwrap();
-    assert!(first.contains("done: 19 steps"), "{first}");
+    assert!(first.contains("done: 21 steps"), "{first}");
 
     let api = api(&broker);
     let before = everything(&api);
@@ -52,6 +52,10 @@ fn second_provisioning_run_changes_nothing() {
     for namespace in ["twice/telemetry", "twice/control", "twice/reports", "twice/rollouts", "twice/models"] {
         assert_eq!(everything(&api)["namespaces"][namespace], before["namespaces"][namespace]);
     }
+
+    // A pipeline gets its permissions before it has sent an update.
+    broker.admin("POST", "persistent/twice/models/updates/permissions/pipeline", r#"["produce"]"#);
+    broker.admin("POST", "persistent/twice/models/results/permissions/pipeline", r#"["consume"]"#);
 }
 
 #[test]
@@ -64,10 +68,10 @@ fn provisioning_dry_run_prints_plan_and_changes_nothing() {
     assert_eq!(everything(&api), empty);
     assert!(plan.contains("1. dry: create tenant dry, allowed in dry\n"), "{plan}");
     assert!(plan.contains("create topic telemetry with 4 partitions"), "{plan}");
-    assert!(plan.contains("15 steps to do; --dry-run: nothing was changed"), "{plan}");
+    assert!(plan.contains("17 steps to do; --dry-run: nothing was changed"), "{plan}");
 
     let done = provision(&config, false).unwrap();
-    assert!(done.contains("done: 15 steps"), "{done}");
+    assert!(done.contains("done: 17 steps"), "{done}");
     let full = everything(&api);
     assert_ne!(full, empty);
     let mut wider = config.clone();
@@ -283,7 +287,7 @@ fn guarded(dir: &Path) -> Broker {
 
 #[test]
 #[ignore = "needs Pulsar"]
-fn provisioning_secured_cluster_needs_its_ca_and_superuser_token() {
+fn provisioning_secured_cluster_needs_its_ca_and_an_admin_token() {
     let dir = tempfile::tempdir().unwrap();
     let broker = guarded(dir.path());
     let mut config = config_for(&broker, "guarded");
@@ -300,12 +304,12 @@ fn provisioning_secured_cluster_needs_its_ca_and_superuser_token() {
     config.pulsar.admin = broker.admin_tls_url().replace("127.0.0.1", "localhost");
     expect(&config, &["localhost", "use a host name in `admin` that the certificate lists"]);
     config.pulsar.admin = broker.admin_tls_url();
-    expect(&config, &["HTTP 401", "set token_file to a superuser's"]);
+    expect(&config, &["HTTP 401", "set token_file to a tenant admin's"]);
     let secret = tidegate_config::edge::Secret::new;
     config.pulsar.token = Some(secret(format!("{NOBODY}x")));
     expect(&config, &["HTTP 401", "the token is wrong, expired"]);
     config.pulsar.token = Some(secret(NOBODY.to_owned()));
-    expect(&config, &["Unauthorized", "[nobody]", "superUserRoles"]);
+    expect(&config, &["pulsar-admin tenants create guarded --admin-roles nobody --allowed-clusters guarded"]);
 
     let token_file = dir.path().join("admin.token");
     std::fs::write(&token_file, ADMIN).unwrap();
@@ -314,6 +318,8 @@ fn provisioning_secured_cluster_needs_its_ca_and_superuser_token() {
     assert!(text.contains("warning: guarded: the broker forgets a gateway that is offline for 360 minutes"), "{text}");
     assert!(text.contains("warning: guarded: the broker remembers 10000 producers per topic"), "{text}");
     assert!(provision(&config, false).unwrap().contains("nothing to do"));
+    config.pulsar.token_file = None;
+    expect(&config, &["Unauthorized", "[nobody]", "pulsar-admin tenants update"]);
 
     // Plain HTTP to the broker's TLS port.
     config.pulsar.admin = broker.admin_tls_url().replace("https:", "http:");

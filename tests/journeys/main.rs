@@ -44,4 +44,5 @@ mod sinks;
 mod sites;
 #[cfg(feature = "inference")]
 mod slow_devices;
+mod tenants;
 mod units;

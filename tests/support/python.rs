@@ -1,4 +1,4 @@
-//! Provides a Python with the tests' tools: the Pulsar and Paho clients, schemathesis,
+//! Provides a Python with the tests' tools: the Pulsar and Paho clients, the libraries of `examples/`, schemathesis,
 //! ClickHouse's engine, and the readers of exports.
 
 use std::path::{Path, PathBuf};

@@ -144,6 +144,11 @@ impl Server {
         Self::start(binary(), Some(options), keys)
     }
 
+    /// Like [`Self::init`], with the `options` that name a cluster.
+    pub fn init_on(options: &str) -> Self {
+        Self::start(binary(), Some(options.to_owned()), &[])
+    }
+
     /// Like [`Self::on_pulsar`], with a broker that has neither TLS nor tokens.
     pub fn on_open_broker(broker: &Broker, keys: &[(&str, &str)]) -> Self {
         Self::start(binary(), Some(format!("--pulsar {} --admin {}", broker.service_url(), broker.admin_url())), keys)

@@ -1,5 +1,8 @@
 //! Creates JSON web tokens for brokers with authentication.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::process::Command;
 
 use super::python::python;
@@ -7,13 +10,25 @@ use super::python::python;
 /// For tests only.
 pub const SIGNING_KEY: &str = "bm90IGEgc2VjcmV0LCBidXQgbG9uZyBlbm91Z2ggZm9yIEhTMjU2IHRvIHRha2U=";
 
-/// Creates a JWT for `role` that expires in `seconds`, using Python's standard library.
+/// Returns a program that prints a JWT for the role in its first argument, using Python's standard library.
+fn script(seconds: u32) -> String {
+    format!(
+        "import sys,hmac,hashlib,base64,json,time\n\
+         b=lambda d: base64.urlsafe_b64encode(d).rstrip(b'=').decode()\n\
+         h=b(b'{{\"alg\":\"HS256\"}}')+'.'+b(json.dumps({{'sub':sys.argv[1],'exp':int(time.time())+{seconds}}}).encode())\n\
+         print(h+'.'+b(hmac.new(base64.b64decode('{SIGNING_KEY}'),h.encode(),hashlib.sha256).digest()))"
+    )
+}
+
+/// Writes a program for `join.token_command`. Its tokens expire in `seconds`, whatever the server asks for.
+pub fn write_command(path: &Path, seconds: u32) {
+    fs::write(path, format!("#!{}\n{}\n", python().display(), script(seconds))).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+/// Creates a JWT for `role` that expires in `seconds`.
 pub fn token(role: &str, seconds: u32) -> String {
-    let script = "import sys,hmac,hashlib,base64,json,time\n\
-        b=lambda d: base64.urlsafe_b64encode(d).rstrip(b'=').decode()\n\
-        h=b(b'{\"alg\":\"HS256\"}')+'.'+b(json.dumps({'sub':sys.argv[1],'exp':int(time.time())+int(sys.argv[2])}).encode())\n\
-        print(h+'.'+b(hmac.new(base64.b64decode(sys.argv[3]),h.encode(),hashlib.sha256).digest()))";
-    let out = Command::new(python()).args(["-c", script, role, &seconds.to_string(), SIGNING_KEY]).output().unwrap();
+    let out = Command::new(python()).args(["-c", &script(seconds), role]).output().unwrap();
     assert!(out.status.success(), "{out:?}");
     String::from_utf8(out.stdout).unwrap().trim().to_owned()
 }

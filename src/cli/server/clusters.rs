@@ -29,7 +29,7 @@ pub fn prepare_failover(config: &CloudConfig, provisioned: &Summary, out: &mut d
     // Output that cannot be written must not stop the work.
     let mut say = |text: &str| drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
     say("sending a message through each partition, which can take a minute …\n");
-    let cure = if provisioned.has_new_tenant { Cure::AfterRebuild } else { Cure::IfNeeded };
+    let cure = if provisioned.has_new_cluster { Cure::AfterRebuild } else { Cure::IfNeeded };
     block_on(async {
         let mut failure = None;
         for Direction { from, to, result } in prove_all(&sites, cure).await {

@@ -21,7 +21,7 @@ pub struct PulsarArgs {
     /// Name of the cluster [default: the only one that its admin API lists]
     #[arg(long, value_name = "NAME")]
     cluster: Vec<String>,
-    /// File with a token that may create the tenant in the cluster
+    /// File with the token of an admin of the tenant, or of a superuser
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// PEM file with the CA certificates of the cluster [default: the system's CAs]

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::sites::{Site, admin_path};
 use tidegate_common::sys::random;
 use tidegate_provision::observe::Replicator;
-use tidegate_pulsar::admin::{Change, Verb, encode};
+use tidegate_pulsar::admin::{Admin, Change, Verb, encode};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names;
 use tidegate_topics::{EntryId, OutgoingMessage, TopicError, TopicRange};
@@ -41,7 +41,7 @@ pub enum Cure {
     None,
     /// It cures what a probe shows.
     IfNeeded,
-    /// It also restarts all replicators first, because a cluster has just got the tenant.
+    /// It also restarts all replicators first, because a cluster has just got the namespaces.
     AfterRebuild,
 }
 
@@ -113,11 +113,22 @@ async fn restart_replicators(site: &Site) -> Result<(), AdminError> {
         let namespaces: Vec<String> = admin.get(&format!("namespaces/{tenant}"))?.unwrap_or_default();
         // Pulsar replicates nothing of the fleet's topics.
         for namespace in namespaces.iter().filter(|name| name.rsplit('/').next() != Some(names::ROLLOUTS)) {
-            admin.change(&Change { verb: Verb::Put, path: format!("namespaces/{namespace}/unload"), body: None })?;
+            unload_namespace(admin, namespace)?;
         }
         Ok(())
     })
     .await
+}
+
+/// Only a superuser may unload a namespace at once. A tenant's admin unloads one topic after the other.
+fn unload_namespace(admin: &Admin, namespace: &str) -> Result<(), AdminError> {
+    let unload = |path: &str| admin.change(&Change { verb: Verb::Put, path: format!("{path}/unload"), body: None });
+    match unload(&format!("namespaces/{namespace}")) {
+        Err(error) if error.is_denial() => {}
+        unloaded => return unloaded.map(drop),
+    }
+    let topics: Vec<String> = admin.get(&format!("persistent/{namespace}"))?.unwrap_or_default();
+    topics.iter().try_for_each(|topic| unload(&admin_path(topic)).map(drop))
 }
 
 /// Like [`probe_all`], but tries again while topics are being loaded.

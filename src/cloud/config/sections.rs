@@ -101,6 +101,7 @@ section! {
         token_key_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/pulsar.key\"");
         /// Program and arguments that print a token for the broker, instead of `token_key_file`. The role and the
         /// lifetime in seconds are appended as arguments. The program needs an absolute path and runs without a shell.
+        /// The token must name that role. If it expires earlier, the gateway renews it earlier.
         token_command: Vec<String> = Vec::new(), key(List(Text(4096), 64)).example("[\"/usr/local/bin/pulsar-token\"]");
         /// How long a gateway's token for the broker is valid. A gateway renews it after a third of this time, so
         /// delivery to the broker continues for at least two thirds of it without a server process.

@@ -148,7 +148,7 @@ impl Control {
         } else if is_control {
             tracing::info!("control.controller_key is not set, so nothing is sent to gateways");
         }
-        let views = Arc::new(Views::new(&topics, fence, permissions.clone()));
+        let views = Arc::new(Views::new(&topics, fence, permissions.clone(), secrets.clone()));
         let unheard = Arc::new(UnheardGateways::new(&topics));
         if is_control {
             let bundles = BundleSender::new(&topics, requests.clone());

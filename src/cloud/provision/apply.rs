@@ -6,11 +6,12 @@ use super::conflict::Conflict;
 use super::desired::{ClusterEndpoint, DesiredError, DesiredSetup};
 use super::observe::{Observed, observe};
 use super::plan::{ProvisionPlan, Step, plan};
+use super::superuser;
 use tidegate_cloud_config::{CloudConfig, Pulsar};
 use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::{AdminError, ErrorClass};
-use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::names::Shard;
+use tidegate_pulsar::credentials::{self, Credentials};
+use tidegate_pulsar::names::{self, Shard};
 
 /// How long to wait for accepted changes to become visible. Brokers propagate them within a second, and replicators of
 /// busy topics appear within a few.
@@ -40,8 +41,8 @@ pub struct Summary {
     /// Number of steps applied, or planned in a dry run.
     pub steps: usize,
     pub warnings: usize,
-    /// Whether one cluster lacked the tenant that another had, as after it was built again.
-    pub has_new_tenant: bool,
+    /// Whether one cluster lacked the lanes that another had, as after it was built again.
+    pub has_new_cluster: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -67,6 +68,17 @@ pub enum ProvisionError {
         /// Number of steps applied before the failure.
         done: usize,
     },
+    /// A step needs more than a tenant's admin. Earlier steps remain applied.
+    #[error(
+        "the token's role may not {sentence}; ask the cluster's administrator for this, and then run the command \
+         again:\n{}",
+        commands.join("\n")
+    )]
+    NeedsSuperuser {
+        sentence: String,
+        /// The lines for the administrator, for this step and for all later ones of its kind.
+        commands: Vec<String>,
+    },
     /// Pulsar accepted every step, but the changes did not become visible in time.
     #[error(
         "the broker accepted every provisioning request, but some changes are still missing after {} s: {}; run the \
@@ -80,7 +92,7 @@ pub enum ProvisionError {
 impl ProvisionError {
     pub fn class(&self) -> ErrorClass {
         match self {
-            Self::Desired(_) | Self::Conflicts(_) => ErrorClass::Refuse,
+            Self::Desired(_) | Self::Conflicts(_) | Self::NeedsSuperuser { .. } => ErrorClass::Refuse,
             Self::Access { error, .. } | Self::Step { error, .. } => error.class(),
             Self::NotConverged(_) => ErrorClass::Retry,
         }
@@ -99,12 +111,15 @@ pub fn provision(
     progress: &mut dyn Progress,
 ) -> Result<Summary, ProvisionError> {
     let started = Instant::now();
-    let desired = DesiredSetup::from_config(config)?;
+    // `connect` reports a token that cannot be read.
+    let token = Credentials::from(&config.pulsar).token_blocking().ok().flatten();
+    let desired =
+        DesiredSetup { role: token.as_ref().and_then(credentials::subject), ..DesiredSetup::from_config(config)? };
     let mut clusters = Clusters { admins: connect(&desired.clusters, &config.pulsar)?, desired };
     let mut summary = Summary::default();
     let mut observed = clusters.observe_all(wait, progress)?;
-    let with_tenant = observed.iter().filter(|cluster| cluster.tenant.is_some()).count();
-    summary.has_new_tenant = 0 < with_tenant && with_tenant < observed.len();
+    let with_lanes = observed.iter().filter(|cluster| cluster.namespaces.contains_key(names::TELEMETRY)).count();
+    summary.has_new_cluster = 0 < with_lanes && with_lanes < observed.len();
     let last = observed.iter().map(|cluster| cluster.last_shard).fold(Shard::last_for(gateways), Shard::max);
     if last != Shard::FIRST {
         clusters.desired.grow_to(last);
@@ -196,16 +211,33 @@ impl Clusters {
             let cluster = &self.desired.clusters[step.cluster_index].name;
             let started = Instant::now();
             progress.step_started(n + 1, plan.steps.len(), cluster, step);
-            change(&self.admins[step.cluster_index], step).map_err(|error| ProvisionError::Step {
-                cluster: cluster.clone(),
-                sentence: step.description.clone(),
-                error: Box::new(error),
-                done: summary.steps,
-            })?;
+            if let Err(error) = change(&self.admins[step.cluster_index], step) {
+                let sentence = step.description.clone();
+                let commands = self.superuser_commands(step, &error, &plan.steps[n + 1..]);
+                if !commands.is_empty() {
+                    return Err(ProvisionError::NeedsSuperuser { sentence, commands });
+                }
+                let error = Box::new(error);
+                return Err(ProvisionError::Step { cluster: cluster.clone(), sentence, error, done: summary.steps });
+            }
             summary.steps += 1;
             progress.step_finished(started.elapsed());
         }
         Ok(())
+    }
+
+    /// Returns the commands with which a superuser gets past the `failed` step and the `later` ones, or none if `error`
+    /// has another cause.
+    fn superuser_commands(&self, failed: &Step, error: &AdminError, later: &[Step]) -> Vec<String> {
+        let first = match &failed.superuser_command {
+            _ if error.is_cluster_forbidden() => superuser::allow_clusters(&self.desired),
+            Some(command) if error.is_denial() => command.clone(),
+            _ => return Vec::new(),
+        };
+        let line =
+            |step: &Step, command: &str| format!("  in {}: {command}", self.desired.clusters[step.cluster_index].name);
+        let later = later.iter().filter_map(|step| Some(line(step, step.superuser_command.as_ref()?)));
+        std::iter::once(line(failed, &first)).chain(later).collect()
     }
 }
 

@@ -62,6 +62,17 @@ impl BrokerSettings {
         }
     }
 
+    /// Names the settings of [`Self::warnings`], for a token that may not read them.
+    pub fn unchecked() -> Diagnosis {
+        Diagnosis::new(
+            "the broker's settings were not checked, because only a superuser may read them",
+            "ask the cluster's administrator whether \"pulsar-admin brokers get-runtime-config\" shows \
+             brokerDeduplicationProducerInactivityTimeoutMinutes above your longest outage, \
+             brokerDeduplicationMaxNumberOfProducers above your number of gateways, ttlDurationDefaultInSeconds=0, \
+             subscriptionExpirationTimeMinutes=0 and backlogQuotaDefaultRetentionPolicy=producer_request_hold",
+        )
+    }
+
     /// Returns a warning with a remedy for each setting that can lose or duplicate events.
     pub fn warnings(&self) -> Vec<Diagnosis> {
         let mut all = Vec::new();

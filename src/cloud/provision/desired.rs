@@ -42,6 +42,8 @@ const SHARDS_PER_PARTITION: u32 = 50;
 #[derive(Clone, Debug, PartialEq)]
 pub struct DesiredSetup {
     pub tenant: String,
+    /// The role of the server's token, if it is known. It must be an admin of the tenant, or a superuser.
+    pub role: Option<String>,
     /// The clusters to provision, each through its own admin URL. Never empty.
     pub clusters: Vec<ClusterEndpoint>,
     /// Names of the clusters that the tenant may use and that its topics are replicated to.
@@ -132,6 +134,7 @@ impl DesiredSetup {
         let reports = namespace(names::REPORTS, Retention { minutes: REPORTS_MINUTES, megabytes: REPORTS_MB }, true);
         Ok(Self {
             tenant: pulsar.tenant.clone(),
+            role: None,
             clusters,
             names,
             namespaces: vec![

@@ -9,6 +9,8 @@
 //! - A cluster that was provisioned for a large fleet keeps that size, which its namespaces show.
 //! - Nothing is ever deleted.
 //!
+//! The token of a tenant's admin is enough. A step that needs more has a command for the cluster's `superuser`.
+//!
 //! The `access` module is separate, and manages the permissions of one gateway's role.
 //!
 //! Architecture invariant: `plan` works only on values, and is the only place that decides whether to change something.
@@ -21,6 +23,7 @@ pub mod conflict;
 pub mod desired;
 pub mod observe;
 pub mod plan;
+mod superuser;
 
 pub use apply::{Progress, ProvisionError, Summary, provision};
 pub use conflict::Conflict;

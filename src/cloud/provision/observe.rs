@@ -23,12 +23,16 @@ pub struct Observed {
     /// Pulsar's cluster registry, as a map from cluster name to raw JSON settings. All fields are kept, so that an
     /// update does not erase any.
     pub known: BTreeMap<String, Map<String, Value>>,
+    /// The clusters in `known` whose settings the token may not read. Their entries are empty.
+    pub unreadable: BTreeSet<String>,
     pub tenant: Option<Tenant>,
     /// The current policies of each required namespace, by name. Namespaces that do not exist yet are missing from the
     /// map.
     pub namespaces: BTreeMap<String, Policies>,
     /// The current state of each required topic, by name. Topics that do not exist yet are missing from the map.
     pub topics: BTreeMap<String, Topic>,
+    /// The full names of the topics in the namespace of the models.
+    pub model_topics: Vec<String>,
     /// The broker's settings, or `None` if the token may not read them.
     pub broker: Option<BrokerSettings>,
     /// The broker's version, such as "4.0.7", if it is known.
@@ -136,13 +140,18 @@ pub struct Replicator {
 pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminError> {
     let mut observed = Observed { broker: broker(admin)?, version: admin.version()?, ..Observed::default() };
     for name in admin.get::<Vec<String>>("clusters")?.unwrap_or_default() {
-        if let Some(data) = admin.get(&format!("clusters/{}", encode(&name)))? {
-            observed.known.insert(name, data);
-        }
+        let entry = match admin.get(&format!("clusters/{}", encode(&name))) {
+            Err(error) if error.is_denial() => {
+                observed.unreadable.insert(name.clone());
+                Some(Map::new())
+            }
+            entry => entry?,
+        };
+        observed.known.extend(entry.map(|entry| (name, entry)));
     }
     observed.is_migrated = is_migrated(admin, &observed);
     let tenant = encode(&desired.tenant);
-    observed.tenant = admin.get(&format!("tenants/{tenant}"))?;
+    observed.tenant = observe_tenant(admin, desired, &observed)?;
     if observed.tenant.is_none() {
         return Ok(observed);
     }
@@ -161,6 +170,9 @@ pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminE
             }
         }
     }
+    if observed.namespaces.contains_key(names::MODELS) {
+        observed.model_topics = admin.get(&format!("persistent/{tenant}/{}", names::MODELS))?.unwrap_or_default();
+    }
     if let Some(policies) = observed.namespaces.get(names::TELEMETRY) {
         let replicated = policies.replication_clusters.len() > 1;
         for topic in &desired.topics {
@@ -170,6 +182,19 @@ pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminE
         }
     }
     Ok(observed)
+}
+
+/// Reads the tenant's settings. A token that may only list its namespaces gets the settings that Tidegate needs, as far
+/// as they are possible. If the tenant lacks a cluster, the step that needs it fails.
+fn observe_tenant(admin: &Admin, desired: &DesiredSetup, observed: &Observed) -> Result<Option<Tenant>, AdminError> {
+    let tenant = encode(&desired.tenant);
+    match admin.get(&format!("tenants/{tenant}")) {
+        Err(error) if error.is_denial() => {}
+        settings => return settings,
+    }
+    let namespaces: Option<Vec<String>> = admin.get(&format!("namespaces/{tenant}"))?;
+    let allowed_clusters = desired.names.iter().filter(|name| observed.known.contains_key(*name)).cloned().collect();
+    Ok(namespaces.map(|_| Tenant { admin_roles: Vec::new(), allowed_clusters }))
 }
 
 pub(super) fn last_shard(admin: &Admin, tenant: &str) -> Result<Shard, AdminError> {
@@ -233,7 +258,7 @@ fn optional<T: DeserializeOwned>(admin: &Admin, path: &str) -> Option<T> {
 fn broker(admin: &Admin) -> Result<Option<BrokerSettings>, AdminError> {
     match admin.get::<Map<String, Value>>("brokers/configuration/runtime") {
         Ok(settings) => Ok(settings.as_ref().map(BrokerSettings::read)),
-        Err(AdminError::Refused { status: 401 | 403, .. }) => Ok(None),
+        Err(error) if error.is_denial() => Ok(None),
         Err(e) => Err(e),
     }
 }

@@ -45,6 +45,9 @@ const RECONNECTED_FIRST: Duration = Duration::from_secs(600);
 /// Each of these four waits doubles up to this limit.
 const DOUBLED_MAX: Duration = Duration::from_secs(6 * 3600);
 
+/// Time from a lane's connection after which a denial means that a good token has expired, so that a new one helps.
+const TOKEN_WORKED: Duration = Duration::from_secs(10);
+
 /// Time without a failure of a lane after which the next one counts as new. Lanes retry at least once an hour.
 const QUIET: Duration = Duration::from_secs(2 * 3600);
 
@@ -65,6 +68,8 @@ pub struct Schedule {
     /// The limits on contacts for [`BrokerFailure::Denied`] and for [`BrokerFailure::LongOutage`].
     denied_pace: Pace,
     long_outage_pace: Pace,
+    /// The time of the first connection of a lane since the last denial.
+    accepted_at: Option<Instant>,
     /// Whether the last contact got no answer.
     has_failed: bool,
     /// The limit on contacts because a lane has connected since.
@@ -106,6 +111,7 @@ impl Schedule {
             refused_wait: REFUSED_FIRST,
             denied_pace: pace(DENIED_FIRST),
             long_outage_pace: pace(OUTAGE_FIRST),
+            accepted_at: None,
             has_failed: false,
             reconnected_pace: pace(RECONNECTED_FIRST),
         }
@@ -153,7 +159,10 @@ impl Schedule {
     pub fn broker_failed(&mut self, failure: BrokerFailure, now: Instant) {
         self.is_urgent |= failure == BrokerFailure::Denied;
         let is_due = match failure {
-            BrokerFailure::Denied => self.denied_pace.lets_through(now),
+            BrokerFailure::Denied => {
+                let has_expired = self.accepted_at.take().is_some_and(|at| now >= at + TOKEN_WORKED);
+                has_expired || self.denied_pace.lets_through(now)
+            }
             BrokerFailure::LongOutage => self.long_outage_pace.lets_through(now),
             BrokerFailure::Rewound => true,
         };
@@ -164,6 +173,7 @@ impl Schedule {
 
     /// Records that a lane has connected. The outage that made the last contact fail is then probably over.
     pub fn lane_connected(&mut self, now: Instant) {
+        self.accepted_at.get_or_insert(now);
         if self.has_failed && self.reconnected_pace.lets_through(now) {
             self.advance(now + CLOUD_START_WAIT);
         }
@@ -333,6 +343,35 @@ mod tests {
             schedule.failed(retry(start), Delivery::Working, Duration::ZERO, now + MINUTE);
         }
         assert_eq!((second_day, schedule.awaits_network()), (24, false));
+    }
+
+    #[test]
+    fn token_that_expires_earlier_than_the_cloud_said_is_always_renewed_at_once() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(retry(start), start);
+        for minute in 0..1440 {
+            let renewed = start + minute * MINUTE;
+            schedule.answered(&Outcome::Granted(DAY), renewed, 0);
+            schedule.lane_connected(renewed);
+            schedule.broker_failed(BrokerFailure::Denied, renewed + MINUTE);
+            assert_eq!(schedule.due, Some(renewed + MINUTE));
+        }
+    }
+
+    #[test]
+    fn lane_that_is_denied_beside_a_working_one_causes_few_contacts() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(retry(start), start);
+        let mut contacts = 0;
+        for now in (0..1440).map(|minute| start + minute * MINUTE) {
+            schedule.lane_connected(now);
+            schedule.broker_failed(BrokerFailure::Denied, now);
+            if schedule.due.unwrap() <= now {
+                contacts += 1;
+                schedule.answered(&Outcome::Granted(DAY), now, 0);
+            }
+        }
+        assert!(contacts <= 20, "{contacts}");
     }
 
     #[test]

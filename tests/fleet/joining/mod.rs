@@ -2,6 +2,7 @@
 
 mod addresses;
 mod boards;
+mod company_pulsar;
 mod forged;
 mod gateway;
 mod gateways;

@@ -92,17 +92,17 @@ impl Server {
         }
         // A request can show a new machine and an approval.
         for _ in 0..3 {
-            match Verdict::of(&seal, TOKEN_LIFETIME, &self.state, request, shown.as_ref(), self.now_ms) {
+            match Verdict::of(&seal, &self.state, request, shown.as_ref(), self.now_ms) {
                 Verdict::Reply(reply) => return reply,
                 Verdict::Record(change) => self.record(change),
-                Verdict::Credentials { receipt, role, is_clone, renew_in } => {
+                Verdict::Credentials { receipt, role, is_clone, renew_max } => {
                     return JoinReply::Granted(Credentials {
                         gateway: receipt.gateway.to_string(),
                         token: Some(self.broker_token(&role)),
                         receipt: seal.seal_receipt(&receipt),
                         tag_secret: receipt.tag_secret,
                         tag_generation: self.members().tag_generation(),
-                        renew_in_s: renew_in.as_secs(),
+                        renew_in_s: renew_max.min(TOKEN_LIFETIME / 3).as_secs(),
                         is_clone,
                         shard: 0,
                         retry_min_ms: 0,

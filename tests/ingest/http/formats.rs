@@ -23,7 +23,7 @@ async fn plain_json_body_becomes_data_of_one_event() {
     let event = server.stored("telemetry").await.remove(0);
     assert_eq!(event.data, body, "exactly the bytes sent");
     assert_eq!((event.ty.as_str(), event.subject.as_deref()), ("pressure", Some("pump/3")));
-    assert_eq!(event.source, "/devices/pump%2F3");
+    assert_eq!(event.source, "/gateways/press-7/devices/pump%2F3");
     assert_eq!(event.time, Timestamp::from_unix_ms(NOW_MS));
     assert_eq!(event.datacontenttype.as_deref(), Some("application/json"));
     assert!(event.id_is_ours && event.id.len() == 36);

@@ -28,6 +28,8 @@ settings that are too weak, but never lowers one and deletes nothing. With sever
 registers the clusters with each other, proves replication with a message in each partition, and gives each standby
 a copy of the fleet's state. Run it also after a cluster was built again or restored.
 
+The token of a tenant's admin is enough. If a step needs more, the command prints it for the cluster's administrator.
+
   tidegate broker provision --config cloud.toml --dry-run    shows the plan
   tidegate broker provision --config cloud.toml
   tidegate broker provision --config cloud.toml --gateways 20000
@@ -129,6 +131,9 @@ impl Progress for ProgressPrinter<'_> {
     fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan) {
         for warning in &plan.warnings {
             self.print(format_args!("warning: {warning}\n"));
+        }
+        for unchecked in &plan.unchecked {
+            self.print(format_args!("warning: {unchecked}\n"));
         }
         for remark in plan.notes.iter().chain(&plan.waiting) {
             self.print(format_args!("note: {}: {}\n", remark.cluster, remark.text));

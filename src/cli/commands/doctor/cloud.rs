@@ -442,10 +442,10 @@ fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
 /// Reports what `tidegate broker provision --dry-run` finds missing: deduplication, retention, topics and
 /// subscriptions.
 fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
-    let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new() };
+    let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new(), unchecked: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
     let why_unknown = "cannot determine whether the broker is provisioned";
-    match provision(config, 0, true, Duration::ZERO, &mut seen) {
+    let mut findings = match provision(config, 0, true, Duration::ZERO, &mut seen) {
         Err(ProvisionError::Conflicts(conflicts)) => {
             let why = "the broker does not match the configuration, and provisioning cannot repair that";
             conflicts.iter().map(|conflict| Finding::from_error("provisioned", conflict, why, "")).collect()
@@ -469,12 +469,16 @@ fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
             vec![Finding::ok("provisioned", "deduplication, retention, topics and subscriptions are set up")]
         }
         Ok(_) => seen.findings,
-    }
+    };
+    findings.extend(seen.unchecked);
+    findings
 }
 
 struct PlanCollector {
     file: String,
     findings: Vec<Finding>,
+    /// These are no warnings, because the operator could never end them.
+    unchecked: Vec<Finding>,
 }
 
 impl Progress for PlanCollector {
@@ -488,6 +492,7 @@ impl Progress for PlanCollector {
         for warning in &plan.warnings {
             self.findings.push(Finding::from_diagnosis("provisioned", warning.clone(), why, "").downgrade());
         }
+        self.unchecked.extend(plan.unchecked.iter().map(|unchecked| Finding::ok("provisioned", unchecked.to_string())));
     }
 
     fn step_started(&mut self, _: usize, _: usize, _: &str, _: &Step) {}

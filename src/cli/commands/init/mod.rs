@@ -62,10 +62,11 @@ TIDEGATE_PASSPHRASE.
 The embedded broker is the default. To use a Pulsar cluster, which this command provisions:
 
   sudo tidegate init --name cloud.example --pulsar pulsar+ssl://pulsar.example:6651 \\
-      --ca-file pulsar-ca.pem --token-file superuser.token --token-key-file secret.key
+      --ca-file pulsar-ca.pem --tenant tidegate --token-file tenant.token --token-command /usr/local/bin/pulsar-token
 
-The cluster needs TLS, token authentication and authorization. The server signs the gateways' tokens with the cluster's
-token key, which can also make superuser tokens. To keep that key elsewhere, use --token-command.
+The cluster needs TLS, token authentication and authorization. The token is that of the tenant's admin, and the program
+prints the gateways' tokens. If the cluster is yours, the server can sign them itself, with --token-key-file. That key
+can also make superuser tokens.
 
 With --pulsar twice, gateways and server use the first cluster, and fail over to the second. Both must accept the same
 tokens. See docs/how-to/clusters.md.

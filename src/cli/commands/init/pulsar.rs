@@ -1,6 +1,7 @@
 //! The steps of `tidegate init --pulsar`.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,14 +12,17 @@ use crate::terminal::files::{read, replace};
 use tidegate_cloud_config::{CloudConfig, Pulsar};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::secret::Secret;
+use tidegate_control::joining::broker_tokens::BrokerTokens;
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::token::SigningKey;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 
 /// Maximum size of a token, key or CA file that is copied.
 const COPY_BYTES_MAX: usize = 1 << 20;
 
-/// Lifetime of the token that tests the token key, long enough for clocks that differ. Its role has no permissions.
+/// The role of the token that tests the token key or command. It has the form of a gateway's role.
+const TEST_ROLE: &str = "gw.tidegate-init.0000000000000000";
+
+/// Lifetime of that token, long enough for clocks that differ.
 const TEST_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Copies the cluster's files to where the service can read them, and returns `[pulsar]` for each
@@ -66,23 +70,25 @@ pub fn provision(config: &CloudConfig, services: &[Address], clock: &Clock) -> R
     done.map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 
-/// Connects as a gateway would. Provisioning uses only the admin API, and would miss a wrong service URL or token key.
+/// Connects as a gateway would. Provisioning uses only the admin API, and would miss a wrong service URL or token.
 fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> Result<(), CliError> {
-    let key_file = config.join.token_key_file.as_deref();
-    let tests_key = key_file.is_some();
-    let credentials = match key_file {
-        Some(file) => Credentials::Token(Secret::new(test_token(file, clock)?)),
-        None => Credentials::from(&config.pulsar),
-    };
-    let connector = Connector { credentials, ca_file: config.pulsar.ca_file.clone(), ..Connector::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
+    let token = runtime.block_on(test_token(config, clock))?;
+    let tests_token = token.is_some();
+    let credentials = token.map_or_else(|| Credentials::from(&config.pulsar), Credentials::Token);
+    let connector = Connector { credentials, ca_file: config.pulsar.ca_file.clone(), ..Connector::default() };
     match runtime.block_on(async { connector.connect(service, None).await.map(drop) }) {
         Ok(()) => Ok(()),
         // The broker has accepted the token, and only keeps out roles without permissions.
-        Err(LinkError::Refused { code, .. }) if tests_key && code.as_str_name() == "AuthorizationError" => Ok(()),
-        Err(LinkError::Refused { message, .. }) if tests_key => Err(CliError::usage(format!(
-            "{service} rejects a token signed with --token-key-file ({message}); pass the key that signs its tokens, \
-             as raw bytes or PEM, or use --token-command"
+        Err(LinkError::Refused { code, .. }) if tests_token && code.as_str_name() == "AuthorizationError" => Ok(()),
+        Err(LinkError::Refused { message, .. }) if config.join.token_key_file.is_some() => {
+            Err(CliError::usage(format!(
+                "{service} rejects a token signed with --token-key-file ({message}); pass the key that signs its \
+                 tokens, as raw bytes or PEM, or use --token-command"
+            )))
+        }
+        Err(LinkError::Refused { message, .. }) if tests_token => Err(CliError::usage(format!(
+            "{service} rejects a token from --token-command ({message}); let the program print tokens for this cluster"
         ))),
         // The error names keys of `edge.toml`. Name the options of this command instead.
         Err(error) => Err(CliError::temporary(
@@ -91,11 +97,13 @@ fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> R
     }
 }
 
-/// Returns a token signed with the key in `key_file`. The broker accepts it only if that is its own token key.
-fn test_token(key_file: &Path, clock: &Clock) -> Result<String, CliError> {
-    let expires = Duration::from_millis(clock.unix_ms_or_zero()) + TEST_TOKEN_LIFETIME;
-    let token = SigningKey::read(key_file).and_then(|key| key.sign("tidegate-init", Some(expires)));
-    token.map_err(|error| CliError::usage(format!("cannot use --token-key-file: {error}")))
+/// Returns a token as a gateway gets it, or `None` if the server creates no tokens.
+async fn test_token(config: &CloudConfig, clock: &Clock) -> Result<Option<Secret>, CliError> {
+    let option = if config.join.token_key_file.is_some() { "--token-key-file" } else { "--token-command" };
+    let unusable = |error: &dyn Error| CliError::usage(format!("cannot use {option}: {error}"));
+    let Some(tokens) = BrokerTokens::of(config).map_err(|error| unusable(&error))? else { return Ok(None) };
+    let token = tokens.create(TEST_ROLE, TEST_TOKEN_LIFETIME, clock.unix_ms_or_zero()).await;
+    Ok(Some(token.map_err(|error| unusable(&error))?.secret))
 }
 
 /// Says what the cluster's administrator must do, and what the token key allows.
@@ -106,7 +114,7 @@ pub fn notes(args: &InitArgs) -> String {
         notes += "- turn on TLS: events and tokens now cross the network unencrypted\n";
     }
     notes += if args.token_key_file.is_some() || args.token_command.is_some() {
-        "- keep authenticationEnabled and authorizationEnabled on, and this server's role in superUserRoles\n"
+        "- keep authenticationEnabled and authorizationEnabled on, and this server's role among the tenant's admins\n"
     } else {
         "- turn on token authentication and authorization: anyone can now read and delete the topics\n"
     };

@@ -27,7 +27,8 @@ pub enum Verdict {
         receipt: Receipt,
         role: String,
         is_clone: bool,
-        renew_in: Duration,
+        /// The longest time until the next renewal, whatever the lifetime of the token.
+        renew_max: Duration,
     },
 }
 
@@ -85,14 +86,7 @@ pub fn admit(
 
 impl Verdict {
     /// Decides about a request that [`admit`] has let through. `shown` is the receipt that came with it.
-    pub fn of(
-        seal: &Seal,
-        token_lifetime: Duration,
-        state: &ControlState,
-        request: &JoinRequest,
-        shown: Option<&Receipt>,
-        now_ms: u64,
-    ) -> Self {
+    pub fn of(seal: &Seal, state: &ControlState, request: &JoinRequest, shown: Option<&Receipt>, now_ms: u64) -> Self {
         let JoinRequest { key, hardware, .. } = request;
         // The longer a machine has waited for an operator, the less often it asks.
         let ask_in = |since_ms| (Duration::from_millis(now_ms.saturating_sub(since_ms)) / 4).clamp(ASK_MIN, ASK_MAX);
@@ -127,11 +121,11 @@ impl Verdict {
             return pending(registration.joined_ms);
         };
         let is_clone = registration.is_clone(hardware);
-        let mut renew_in = token_lifetime / 3;
+        let mut renew_max = Duration::MAX;
         if is_clone {
             // A clone asks sooner, to learn the ID that an operator gives it.
             let first_seen_ms = registration.machine(hardware).map_or(0, |machine| machine.first_seen_ms);
-            renew_in = renew_in.min(ask_in(first_seen_ms));
+            renew_max = ask_in(first_seen_ms);
         }
         let receipt = Receipt {
             gateway: gateway_name.clone(),
@@ -143,7 +137,7 @@ impl Verdict {
             token: gateway.token,
             has_moved: registration.has_moved,
         };
-        Verdict::Credentials { receipt, role, is_clone, renew_in }
+        Verdict::Credentials { receipt, role, is_clone, renew_max }
     }
 }
 

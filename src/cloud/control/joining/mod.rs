@@ -10,7 +10,7 @@
 
 mod admission;
 pub mod approval;
-mod broker_tokens;
+pub mod broker_tokens;
 pub mod gateway_changes;
 pub mod operators;
 pub(super) mod permissions;
@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 
 pub use self::admission::{Verdict, admit};
 use self::approval::KeyApprovals;
+use self::broker_tokens::RENEWALS_PER_LIFETIME;
 use self::permissions::{GrantFailure, Permissions};
 use self::rate_limits::{Client, RateLimits};
 use self::seal::Receipt;
@@ -255,11 +256,8 @@ impl Joining {
         shown: Option<&Receipt>,
         is_new: bool,
     ) -> Result<JoinReply, JoinError> {
-        let verdict = || {
-            self.replica.with(|state| {
-                Verdict::of(&secrets.seal, secrets.token_lifetime, state, request, shown, self.replica.now_ms())
-            })
-        };
+        let verdict =
+            || self.replica.with(|state| Verdict::of(&secrets.seal, state, request, shown, self.replica.now_ms()));
         for _ in 0..RECORDS_MAX {
             let Verdict::Record(change) = verdict() else { break };
             self.keys.offer(NO_OPERATOR, change).await.map_err(unavailable)?;
@@ -285,12 +283,12 @@ impl Joining {
         // generation and asks again.
         let tag_generation = self.replica.with(|state| state.members.tag_generation());
         // The key may have been revoked meanwhile.
-        let (receipt, role, is_clone, renew_in) = match verdict() {
+        let (receipt, role, is_clone, clone_max) = match verdict() {
             Verdict::Reply(reply) => return Ok(reply),
             Verdict::Record(_) => return Err(unavailable("an operator changed the gateway during its request")),
-            Verdict::Credentials { receipt, role, is_clone, renew_in } => (receipt, role, is_clone, renew_in),
+            Verdict::Credentials { receipt, role, is_clone, renew_max } => (receipt, role, is_clone, renew_max),
         };
-        let token = self.broker_token(secrets, &role).await?;
+        let (token, renew_in) = self.broker_token(secrets, &role).await?;
         let shard = self.replica.with(|state| state.members.shard(&receipt.gateway));
         let gateways = self.replica.with(|state| state.members.registered());
         Ok(JoinReply::Granted(Credentials {
@@ -302,7 +300,7 @@ impl Joining {
             receipt: secrets.seal.seal_receipt(&receipt),
             tag_secret: receipt.tag_secret,
             tag_generation,
-            renew_in_s: renew_in.min(renew_max).as_secs(),
+            renew_in_s: renew_in.min(renew_max).min(clone_max).as_secs(),
             is_clone,
         }))
     }
@@ -321,13 +319,15 @@ impl Joining {
         Ok(())
     }
 
-    /// Creates a token for `role`, or returns `None` if the cloud creates no broker tokens.
-    async fn broker_token(&self, secrets: &JoinSecrets, role: &str) -> Result<Option<String>, JoinError> {
-        let Some(tokens) = &secrets.broker_tokens else { return Ok(None) };
+    /// Returns a token for `role`, unless the cloud creates no broker tokens, and the time until its renewal.
+    async fn broker_token(&self, secrets: &JoinSecrets, role: &str) -> Result<(Option<String>, Duration), JoinError> {
+        let Some(tokens) = &secrets.broker_tokens else {
+            return Ok((None, secrets.token_lifetime / RENEWALS_PER_LIFETIME));
+        };
         // The embedded broker judges tokens by this time, which does not fall back to 1970.
         let now_ms = u64::try_from(self.replica.clock.own_ms()).unwrap_or(0);
         let token = tokens.create(role, secrets.token_lifetime, now_ms).await.map_err(unavailable)?;
-        Ok(Some(token))
+        Ok((Some(token.secret.reveal().to_owned()), token.renew_in))
     }
 }
 

@@ -45,6 +45,11 @@ impl JoinSecrets {
         self.broker_tokens.is_some()
     }
 
+    /// Says why gateways get no broker tokens, if that is so.
+    pub(crate) fn problem(&self) -> Option<String> {
+        self.broker_tokens.as_ref()?.problem()
+    }
+
     /// Returns the token for `tidegate join`, with the address, CA and root key of the current trust bundle.
     pub(super) fn join_token(&self, secret: SharedSecret, gateway: Option<&GatewayName>) -> JoinToken {
         self.bundle_file.current().token(secret, gateway.map(GatewayName::to_string))

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use self::gateway::gateway_view;
 use self::gateway_filter::GatewayFilter;
 use self::problems::GatewayCondition;
+use super::joining::JoinSecrets;
 use super::joining::permissions::Permissions;
 use super::rollouts::fence::Fence;
 use super::state::ControlState;
@@ -57,17 +58,24 @@ pub struct Views {
     trust: Arc<Trust>,
     fence: Fence,
     permissions: Arc<Permissions>,
+    secrets: Option<Arc<JoinSecrets>>,
     /// The problems in the last status.
     problems: Mutex<Vec<Problem>>,
 }
 
 impl Views {
-    pub(super) fn new(topics: &ControlTopics, fence: Fence, permissions: Arc<Permissions>) -> Self {
+    pub(super) fn new(
+        topics: &ControlTopics,
+        fence: Fence,
+        permissions: Arc<Permissions>,
+        secrets: Option<Arc<JoinSecrets>>,
+    ) -> Self {
         Self {
             replica: topics.replica.clone(),
             trust: topics.trust.clone(),
             fence,
             permissions,
+            secrets,
             problems: Mutex::default(),
         }
     }
@@ -192,6 +200,7 @@ impl Views {
         let mut problems: Vec<String> = shared.progress.problems().cloned().collect();
         problems.extend(self.fence.problem());
         problems.extend(self.permissions.problem());
+        problems.extend(self.secrets.as_deref().and_then(JoinSecrets::problem));
         problems.extend(state.unsupported_record.clone());
         if state.descriptions.has_unknown_format {
             problems.push(UnknownFormatError.to_string());

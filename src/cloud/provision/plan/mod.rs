@@ -11,14 +11,16 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::access::Roles;
+use super::access::{Permission, Roles};
+use super::broker::BrokerSettings;
 use super::capacity;
 use super::conflict::{Conflict, conflicts};
 use super::desired::{ClusterEndpoint, DesiredSetup, Namespace, Topic};
 use super::observe::{Observed, Policies};
+use super::superuser;
 use tidegate_common::observe::diagnosis::Diagnosis;
 use tidegate_pulsar::admin::{Change, Verb, encode};
-use tidegate_pulsar::names;
+use tidegate_pulsar::names::{self, Shard};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProvisionPlan {
@@ -29,6 +31,8 @@ pub struct ProvisionPlan {
     pub waiting: Vec<ClusterNote>,
     /// Differences from the configuration that are deliberately left unchanged.
     pub notes: Vec<ClusterNote>,
+    /// What the token may not check, and how the cluster's administrator can. Each cause starts with its cluster.
+    pub unchecked: Vec<Diagnosis>,
     /// Settings that can lose events, but that provisioning does not change. Each cause starts with its cluster.
     pub warnings: Vec<Diagnosis>,
 }
@@ -40,6 +44,8 @@ pub struct Step {
     pub cluster_index: usize,
     pub description: String,
     pub change: Change,
+    /// The same change as a command, if a tenant's admin may not make it.
+    pub superuser_command: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +77,7 @@ pub fn plan(desired: &DesiredSetup, observed: &[Observed]) -> Result<ProvisionPl
             planner.at_each_cluster(|planner, observed| planner.subscription(observed, topic, subscription));
         }
     }
+    planner.at_each_cluster(Planner::pipeline_topics);
     planner.at_each_cluster(Planner::wildcards);
     planner.at_each_cluster(Planner::replicators);
     planner.at_each_cluster(Planner::broker);
@@ -104,7 +111,13 @@ impl<'a> Planner<'a> {
             cluster_index: self.cluster_index,
             description,
             change: Change { verb, path, body },
+            superuser_command: None,
         });
+    }
+
+    fn superuser_step(&mut self, description: String, change: Change, command: String) {
+        let superuser_command = Some(command);
+        self.plan.steps.push(Step { cluster_index: self.cluster_index, description, change, superuser_command });
     }
 
     fn note(&mut self, text: String) {
@@ -133,8 +146,11 @@ impl<'a> Planner<'a> {
             match observed.known.get(&other.name) {
                 None => {
                     let description = format!("register cluster {} at {}", other.name, other.service);
-                    self.step(description, Verb::Put, path, Some(Value::Object(expected)));
+                    let change = Change { verb: Verb::Put, path, body: Some(Value::Object(expected)) };
+                    self.superuser_step(description, change, superuser::register_cluster(other));
                 }
+                // The probes of the replication show whether the entry is right.
+                Some(_) if observed.unreadable.contains(&other.name) => {}
                 Some(there) if expected.iter().all(|(k, v)| there.get(k) == Some(v)) => {}
                 Some(existing) => {
                     let mut merged = existing.clone();
@@ -152,12 +168,14 @@ impl<'a> Planner<'a> {
         let Some(existing) = &observed.tenant else {
             let description = format!("create tenant {tenant}, allowed in {}", list(&self.desired.names));
             let body = json!({ "adminRoles": [], "allowedClusters": self.desired.names });
-            return self.step(description, Verb::Put, path, Some(body));
+            let change = Change { verb: Verb::Put, path, body: Some(body) };
+            return self.superuser_step(description, change, superuser::create_tenant(self.desired));
         };
         if let Some((all, added)) = union(&existing.allowed_clusters, &self.desired.names) {
             let description = format!("allow tenant {tenant} in {} as well", list(&added));
             let body = json!({ "adminRoles": existing.admin_roles, "allowedClusters": all });
-            self.step(description, Verb::Post, path, Some(body));
+            let change = Change { verb: Verb::Post, path, body: Some(body) };
+            self.superuser_step(description, change, superuser::allow_clusters(self.desired));
         }
         let extra = others(&existing.allowed_clusters, &self.desired.names);
         if !extra.is_empty() {
@@ -211,7 +229,9 @@ impl<'a> Planner<'a> {
         let inactive = existing.inactive_topic_policies.as_ref();
         if inactive.and_then(|p| p.get("deleteWhileInactive")) != Some(&Value::Bool(false)) {
             let description = format!("disable deletion of inactive topics in {name}");
-            self.step(description, Verb::Post, format!("{path}/inactiveTopicPolicies"), Some(inactive_json(inactive)));
+            let path = format!("{path}/inactiveTopicPolicies");
+            let change = Change { verb: Verb::Post, path, body: Some(inactive_json(inactive)) };
+            self.superuser_step(description, change, superuser::keep_inactive_topics(name));
         }
         let auto_topics = existing.auto_topics.clone().unwrap_or_default();
         let is_right = if expected.auto_topics {
@@ -234,7 +254,7 @@ impl<'a> Planner<'a> {
         if let Some((all, added)) = union(&existing.replication_clusters, &self.desired.names) {
             let description = format!("replicate {name} to {} as well", list(&added));
             let change = Change { verb: Verb::Post, path: format!("{path}/replication"), body: Some(json!(all)) };
-            self.last.push(Step { cluster_index: self.cluster_index, description, change });
+            self.last.push(Step { cluster_index: self.cluster_index, description, change, superuser_command: None });
         }
         let extra = others(&existing.replication_clusters, &self.desired.names);
         if !extra.is_empty() {
@@ -330,22 +350,26 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Creates the topics of training pipelines before their first use, because a grant needs its topic.
+    fn pipeline_topics(&mut self, observed: &Observed) {
+        let tenant = &self.desired.tenant;
+        for topic in [names::updates_topic(tenant), names::results_topic(tenant)] {
+            if !observed.model_topics.contains(&topic) && !observed.is_migrated {
+                let Permission { resource, path, .. } = Permission::produce(&topic);
+                self.step(format!("create topic {resource} for training pipelines"), Verb::Put, path, None);
+            }
+        }
+    }
+
     fn wildcards(&mut self, observed: &Observed) {
-        if observed.broker.as_ref().and_then(|broker| broker.matches_wildcards) != Some(true) {
+        if !self.matches_wildcards(observed) {
             return;
         }
         for permission in self.desired.shared_permissions() {
             let resource = &permission.resource;
             let role = names::GATEWAY_ROLES;
-            let namespace = resource.split('/').next().unwrap_or_default();
-            let roles = observed.namespaces.get(namespace).and_then(|policies| {
-                if permission.is_topic() {
-                    policies.auth_policies.topics.get(&permission.path.replacen('/', "://", 1))
-                } else {
-                    Some(&policies.auth_policies.namespace)
-                }
-            });
-            if roles.is_some_and(|roles: &Roles| roles.contains_key(role)) {
+            let namespace = namespace_of(&permission);
+            if has_wildcard(observed, &permission) {
                 continue;
             }
             if namespace == names::REPORTS {
@@ -355,6 +379,27 @@ impl<'a> Planner<'a> {
             let path = format!("{}/permissions/{}", permission.path, encode(role));
             self.step(description, Verb::Post, path, Some(json!([permission.action])));
         }
+    }
+
+    /// A wildcard that the brokers do not match would leave gateways without permissions. If the token may not read
+    /// that setting, the administrator confirms it with the first grant.
+    fn matches_wildcards(&mut self, observed: &Observed) -> bool {
+        if let Some(broker) = &observed.broker {
+            return broker.matches_wildcards == Some(true);
+        }
+        let tenant = &self.desired.tenant;
+        let is_confirmed = has_wildcard(observed, &Permission::models(tenant));
+        if !is_confirmed && self.desired.last_shard != Shard::FIRST {
+            self.warn(Diagnosis::new(
+                "each gateway needs its own permission on the lanes, so joining slows down as the fleet grows",
+                format!(
+                    "ask the cluster's administrator to set authorizationAllowWildcardsMatching=true, and then to run \
+                     \"{}\". Then provision again",
+                    superuser::confirm_wildcards(tenant)
+                ),
+            ));
+        }
+        is_confirmed
     }
 
     /// Adds the geo-replicators that Pulsar has not created yet to the list that provisioning waits for.
@@ -402,18 +447,28 @@ impl<'a> Planner<'a> {
         capacity::warnings(self.desired, observed).into_iter().for_each(|warning| self.warn(warning));
         match &observed.broker {
             Some(broker) => broker.warnings().into_iter().for_each(|warning| self.warn(warning)),
-            None => self.note(
-                "the token may not read the broker's settings; check \
-                 brokerDeduplicationProducerInactivityTimeoutMinutes and brokerDeduplicationMaxNumberOfProducers \
-                 yourself"
-                    .to_owned(),
-            ),
+            None => self.plan.unchecked.push(BrokerSettings::unchecked().with_context(&self.cluster().name)),
         }
     }
 
     fn topic_path(&self, topic: &str) -> String {
         format!("persistent/{}/{}/{}", encode(&self.desired.tenant), names::TELEMETRY, encode(topic))
     }
+}
+
+fn namespace_of(permission: &Permission) -> &str {
+    permission.resource.split('/').next().unwrap_or_default()
+}
+
+fn has_wildcard(observed: &Observed, permission: &Permission) -> bool {
+    let roles = observed.namespaces.get(namespace_of(permission)).and_then(|policies| {
+        if permission.is_topic() {
+            policies.auth_policies.topics.get(&permission.path.replacen('/', "://", 1))
+        } else {
+            Some(&policies.auth_policies.namespace)
+        }
+    });
+    roles.is_some_and(|roles: &Roles| roles.contains_key(names::GATEWAY_ROLES))
 }
 
 const TLS_ENABLED: &str = "brokerClientTlsEnabled";

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use serde_json::Map;
 
-use super::super::broker::BrokerSettings;
 use super::super::desired::{DesiredError, Retention};
 use super::super::observe;
 use super::*;
@@ -67,6 +66,10 @@ fn perform(seen: &mut Observed, change: &Change) {
                 "replication" => there.replication_clusters = serde_json::from_value(body).unwrap(),
                 other => panic!("no policy {other}"),
             }
+        }
+        (Verb::Put, ["persistent", tenant, names::MODELS, name]) => {
+            assert!(seen.namespaces.contains_key(names::MODELS), "404: namespace");
+            seen.model_topics.push(format!("persistent://{tenant}/models/{name}"));
         }
         (_, ["persistent", _, namespace, rest @ ..]) => {
             assert!(seen.namespaces.contains_key(*namespace), "404: namespace");
@@ -373,4 +376,42 @@ fn provisioning_rejects_pulsar_scalable_topics_only_under_names_tidegate_uses() 
     seen[0].topics.get_mut("telemetry").unwrap().is_terminated = true;
     let expected = [lane, reports].map(|topic| Conflict::Scalable { topic, at: "c0".to_owned() });
     assert_eq!(plan(&desired, &seen).unwrap_err(), expected);
+}
+
+/// Hides what a tenant's admin may not read.
+fn restrict(seen: &mut Observed) {
+    seen.broker = None;
+    seen.unreadable = seen.known.keys().cloned().collect();
+    seen.known.values_mut().for_each(Map::clear);
+}
+
+#[test]
+fn tenant_admin_leaves_registered_clusters_alone_and_gets_the_command_for_a_missing_one() {
+    let desired = DesiredSetup::from_config(&config(2, 2)).unwrap();
+    let mut seen = provisioned(2);
+    seen.iter_mut().for_each(restrict);
+    let complete = plan(&desired, &seen).unwrap();
+    assert_eq!((complete.steps, complete.warnings, complete.unchecked.len()), (vec![], vec![], 2));
+
+    seen[0].known.remove("c1");
+    let steps = plan(&desired, &seen).unwrap().steps;
+    let commands: Vec<_> = steps.iter().map(|step| step.superuser_command.as_deref()).collect();
+    assert_eq!(commands, [Some("pulsar-admin clusters create c1 --url http://c1:8080/ --broker-url pulsar://c1:6650")]);
+}
+
+#[test]
+fn tenant_admin_grants_wildcards_only_after_the_administrator_has_confirmed_them() {
+    let mut desired = DesiredSetup::from_config(&config(1, 2)).unwrap();
+    desired.grow_to(Shard::last_for(1100));
+    let mut seen = provisioned(1);
+    restrict(&mut seen[0]);
+    let has_grants = |plan: &ProvisionPlan| plan.steps.iter().any(|step| step.change.path.contains("/permissions/"));
+    let before = plan(&desired, &seen).unwrap();
+    assert!(!has_grants(&before));
+    assert!(before.warnings[0].to_string().contains("grant-permission tidegate/models --role 'gw.*'"), "{before:?}");
+
+    let models = seen[0].namespaces.get_mut(names::MODELS).unwrap();
+    models.auth_policies.namespace.insert(names::GATEWAY_ROLES.to_owned(), vec!["consume".to_owned()]);
+    let after = plan(&desired, &seen).unwrap();
+    assert!(has_grants(&after) && after.warnings.is_empty(), "{after:?}");
 }

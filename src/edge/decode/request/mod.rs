@@ -13,8 +13,9 @@
 //! `text/plain` is read like NDJSON if the body or each line is JSON. In Influx line protocol, each line is an event.
 //! Any other text is one event.
 //!
-//! Defaults for missing attributes: id → the next one (marked as generated); source → `/devices/<subject>`, without a subject
-//! `/gateways/<gateway>`; time → a line's field `time`, else now;
+//! Defaults for missing attributes: id → the next one (marked as generated);
+//! source → `/gateways/<gateway>/devices/<subject>`, without a subject `/gateways/<gateway>`;
+//! time → a line's field `time`, else now;
 //! type → `?type=`, else `reading` for plain data (a CloudEvent must have one);
 //! subject → the device of the path, else `?subject=`. A subject that contradicts the path is rejected.
 
@@ -171,7 +172,8 @@ impl Context {
         })?;
         let source = draft.source.or_else(|| self.source.clone()).unwrap_or_else(|| match &subject {
             Some(subject) => {
-                ["/devices/", &Cow::from(percent_encoding::utf8_percent_encode(subject, SEGMENT))].concat()
+                let device = Cow::from(percent_encoding::utf8_percent_encode(subject, SEGMENT));
+                ["/gateways/", &self.gateway, "/devices/", &device].concat()
             }
             None => format!("/gateways/{}", self.gateway),
         });
