@@ -109,7 +109,8 @@ impl EventView<'_> {
 
     /// Returns whether a gateway's model has raised this event as an alarm.
     pub fn is_alarm(&self) -> bool {
-        self.extensions.tgmodel.is_some() && self.source.starts_with("/gateways/") && self.source.contains("/models/")
+        let origin = self.source.strip_prefix("/gateways/").and_then(|rest| rest.split('/').nth(1));
+        self.extensions.tgmodel.is_some() && origin == Some("models")
     }
 
     /// Returns whether the event comes from a file of old readings. Charts and exports have those, but they say nothing
