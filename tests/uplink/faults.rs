@@ -51,7 +51,7 @@ async fn connection_cuts_and_broker_kill_cause_no_loss_or_duplicates() {
         edge.counter("uplink_resumed_events"),
         edge.counter("uplink_duplicate_events"),
     );
-    println!("{cuts} cuts, {connects} connects, {resumed} sent alone, {recognised} of them recognised as stored");
+    println!("{cuts} cuts, {connects} connects, {resumed} sent again, {recognised} of them recognised as stored");
     edge.disconnect().await;
     let counted = count(&broker.service_url(), &format!("persistent://faults/{TOPIC}"));
     assert_eq!((counted.messages, counted.distinct, counted.missing), (events, events, 0), "{counted:?}");

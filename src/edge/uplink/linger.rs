@@ -17,8 +17,8 @@ use tidegate_common::observe::status::Links;
 use tidegate_config::EdgeConfig;
 use tidegate_storage::outbox::{OutboxReader, ReadError, StoredEvent};
 
-/// Size on the wire that a batch of a lane with `linger` may always have. The scheduler starts with batches of about
-/// eight readings, which would undo the saving. The slowest supported link carries this much in a second.
+/// Size on the wire that a batch of a lane with `linger` may always have. The scheduler's smallest batch would split
+/// the readings of a minute, and undo a part of the saving.
 pub const BATCH_WIRE_BYTES: usize = 8 << 10;
 
 /// Time for which a lane with `linger` goes on sending after it was told to stop.

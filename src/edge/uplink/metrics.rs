@@ -33,7 +33,7 @@ tidegate_common::metrics! {
         pub sent_bytes: Counter = "uplink_sent_bytes", "Bytes sent to the broker";
         pub confirmed: Counter = "uplink_confirmed_events", "Events that the broker confirmed as stored";
         pub resumed: Counter = "uplink_resumed_events",
-            "Events resent individually because the broker may already have stored them";
+            "Events resent although the broker may already have stored them";
         pub duplicates: Counter = "uplink_duplicate_events",
             "Resent events that the broker recognized as duplicates and dropped";
         pub connects: Counter = "uplink_connects", "Successful connections to the broker";
@@ -74,7 +74,6 @@ pub struct AckCounters {
 
 impl AckCounters {
     pub fn events(&self) -> u64 {
-        // Each duplicate receipt stands for exactly one event, because possible duplicates are sent individually.
         self.confirmed.get().saturating_sub(self.duplicates.get())
     }
 }

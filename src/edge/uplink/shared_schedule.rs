@@ -401,7 +401,7 @@ impl ScheduleState {
 impl ScheduleHandle {
     /// Reports the lane's load and returns what it may send next, or the reason why it is paused.
     ///
-    /// `pending` estimates the bytes that are not on the wire yet, and `pending_max` is their size without compression.
+    /// `pending` estimates the bytes that are not on the wire yet, and `pending_max` bounds them without compression.
     /// `late` is whether the next events are part of a backlog.
     pub fn grant(
         &self,

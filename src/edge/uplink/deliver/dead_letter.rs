@@ -35,6 +35,7 @@ impl DeliverySession<'_> {
         }
         // No receipt will follow the send error, so stop the receipt timeout.
         self.sent.clear();
+        self.sent_bytes = 0;
         self.dead_letter(seq, error.to_string())
     }
 

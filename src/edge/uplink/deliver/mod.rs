@@ -56,6 +56,9 @@ const GRANT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Encoding this much takes about 0.3 ms, which keeps encoding and sending overlapped.
 const FILL_BYTES: usize = 256 << 10;
 
+/// Highest compression that the limits count on. It bounds the size of a batch whose events stop compressing.
+const COMPRESSION_MAX: usize = 16;
+
 /// Bytes reserved for the frame header and metadata of a Pulsar message.
 const MESSAGE_OVERHEAD: usize = 1 << 10;
 
@@ -147,6 +150,8 @@ pub struct DeliverySession<'a> {
     entries: Vec<u8>,
     /// Send time and size in bytes of each batch in flight.
     sent: VecDeque<(Instant, u64)>,
+    /// Sum of the sizes in `sent`.
+    sent_bytes: usize,
     /// Time from which the wait for the next Pulsar send receipt is measured, to detect a timeout.
     progress: Instant,
     /// Copy of an in-flight event that the broker is likely to reject, kept so that it can be saved as a dead letter.
@@ -221,6 +226,7 @@ impl<'a> DeliverySession<'a> {
             run: RunLabel::default(),
             entries: Vec::new(),
             sent: VecDeque::new(),
+            sent_bytes: 0,
             progress: now,
             suspect: None,
             driver: Box::pin(driver),
@@ -264,7 +270,8 @@ impl<'a> DeliverySession<'a> {
                 Err(error) => return error.into(),
             };
             self.start_probe();
-            if self.is_paused || self.is_moving {
+            // A lane that left batches unconfirmed would close the shared connection, and send them twice.
+            if self.is_paused || self.is_moving && !self.core.awaits_receipts() {
                 self.stop().await;
                 return if self.is_paused { SessionEnd::Paused } else { SessionEnd::Moving };
             }
@@ -355,18 +362,33 @@ impl<'a> DeliverySession<'a> {
         let given = self.connection.queued.saturating_sub(self.connection.pipe.written.load(Ordering::Relaxed));
         let open = self.entries.len();
         let pending = given + self.on_wire(open) as u64;
-        match self.lane.schedule.grant(self.core.outstanding_bytes(), self.late, pending, given + open as u64) {
+        let pending_max = (given + open as u64).max(self.core.outstanding_bytes() as u64);
+        match self.lane.schedule.grant(self.in_flight(), self.late, pending, pending_max) {
             Ok(grant) => {
-                let limits = &self.lane.limits;
-                let batch = limits.batch_bytes.min(self.message_max.saturating_sub(MESSAGE_OVERHEAD));
                 self.linger = self.lane.lingers.of(&self.lane.name);
-                let least = if self.linger.is_zero() { 0 } else { BATCH_WIRE_BYTES };
-                let least = batch.min((least as f64 / self.compression_ratio) as usize);
-                self.core.set_limits(limits.window.min(grant.window.max(least)), batch.min(grant.batch.max(least)));
                 self.grant = grant;
+                self.apply_grant();
             }
             Err(_) => self.is_paused = true,
         }
+    }
+
+    /// Returns the bytes that count against the scheduler's window.
+    fn in_flight(&self) -> usize {
+        let on_wire = self.sent_bytes + self.on_wire(self.entries.len());
+        on_wire.max(self.core.outstanding_bytes() / COMPRESSION_MAX)
+    }
+
+    /// Converts the grant, which counts compressed bytes, to limits on the bytes of events.
+    fn apply_grant(&mut self) {
+        let ratio = self.compression_ratio.clamp(1.0 / COMPRESSION_MAX as f64, 1.0);
+        let uncompressed = |bytes: usize| (bytes as f64 / ratio) as usize;
+        let least = if self.linger.is_zero() { 0 } else { BATCH_WIRE_BYTES };
+        let room = self.grant.window.max(least).saturating_sub(self.in_flight());
+        let window = self.core.outstanding_bytes().saturating_add(uncompressed(room));
+        let batch = uncompressed(self.grant.batch.max(least)).min(self.message_max.saturating_sub(MESSAGE_OVERHEAD));
+        let limits = &self.lane.limits;
+        self.core.set_limits(window.min(limits.window), batch.min(limits.batch_bytes));
     }
 
     /// Encodes one event and queues it for sending, unless the in-flight limits require it to wait.
@@ -410,10 +432,12 @@ impl<'a> DeliverySession<'a> {
                     self.suspect = suspect.then(|| stored.clone());
                     self.entries.extend_from_slice(&self.entry);
                     self.send_batch(OpenBatch { lowest: seq, highest: seq, events: 1, bytes });
-                    self.lane.metrics.resumed.inc();
                 }
                 other => self.apply(other)?,
             }
+        }
+        if self.core.is_resent(seq) {
+            self.lane.metrics.resumed.inc();
         }
         self.effects = effects;
         Ok(SendOutcome::Sent(bytes))
@@ -484,6 +508,8 @@ impl<'a> DeliverySession<'a> {
             self.progress = now;
         }
         self.sent.push_back((now, bytes));
+        self.sent_bytes += bytes as usize;
+        self.apply_grant();
     }
 
     async fn handle_broker_message(&mut self, broker_message: BrokerMessage) -> Result<(), LaneError> {
@@ -523,8 +549,8 @@ impl<'a> DeliverySession<'a> {
         let metrics = &self.lane.metrics;
         let confirmed = before - self.core.outstanding_events();
         metrics.confirmed.inc_by(confirmed as u64);
-        if duplicate && confirmed > 0 {
-            metrics.duplicates.inc();
+        if duplicate {
+            metrics.duplicates.inc_by(confirmed as u64);
         }
         self.progress = now;
         // Checked on a receipt, because a dead link also fills the queue with late events.
@@ -534,9 +560,11 @@ impl<'a> DeliverySession<'a> {
         // The state machine has already checked that this batch is in flight.
         if let Some((sent, on_wire)) = self.sent.pop_front() {
             metrics.latency.observe((now - sent).as_secs_f64());
-            let bytes = bytes - self.core.outstanding_bytes();
+            self.sent_bytes -= on_wire as usize;
+            let bytes = (on_wire as usize).max((bytes - self.core.outstanding_bytes()) / COMPRESSION_MAX);
             self.connection.last_receipt = Some((now - sent, on_wire));
             self.connection.is_slow = self.lane.schedule.receipt(bytes, now - sent, now);
+            self.update_grant();
         }
         Ok(())
     }

@@ -105,6 +105,25 @@ async fn rate_limit_counts_compressed_bytes_on_the_link() {
     assert!(taken > 2 * allowed, "{taken} bytes of events where the link may carry {allowed}");
 }
 
+#[tokio::test]
+async fn window_and_batches_count_compressed_bytes() {
+    let (_dir, config) = testing::config(&["telemetry"]);
+    let outbox = testing::open(&config);
+    let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
+    uplink.schedule.configure(&config);
+    let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
+    let session = session(&lane, &outbox, None).await;
+    let mut core = Resume::new(0, lane.limits);
+    core.opened(None);
+    let (confirmed, _through) = watch::channel(0);
+    let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
+    delivery.queue.extend(readings(&lane, 5000));
+    while delivery.fill().unwrap() {}
+    let events = delivery.core.outstanding_events();
+    assert!(events > 500 && delivery.sent.len() < 10, "{events} events in {:?}", delivery.sent);
+    assert!(delivery.connection.queued <= delivery.grant.window as u64, "{:?}", delivery.sent);
+}
+
 /// Unlike a rate limit, an exceeded daily limit cannot be offset by sending less afterward.
 #[tokio::test]
 async fn uplink_stays_within_daily_data_limit_when_events_stop_compressing() {
@@ -162,7 +181,7 @@ async fn batches_never_exceed_the_broker_message_size_limit() {
     assert!(largest.is_some_and(|bytes| bytes <= 3000), "{largest:?}");
 }
 
-/// The scheduler's first window would cut these readings into more than ten batches.
+/// The scheduler's first window would cut these readings into several batches.
 #[tokio::test]
 async fn events_that_lingered_are_sent_as_one_batch_and_are_not_late() {
     let (_dir, mut config) = testing::config(&["telemetry"]);

@@ -7,7 +7,9 @@
 //!
 //! 1. Open the producer. The broker returns L, the highest sequence number that it has *pushed* (not necessarily
 //!    stored).
-//! 2. Send unconfirmed events up to L individually. Each is answered with "stored", "duplicate" or an error.
+//! 2. Send unconfirmed events up to L again. Each message is answered with "stored", "duplicate" or an error. That
+//!    answer holds for all its events only if they were in one batch before, which the broker stores whole or not at
+//!    all. Events whose batch is unknown, as after a start, are therefore sent individually.
 //! 3. Send events beyond L in batches, none of which can overlap the stored range.
 //! 4. On any inconsistency, restart at step 1 with the outbox as the only state.
 //!
@@ -20,6 +22,7 @@
 //! verified that L is an event of this outbox (see `route`).
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 use super::batch::{Limits, OpenBatch};
 use super::refusal::ORDINARY_BYTES;
@@ -152,6 +155,8 @@ pub struct Resume {
     last: Seq,
     open: OpenBatch,
     in_flight: VecDeque<InFlightBatch>,
+    /// The batches up to L that earlier sessions left unconfirmed, in order.
+    earlier_batches: Vec<RangeInclusive<Seq>>,
     /// Whether the broker might reject the most recently sent batch. If so, no further batch is sent until it responds.
     may_be_rejected: bool,
     rejected: Vec<RejectedRange>,
@@ -182,6 +187,7 @@ impl Resume {
             last: 0,
             open: OpenBatch::default(),
             in_flight: VecDeque::new(),
+            earlier_batches: Vec::new(),
             may_be_rejected: false,
             rejected: Vec::new(),
             accepted_size_max: ORDINARY_BYTES,
@@ -221,6 +227,21 @@ impl Resume {
             && (self.outstanding_bytes == 0 || self.outstanding_bytes + bytes <= self.limits.window)
             && !self.may_be_rejected
             && (self.outstanding_events == 0 || !self.is_suspect(seq, bytes))
+            && (self.open.events == 0 || !self.must_go_alone(seq))
+    }
+
+    /// Returns whether the broker may have stored this event in an earlier session.
+    pub fn is_resent(&self, seq: Seq) -> bool {
+        seq <= self.last
+    }
+
+    fn must_go_alone(&self, seq: Seq) -> bool {
+        self.is_resent(seq) && self.earlier_batch(seq).is_none()
+    }
+
+    fn earlier_batch(&self, seq: Seq) -> Option<&RangeInclusive<Seq>> {
+        let position = self.earlier_batches.partition_point(|batch| *batch.end() < seq);
+        self.earlier_batches.get(position).filter(|batch| batch.contains(&seq))
     }
 
     fn is_suspect(&self, seq: Seq, bytes: usize) -> bool {
@@ -282,6 +303,11 @@ impl Resume {
     pub fn opened(&mut self, last: Option<Seq>) {
         self.lost();
         (self.last, self.taken) = (last.unwrap_or(0), self.next() - 1);
+        self.earlier_batches.retain(|batch| *batch.end() > self.taken && *batch.end() <= self.last);
+        if self.earlier_batch(self.last).is_none() {
+            // Another process sent the broker's last batch, and may have cut the others differently too.
+            self.earlier_batches.clear();
+        }
         for rejected in &mut self.rejected {
             rejected.overtaken.get_or_insert(self.last >= rejected.lowest);
         }
@@ -297,7 +323,14 @@ impl Resume {
 
     /// Ends a session. The events in flight are sent again in the next one.
     pub fn lost(&mut self) {
-        self.in_flight.clear();
+        if let Some(newest) = self.in_flight.back() {
+            // This session may have split earlier batches, and the broker may have stored the parts.
+            let next = newest.highest + 1;
+            let unsent = self.earlier_batches.iter().filter(|batch| *batch.end() >= next);
+            let unsent = unsent.map(|batch| next.max(*batch.start())..=*batch.end());
+            let sent = self.in_flight.drain(..).map(|batch| batch.lowest..=batch.highest);
+            self.earlier_batches = sent.chain(unsent).collect();
+        }
         self.open = OpenBatch::default();
         self.may_be_rejected = false;
         self.outstanding_bytes = 0;
@@ -325,19 +358,23 @@ impl Resume {
         let suspect = self.is_suspect(seq, bytes);
         self.outstanding_bytes += bytes;
         self.outstanding_events += 1;
-        let alone = seq <= self.last || suspect;
+        let alone = self.must_go_alone(seq) || suspect;
         #[cfg(test)]
         let alone = alone && self.bug != Some(tests::Bug::Straddle);
         if alone {
-            // Events up to L come first, and a suspect event waits until nothing is outstanding.
-            assert_eq!(self.open.events, 0, "a batch was started before the broker's last sequence number was passed");
+            assert_eq!(self.open.events, 0, "a single event must wait until the open batch is sent");
             self.in_flight.push_back(InFlightBatch { lowest: seq, highest: seq, events: 1, bytes, size: 0, suspect });
             self.may_be_rejected = suspect;
             effects.push(Effect::SendSingle { suspect });
             return;
         }
         let batch_bytes = self.limits.batch_bytes.min(self.batch_bytes_max).min(self.too_large - 1);
-        if self.open.is_full_for(bytes, &Limits { batch_bytes, ..self.limits }) {
+        let is_at_boundary = self.open.events > 0 && self.earlier_batch(self.open.highest) != self.earlier_batch(seq);
+        #[cfg(test)]
+        let is_at_boundary = is_at_boundary
+            && self.bug != Some(tests::Bug::Straddle)
+            && !(self.bug == Some(tests::Bug::MergeEarlierBatches) && self.is_resent(seq));
+        if is_at_boundary || self.open.is_full_for(bytes, &Limits { batch_bytes, ..self.limits }) {
             self.send_batch(effects);
         }
         self.open.add(seq, bytes);

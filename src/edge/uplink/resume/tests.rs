@@ -27,6 +27,8 @@ pub enum Bug {
     ForgetRefusal,
     /// More messages are sent after one that may be rejected for its size.
     NoTrial,
+    /// A resent batch has events of several earlier ones.
+    MergeEarlierBatches,
 }
 
 const LIMITS: Limits = Limits { batch_events: 4, batch_bytes: 60, window: 200 };
@@ -527,6 +529,18 @@ fn uplink_simulation_detects_each_injected_bug() {
     assert!(finds_failure((steps(), limit()), hasty), "what was sent behind a refused message was not found");
 }
 
+/// The broker has stored only the first of two batches when they come again. Random histories seldom get this far.
+#[test]
+fn duplicate_receipt_confirms_no_event_of_another_batch() {
+    let two_events = || Step::Accept(vec![(1, 0); 2]);
+    let first_session = [Step::Connect, two_events(), Step::Send, two_events(), Step::Send];
+    let broker = [Step::Receive, Step::Receive, Step::Persist, Step::Cut];
+    let second_session = [Step::Connect, Step::Send, Step::Receive, Step::Deliver, Step::FailWrites];
+    let steps = [&first_session[..], &broker, &second_session].concat();
+    run(steps.clone(), None).unwrap();
+    assert!(run(steps, Some(Bug::MergeEarlierBatches)).is_err());
+}
+
 /// Returns the effects of one input.
 fn after(core: &mut Resume, input: Input) -> Vec<Effect> {
     let mut effects = Vec::new();
@@ -549,6 +563,27 @@ fn reconnected_uplink_sends_possible_duplicates_singly_and_batches_new_events() 
     after(&mut core, Input::Receipt { seq: 5, duplicate: true });
     let batch = OpenBatch { lowest: 7, highest: 9, events: 3, bytes: 30 };
     assert_eq!(after(&mut core, Input::Flush), [Effect::SendBatch(batch)]);
+}
+
+/// Sent singly, the events of a few batches would cost twenty times their bytes.
+#[test]
+fn reconnected_uplink_resends_its_own_batches_whole() {
+    let send = |core: &mut Resume, seqs: RangeInclusive<Seq>| {
+        let mut effects = Vec::new();
+        seqs.for_each(|seq| core.handle(Input::Event { seq, bytes: 10 }, &mut effects));
+        core.handle(Input::Flush, &mut effects);
+        let ranges = effects.iter().filter_map(|effect| match effect {
+            Effect::SendBatch(batch) => Some((batch.lowest, batch.highest)),
+            _ => None,
+        });
+        ranges.collect::<Vec<_>>()
+    };
+    let mut core = Resume::new(0, LIMITS);
+    core.opened(None);
+    assert_eq!([1..=2, 3..=5, 6..=9].map(|seqs| send(&mut core, seqs)), [[(1, 2)], [(3, 5)], [(6, 9)]]);
+    core.opened(Some(5));
+    assert_eq!(send(&mut core, 1..=9), [(1, 2), (3, 5), (6, 9)]);
+    assert_eq!(after(&mut core, Input::Receipt { seq: 1, duplicate: true }), [Effect::Confirm { through: 2 }]);
 }
 
 #[test]

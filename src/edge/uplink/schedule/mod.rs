@@ -3,7 +3,7 @@
 //!
 //! The gateway does not know the capacity of its link. Excess data queues up along the path, for example in a modem,
 //! and delays everything behind it. The lanes together therefore keep only as much in flight as the link carries in
-//! about [`QUEUE_MAX`], measured from receipts. This window is divided as follows:
+//! about [`QUEUE_MAX`], measured from receipts. This window counts compressed bytes, and is divided as follows:
 //!
 //! 1. Lanes with live events go first, in order of `priority`, and each takes what it needs. Lanes of equal priority
 //!    share by `weight`.
@@ -17,6 +17,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::refusal::ORDINARY_BYTES;
+
 /// Target for the maximum queuing delay along the network path.
 const QUEUE_MAX: Duration = Duration::from_millis(400);
 
@@ -24,11 +26,22 @@ const QUEUE_MAX: Duration = Duration::from_millis(400);
 /// every round trip.
 const WINDOW_INITIAL: usize = 16 << 10;
 
-/// Minimum window in bytes. The link's speed is estimated from receipts, which needs a few events in flight.
-const WINDOW_MIN: usize = 4 << 10;
+/// Minimum window in bytes. It holds two batches, and so enough packets for TCP to notice a loss without a timeout.
+const WINDOW_MIN: usize = 8 << 10;
 
-/// A batch may fill at most 1/`BATCHES` of the send window, so that several batches are in flight at a time.
+/// Bytes that a batch may have on any link. Smaller batches compress badly, and each costs a header and a receipt.
+///
+/// It leaves a margin to [`ORDINARY_BYTES`], because a lane waits a round trip behind a larger message than any before.
+const BATCH_MIN: usize = ORDINARY_BYTES - ORDINARY_BYTES / 8;
+
+/// A larger batch may fill at most 1/`BATCHES` of the send window, so that several batches are in flight at a time.
 const BATCHES: usize = 4;
+
+/// Minimum burst of a rate limit in bytes.
+const BURST_MIN: usize = 4 << 10;
+
+/// Round trips by which a lost packet delays the receipts behind it, until TCP has noticed and repeated it.
+const LOSS_ROUND_TRIPS: u32 = 3;
 
 /// Maximum age of a ping measurement that is still used to estimate the link's latency.
 const PONG_VALID_FOR: Duration = Duration::from_secs(1);
@@ -46,7 +59,7 @@ pub struct LaneShare {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LaneLoad {
-    /// Bytes of events that are batched or sent, and not yet confirmed.
+    /// Bytes of events that are batched or sent, and not yet confirmed, after compression.
     pub in_flight: usize,
     /// Whether the lane is sending delayed events from its backlog instead of live events.
     pub late: bool,
@@ -57,10 +70,10 @@ pub struct LaneLoad {
 /// Limits on how much a lane may send until it next calls the scheduler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SendGrant {
-    /// Maximum bytes in flight. A single event is always allowed.
+    /// Maximum bytes in flight, after compression. A single event is always allowed.
     pub window: usize,
-    /// Maximum bytes per batch. A batch that filled the whole window would leave the link idle until its receipt
-    /// arrived.
+    /// Maximum bytes per batch, after compression. A batch that filled the whole window would leave the link idle until
+    /// its receipt arrived.
     pub batch: usize,
     /// Number of bytes that the lane may send now, measured after compression.
     pub bytes: usize,
@@ -104,6 +117,8 @@ pub struct Schedule {
     base_rtt: Duration,
     /// Earliest time at which the send window may shrink again. The delay lets the last reduction take effect.
     next_reduction: Option<Instant>,
+    /// Time since which every receipt was delayed by more than [`QUEUE_MAX`].
+    delayed_since: Option<Instant>,
     /// Time at which the leaky buckets were last drained.
     last_leak: Option<Instant>,
 }
@@ -117,6 +132,7 @@ impl Default for Schedule {
             window: WINDOW_INITIAL,
             base_rtt: Duration::MAX,
             next_reduction: None,
+            delayed_since: None,
             last_leak: None,
         }
     }
@@ -149,6 +165,7 @@ impl Schedule {
             self.window = WINDOW_INITIAL;
             self.base_rtt = Duration::MAX;
             self.next_reduction = None;
+            self.delayed_since = None;
             // Pongs from the previous link do not apply to the next one.
             self.lanes.iter_mut().for_each(|lane| lane.pong = None);
         }
@@ -168,10 +185,16 @@ impl Schedule {
         let by_lane = of.share.rate.map(|rate| available(burst(rate), of.on_lane));
         SendGrant {
             window: self.share_of(lane, self.window as f64, |l| l.load.in_flight as f64) as usize,
-            batch: self.window / BATCHES,
+            batch: self.batch_bytes(),
             bytes: by_link.unwrap_or(usize::MAX).min(by_lane.unwrap_or(usize::MAX)),
             events: usize::MAX,
         }
+    }
+
+    /// Returns the size of a batch. It leaves [`BATCH_MIN`] only for a size that is worth the wait for its receipt.
+    fn batch_bytes(&self) -> usize {
+        let part = self.window / BATCHES;
+        if part < 2 * ORDINARY_BYTES { BATCH_MIN } else { part }
     }
 
     /// Divides the capacity `window` among the lanes by priority and weight, and returns the share of lane `me`.
@@ -234,6 +257,7 @@ impl Schedule {
         let on_link = pong.map_or(took, |(_, pong)| pong.min(took));
         // Saturate, because a pong may have been faster than the current base round-trip time.
         let queue = on_link.saturating_sub(self.base_rtt);
+        self.delayed_since = (queue > QUEUE_MAX).then(|| self.delayed_since.unwrap_or(now));
         if queue < QUEUE_MAX / 2 {
             // Grow the window only if at least half of it is in use.
             if 2 * self.in_flight() >= self.window {
@@ -247,10 +271,11 @@ impl Schedule {
                     None => bytes,
                 };
             }
-        } else if queue > QUEUE_MAX && self.next_reduction.is_none_or(|at| now >= at) {
+        } else if self.is_queue_full(queue, took, now) && self.next_reduction.is_none_or(|at| now >= at) {
             if self.window > WINDOW_MIN {
-                let smaller = self.window as f64 * QUEUE_MAX.as_secs_f64() / queue.as_secs_f64();
-                self.window = WINDOW_MIN.max(smaller as usize);
+                // The part of the window that fills the path itself must stay.
+                let kept = (self.base_rtt + QUEUE_MAX / 2).div_duration_f64(on_link);
+                self.window = WINDOW_MIN.max((self.window as f64 * kept) as usize);
             } else {
                 // The window is already minimal, so the link's own latency must have increased.
                 self.base_rtt = on_link;
@@ -260,6 +285,14 @@ impl Schedule {
         self.is_slow(took)
     }
 
+    /// Tells a queue from a lost packet, which delays only the batches that are in flight until TCP has repeated it.
+    fn is_queue_full(&self, queue: Duration, took: Duration, now: Instant) -> bool {
+        let Some(since) = self.delayed_since else { return false };
+        let was_sent_after_first_delay = now.saturating_duration_since(since) >= took;
+        // A window that still doubles cannot wait for that evidence.
+        self.next_reduction.is_none() || was_sent_after_first_delay || queue > self.base_rtt * LOSS_ROUND_TRIPS
+    }
+
     fn is_slow(&self, round_trip: Duration) -> bool {
         round_trip.saturating_sub(self.base_rtt) >= QUEUE_MAX / 2
     }
@@ -267,7 +300,7 @@ impl Schedule {
 
 /// Returns the burst size in bytes for a limit of `rate` bytes per second.
 fn burst(rate: u64) -> f64 {
-    (rate as f64 * QUEUE_MAX.as_secs_f64()).max(WINDOW_MIN as f64)
+    (rate as f64 * QUEUE_MAX.as_secs_f64()).max(BURST_MIN as f64)
 }
 
 /// Returns how many bytes of its bandwidth share a lane has left, or 0 if that is too little for a batch.

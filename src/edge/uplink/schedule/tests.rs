@@ -295,6 +295,42 @@ fn uplink_scheduler_adapts_to_increased_latency() {
     assert!(used > 0.9, "{used} of the link is used");
 }
 
+/// The links of benches/costs/poor_links.py.
+#[test]
+fn poor_link_is_used_and_its_batches_stay_large() {
+    for (link, way_ms) in [(8_000, 2_000), (8_000, 1_000), (2_500, 3_000)] {
+        let mut world = World::new(link, way_ms, &[(1, Demand::Live { every_us: 7_000_000 }), BACKLOG]);
+        // The link was fast at first.
+        world.schedule.pong(0, Duration::from_millis(1), world.start);
+        world.run(300);
+        let used = world.rate(1, 30) / link as f64;
+        assert!(used > 0.8, "{used} of {link} bytes a second");
+        let delay = world.p99(0, 0) - way_ms as f64 / 1e3;
+        assert!(delay < 2.0, "live events wait {delay} s at {link} bytes a second");
+        assert!(world.schedule.batch_bytes() >= 3 << 10);
+    }
+}
+
+#[test]
+fn window_shrinks_for_a_lasting_delay_but_not_for_a_lost_packet() {
+    let ms = Duration::from_millis;
+    let start = Instant::now();
+    let window_after = |receipts: &[(u64, u64)]| {
+        let mut schedule =
+            Schedule { window: 100_000, base_rtt: ms(1000), next_reduction: Some(start), ..Schedule::default() };
+        let lane = schedule.add(LaneShare { priority: 1, weight: 1, rate: None });
+        for (at_ms, took_ms) in receipts {
+            schedule.receipt(lane, 4000, ms(*took_ms), start + ms(*at_ms));
+        }
+        schedule.window
+    };
+    // TCP delivers what it held back at once, and later batches are on time again.
+    let two_losses = [(0, 2500), (0, 2000), (0, 1500), (1100, 1100), (5000, 2500), (5000, 2000), (6100, 1100)];
+    assert_eq!(window_after(&two_losses), 100_000);
+    assert_eq!(window_after(&[(0, 2400), (1200, 2400), (2400, 2400)]), 50_000, "a queue lasts");
+    assert_eq!(window_after(&[(0, 4800)]), 25_000, "no lost packet explains this delay");
+}
+
 #[test]
 fn lanes_get_bandwidth_proportional_to_weight_up_to_their_rate_limits() {
     let mut world = World::new(1_000_000, 5, &[BACKLOG, BACKLOG, BACKLOG]);
