@@ -10,6 +10,7 @@ chooses among the links, and VERBOSE prints each round and the gateways' warning
 
 import collections
 import concurrent.futures
+import contextlib
 import http.client
 import itertools
 import json
@@ -32,15 +33,15 @@ PROGRAMS = {"tidegate": rig.TIDEGATE}
 if "BEFORE" in os.environ:
     PROGRAMS["before"] = os.path.abspath(os.environ["BEFORE"])
 BURST_READINGS, CLEAN_BACKLOG_READINGS, LONE_READINGS = 1000, 50_000, 20
-ALERTS, ALERT_PAUSE = 8, 6
+ALERTS, ALERT_PAUSE = 6, 6
 
 # The carrier's settings while the connection is made and afterward, and the readings of a backlog that outlasts the alerts.
 Link = collections.namedtuple("Link", "first then backlog")
 FAST = Link("", "", 0)
 POOR_LINKS = {
-    "64 kbit/s, 2 s": Link("kbit=64 round_trip_ms=2000", "", 40_000),
-    "64 kbit/s, 1 s, 5% loss": Link("kbit=64 round_trip_ms=1000 loss_percent=5", "", 40_000),
-    "Turns from fast to 20 kbit/s and 3 s": Link("", "kbit=20 round_trip_ms=3000", 15_000),
+    "64 kbit/s, 2 s": Link("kbit=64 round_trip_ms=2000", "", 30_000),
+    "64 kbit/s, 1 s, 5% loss": Link("kbit=64 round_trip_ms=1000 loss_percent=5", "", 30_000),
+    "Turns from fast to 20 kbit/s and 3 s": Link("", "kbit=20 round_trip_ms=3000", 10_000),
 }
 numbers = itertools.count(1)
 
@@ -91,9 +92,10 @@ class Center:
             threading.Thread(target=watch, daemon=True).start()
 
     def watch_audit(self):
-        while self.server.process.poll() is None:
-            for stream in self.server.get("/v1/audit?limit=1000")["streams"]:
-                self.arrived[stream["gateway"], stream["lane"]] = stream["delivered"]
+        while True:
+            with contextlib.suppress(OSError):
+                for stream in self.server.get("/v1/audit?limit=1000")["streams"]:
+                    self.arrived[stream["gateway"], stream["lane"]] = stream["delivered"]
             time.sleep(0.2)
 
     def watch_mosquitto(self):
@@ -157,7 +159,7 @@ def side_by_side(links, names, rounds, measure):
     links = {title: link for title, link in links.items() if re.search(os.environ.get("LINKS", ""), title)}
     cases = [(title, name, Site(links[title].first, seed)) for seed, name in rig.turns(names, rounds) for title in links]
     center = Center()
-    center.server.cli("alerts", "set", "warm", "--series", "core", "--above", "0")
+    center.server.cli("alerts", "set", "warm", "--device", "freezer-*", "--series", "core", "--above", "0")
     senders = [Gateway(center.server, site, PROGRAMS[name]) if name in PROGRAMS else Bridge(site) for _, name, site in cases]
     all_ready = threading.Barrier(len(cases), timeout=600)
 
@@ -209,10 +211,13 @@ def alert():
         begin = time.monotonic()
         for number in range(ALERTS):
             time.sleep(ALERT_PAUSE)
-            posted, episodes = time.monotonic(), center.arrived[gateway.site.name, "episodes"]
+            episodes = center.arrived[gateway.site.name, "episodes"]
             gateway.send(['{"core":1}\n'], f"freezer-{number}")
+            # The rules must first read the backlog, which is no matter of the link.
+            until(lambda: len(gateway.request("GET", "/v1/status")["alerts"]["open"]) > number)
+            raised = time.monotonic()
             center.wait(gateway.site, episodes + 1, "episodes")
-            delays.append(time.monotonic() - posted)
+            delays.append(time.monotonic() - raised)
         arrived = center.arrived[gateway.site.name, "telemetry"]
         assert arrived < link.backlog, "the backlog has ended before the alerts"
         return statistics.median(delays), max(delays), (arrived - first) / (time.monotonic() - begin)
