@@ -185,6 +185,8 @@ async fn journal_abandons_running_compaction_after_a_write_failure() {
     let (journal, _) = open(dir.path(), small());
     journal.0.shared.lock().damaged = true; // makes compaction due
     let tidy = journal.compact(0).unwrap();
+    // Starting a compaction writes too, and that write must not be the one that fails.
+    journal.durable(tidy.append(&[b"first piece"]).unwrap()).await.unwrap();
     faults::refuse(dir.path(), 0, 1);
     let position = tidy.append(&[b"piece"]).unwrap();
     assert!(journal.durable(position).await.is_err());
