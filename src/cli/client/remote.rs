@@ -160,7 +160,7 @@ impl Request {
         let Self { gateway, id, .. } = self;
         CliError::temporary(format!(
             "{gateway} has not answered; the request waits a day for it. To fetch the answer, repeat the command \
-             with --gateway {} --request {id}",
+             for {} alone, with --request {id}",
             shell_word(gateway)
         ))
     }

@@ -39,6 +39,9 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 const RESTART_MAX: Duration = Duration::from_secs(30);
 const RESTART_POLL: Duration = Duration::from_millis(100);
 
+/// Time after which the command says that it is still at work.
+const QUIET_MAX: Duration = Duration::from_secs(5);
+
 const INSTALLED: &str = "/etc/tidegate/edge.toml";
 
 /// Has no `Debug`, because of the token.
@@ -159,7 +162,16 @@ fn join(local: &LocalConfig, token: &JoinToken, options: JoinOptions) -> Result<
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let is_new = !dir.exists();
     let runtime = runtime.map_err(CliError::temporary)?;
-    let result = runtime.block_on(tidegate_membership::join(local, token, options));
+    let result = runtime.block_on(async {
+        let mut joining = std::pin::pin!(tidegate_membership::join(local, token, options));
+        if let Ok(result) = tokio::time::timeout(QUIET_MAX, &mut joining).await {
+            return result;
+        }
+        if io::IsTerminal::is_terminal(&io::stderr()) {
+            eprintln!("tidegate: still waiting for {}; on a slow link, joining can take minutes", token.address);
+        }
+        joining.await
+    });
     // A lookup of a host name cannot be canceled.
     runtime.shutdown_background();
     if result.is_err() && is_new {

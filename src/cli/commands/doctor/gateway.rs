@@ -131,6 +131,10 @@ fn add_summary_findings(status: &GatewayStatus, findings: &mut Vec<Finding>) {
     }
 }
 
+/// The checks of the broker send only small requests, which may well succeed.
+const NOT_DELIVERING_REMEDY: &str = "see the broker findings below. If they are ok, look for a link that drops packets \
+    of 1,280 bytes, or a broker that cannot store";
+
 fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Finding>) {
     let lasted_s = |code| status.lasted_s(code, Some(&lane.name));
     let about = |text: &str| format!("lane {}: {text}", lane.name);
@@ -154,16 +158,13 @@ fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Fin
     match (link.state, &link.last_error, status.problem("uplink-down", Some(&lane.name))) {
         (LinkState::Down | LinkState::Connecting, Some(error), _) => {
             let why = format!("nothing is lost: {waiting} events are waiting on disk");
-            let finding = Finding::from_error("lanes", &about(error), &why, "see the broker findings below");
+            let finding = Finding::from_error("lanes", &about(error), &why, NOT_DELIVERING_REMEDY);
             findings.push(finding.lasting(lasted_s("uplink-down")));
         }
-        // The checks of the broker send only small requests, which may well succeed.
         (state, _, Some(problem)) => {
             let what = about(&format!("{}, but not delivering: {}", state.text(), problem.detail));
             let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
-            let remedy = "if the broker findings below are ok, look for a link that drops large packets, or a broker \
-                 that cannot store";
-            findings.push(Finding::error("lanes", what, &why, remedy).lasting(problem.lasted_s));
+            findings.push(Finding::error("lanes", what, &why, NOT_DELIVERING_REMEDY).lasting(problem.lasted_s));
         }
         (LinkState::Off, ..) => {}
         (LinkState::Held, ..) if !link.paused_by.contains("quiet_hours") => {

@@ -36,7 +36,12 @@ fn findings(gateway: &str, status: &MembershipStatus) -> Vec<Finding> {
             Finding::from_error(NAME, problem, why, "check the server").downgrade()
         }
         ("pending", Some(problem)) => Finding::from_error(NAME, problem, NOT_ADMITTED, "").downgrade(),
-        (_, None) => Finding::warning(NAME, format!("{gateway} has not joined yet"), NOT_ADMITTED, "start the gateway"),
+        (_, None) => {
+            let remedy = "start the gateway, or if it runs, wait a minute for the result of its first attempt";
+            Finding::warning(NAME, format!("{gateway} has not joined yet"), NOT_ADMITTED, remedy)
+        }
+        // The server has refused nothing, so the token may well be good.
+        ("joining", Some(problem)) => Finding::from_error(NAME, problem, NOT_ADMITTED, "check the link to the server"),
         (_, Some(problem)) => Finding::from_error(
             NAME,
             &format!("{state}: {problem}"),
@@ -67,5 +72,11 @@ mod tests {
         assert_eq!(levels("joined", None, true), [Level::Ok, Level::Warning]);
         assert_eq!(levels("joined", Some("no way; check it"), false), [Level::Warning]);
         assert_eq!(levels("revoked", Some("revoked; join again"), false), [Level::Error]);
+    }
+
+    #[test]
+    fn doctor_advises_no_new_token_if_the_server_has_not_answered() {
+        let status = MembershipStatus { state: "joining", problem: Some("no answer".to_owned()), ..Default::default() };
+        assert_eq!(findings("a", &status)[0].remedy, "check the link to the server");
     }
 }

@@ -71,7 +71,8 @@ server about itself.
   tidegate doctor --gateway press-7      from the server; also --group
   sudo tidegate doctor --json | jq '.findings[] | select(.level != \"ok\")'
 
-It takes at most 15 s, even without a network, and is safe to run while the gateway is running.
+It takes under a minute even without a network, and longer only if a round trip takes seconds. It is safe to run
+while the gateway is running.
 
 Exit codes: 0 no errors (there may be warnings); 1 errors were found; 64 invalid command line.";
 

@@ -63,7 +63,8 @@ TIDEGATE_PASSPHRASE.
 The embedded broker is the default. To use a Pulsar cluster, which this command provisions:
 
   sudo tidegate init --name cloud.example --pulsar pulsar+ssl://pulsar.example:6651 \\
-      --ca-file pulsar-ca.pem --tenant tidegate --token-file tenant.token --token-command /usr/local/bin/pulsar-token
+      --ca-file pulsar-ca.pem --tenant tidegate --token-file tenant.token \\
+      --token-command /usr/local/bin/pulsar-token
 
 The cluster needs TLS, token authentication and authorization. The token is that of the tenant's admin, and the program
 prints the gateways' tokens. If the cluster is yours, the server can sign them itself, with --token-key-file. That key
