@@ -240,10 +240,17 @@ impl World {
         while disk.events.range(core.next()..).next().is_some() {
             let (mut effects, mut batches, mut open) = (Vec::new(), Vec::new(), Vec::new());
             for &seq in disk.events.range(core.next()..).map(|(seq, _)| seq).take(2) {
+                if !core.has_capacity(seq, 1) {
+                    break;
+                }
                 core.handle(Input::Event { seq, bytes: 1 }, &mut effects);
-                match effects.pop() {
-                    Some(Effect::Append) => open.push(seq),
-                    _ => batches.push(vec![seq]),
+                for effect in effects.drain(..) {
+                    match effect {
+                        Effect::Append => open.push(seq),
+                        Effect::SendBatch(_) => batches.push(std::mem::take(&mut open)),
+                        Effect::SendSingle { .. } => batches.push(vec![seq]),
+                        other => return Err(format!("event {seq} has the effect {other:?}")),
+                    }
                 }
             }
             core.handle(Input::Flush, &mut effects);
