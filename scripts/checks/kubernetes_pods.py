@@ -99,7 +99,7 @@ class Pod:
 
     def translate(self, text):
         text = re.sub(r'(^|")(?=/(etc|var/lib|mnt)/)', rf"\g<1>{self.root}", text)
-        return re.sub(r"(0\.0\.0\.0|127\.0\.0\.1):(\d+)", lambda found: self.endpoint(found[2]), text)
+        return re.sub(r"(0\.0\.0\.0|\[::\]|127\.0\.0\.1):(\d+)", lambda found: self.endpoint(found[2]), text)
 
     def endpoint(self, port):
         return f"{self.address}:{EDGE_PORTS.get(str(port), port)}"
@@ -239,7 +239,7 @@ def start_cluster():
     address = next(addresses)
     init("cluster", address)
     config = Path("cluster/cloud.toml")
-    config.write_text(config.read_text().replace("0.0.0.0", address).replace("127.0.0.1", address))
+    config.write_text(config.read_text().replace("[::]", address).replace("127.0.0.1", address))
     start("cluster", TIDEGATE, "cloud", "--config", config)
     wait("the broker", lambda: request(f"https://{address}:{API_PORT}/readyz"))
     Path("superuser.token").write_text(run(TIDEGATE, "broker", "access", "token", "admin", "--config", config))

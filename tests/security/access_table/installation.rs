@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_config::EdgeConfig;
@@ -109,11 +107,15 @@ impl Installation {
         let (for_cloud, for_gateway) = checklist.split_once("### On each gateway").unwrap();
 
         fs::copy(ca, cloud.join("pulsar-ca.pem")).unwrap();
-        fs::write(cloud.join("superuser.token"), tokens::token("admin", 3600)).unwrap();
-        fs::write(cloud.join("secret.key"), STANDARD.decode(tokens::SIGNING_KEY).unwrap()).unwrap();
-        let place = format!("{HOST} --dir . --api-port {api} --tenant {TENANT} --admin {}", broker.admin_tls_url());
+        fs::write(cloud.join("tenant.token"), tokens::token("admin", 3600)).unwrap();
+        let token_command = dir.path().join("pulsar-token");
+        tokens::write_command(&token_command, 3600);
+        let place = format!("{HOST} --dir . --api-port {api} --admin {}", broker.admin_tls_url());
         let (for_setup, for_running) = for_cloud.split_once("Once the server runs").unwrap();
-        let steps = for_setup.replace("cloud.example", &place);
+        let steps = for_setup
+            .replace("cloud.example", &place)
+            .replace("--tenant tidegate", &format!("--tenant {TENANT}"))
+            .replace("/usr/local/bin/pulsar-token", text(&token_command));
         let config = cloud.join("cloud.toml");
         follow(&steps.replace("pulsar+ssl://pulsar.example:6651", &broker.tls_url()), &config);
         for namespace in ["telemetry", "control", "reports"] {
