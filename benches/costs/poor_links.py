@@ -3,9 +3,9 @@
     sudo TIDEGATE=PROGRAM [BEFORE=EARLIER_PROGRAM] python3 -B poor_links.py burst | alert | clean
 
 `burst` posts 1,000 readings at once on each link. It measures the seconds until the center has them all, and the IP
-bytes in both directions. `alert` measures the delay of alerts during a long backlog. `clean` measures bytes per event
-and a backlog's rate on a link without faults. Figures are medians of ROUNDS (5). LINKS is a regular expression that
-chooses among the links, and VERBOSE prints each round and the gateways' warnings.
+bytes in both directions. `alert` measures the delay from a reading to its alert during a long backlog. `clean` measures
+bytes per event and a backlog's rate on a link without faults. Figures are medians of ROUNDS (5). LINKS is a regular
+expression that chooses among the links, and VERBOSE prints each round and the gateways' warnings.
 """
 
 import collections
@@ -212,12 +212,10 @@ def alert():
         for number in range(ALERTS):
             time.sleep(ALERT_PAUSE)
             episodes = center.arrived[gateway.site.name, "episodes"]
+            posted = time.monotonic()
             gateway.send(['{"core":1}\n'], f"freezer-{number}")
-            # The rules must first read the backlog, which is no matter of the link.
-            until(lambda: len(gateway.request("GET", "/v1/status")["alerts"]["open"]) > number)
-            raised = time.monotonic()
             center.wait(gateway.site, episodes + 1, "episodes")
-            delays.append(time.monotonic() - raised)
+            delays.append(time.monotonic() - posted)
         arrived = center.arrived[gateway.site.name, "telemetry"]
         assert arrived < link.backlog, "the backlog has ended before the alerts"
         return statistics.median(delays), max(delays), (arrived - first) / (time.monotonic() - begin)

@@ -340,6 +340,9 @@ fn last_good_address_serves_while_dns_is_silent() {
     site.restart();
     site.post_numbers(0..3);
     site.assert_stored(3);
+    let (_, findings, _) = run(site.gateway.binary(), &["doctor", "--config", site.gateway.config()]);
+    let says = |level: &str, text: &str| findings.lines().any(|line| line.starts_with(level) && line.contains(text));
+    assert!(says("warning", "connected to") && says("ok", "exists") && !says("ERROR", ""), "{findings}");
 
     // Without an address, the error names the cause.
     fs::remove_file(&saved).unwrap();

@@ -31,33 +31,28 @@ pub enum DialError {
 }
 
 /// Connects directly to `host`, and counts the connection's bytes in `traffic`. The lookup and the connection may each
-/// take `limit`.
+/// take `limit`. If the lookup fails, the host's last good address is tried.
 pub(super) async fn dial(
     host: &str,
     port: u16,
     traffic: &ByteCounter,
     limit: Duration,
 ) -> Result<CountingStream, DialError> {
-    let found = resolve(host, port, traffic, limit).await.map_err(DialError::Dns)?;
+    let unanswered = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "the DNS server does not respond"));
+    let (found, lookup_error) = match timeout(limit, lookup(host, port, traffic)).await.unwrap_or_else(unanswered) {
+        Ok(found) => (found, None),
+        Err(error) => {
+            let Some(ip) = last_address(host) else { return Err(DialError::Dns(error)) };
+            tracing::debug!(host, %ip, %error, "cannot look up the name; trying its last good address");
+            (vec![SocketAddr::new(ip, port)], Some(error.to_string()))
+        }
+    };
     let connected = timeout(limit, connect_any(&found, traffic)).await.map_err(|_| TimeoutError(limit))?;
     let mut stream = connected.map_err(DialError::Connect)?;
     if needs_name_server(host) {
-        stream.dialed = stream.peer_ip().map(|ip| DialedAddress { host: host.to_owned(), ip });
+        stream.dialed = stream.peer_ip().map(|ip| DialedAddress { host: host.to_owned(), ip, lookup_error });
     }
     Ok(stream)
-}
-
-/// Returns the addresses of `host`, or its last good address if the lookup fails.
-async fn resolve(host: &str, port: u16, traffic: &ByteCounter, limit: Duration) -> io::Result<Vec<SocketAddr>> {
-    let unanswered = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "the DNS server does not respond"));
-    let found = timeout(limit, lookup(host, port, traffic)).await.unwrap_or_else(unanswered);
-    match (found, last_address(host)) {
-        (Err(error), Some(ip)) => {
-            tracing::debug!(host, %ip, %error, "cannot look up the name; trying its last good address");
-            Ok(vec![SocketAddr::new(ip, port)])
-        }
-        (found, _) => found,
-    }
 }
 
 /// Connects to whichever of `addresses` responds first. Fails only after every address has failed.

@@ -29,6 +29,8 @@ static SAVED_IN: Mutex<Option<PathBuf>> = Mutex::new(None);
 pub struct DialedAddress {
     pub(super) host: String,
     pub(super) ip: IpAddr,
+    /// Why the name was not resolved, if this is the last good address.
+    pub lookup_error: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -43,6 +45,15 @@ pub fn keep_last_addresses(data_dir: &Path) {
         *ADDRESSES.lock() = saved;
     }
     *SAVED_IN.lock() = Some(file);
+}
+
+/// Reads the addresses that a gateway has saved in `data_dir`, and changes nothing there. Blocks on disk I/O.
+pub fn read_last_addresses(data_dir: &Path) {
+    if let Ok(Some(mut saved)) = FORMAT.read::<LastAddresses>(&data_dir.join(FILE)) {
+        let mut addresses = ADDRESSES.lock();
+        saved.hosts.append(&mut addresses.hosts);
+        *addresses = saved;
+    }
 }
 
 pub(super) fn last_address(host: &str) -> Option<IpAddr> {
@@ -61,7 +72,7 @@ impl DialedAddress {
 
 impl LastAddresses {
     /// Returns whether the address is new.
-    fn insert(&mut self, DialedAddress { host, ip }: DialedAddress) -> bool {
+    fn insert(&mut self, DialedAddress { host, ip, .. }: DialedAddress) -> bool {
         if self.hosts.len() >= HOSTS_MAX && !self.hosts.contains_key(&host) {
             self.hosts.pop_last();
         }
@@ -86,7 +97,11 @@ mod tests {
     #[test]
     fn only_a_new_address_is_saved_and_hosts_are_limited() {
         let mut addresses = LastAddresses::default();
-        let dialed = |host: &str, last| DialedAddress { host: host.to_owned(), ip: [192, 0, 2, last].into() };
+        let dialed = |host: &str, last| DialedAddress {
+            host: host.to_owned(),
+            ip: [192, 0, 2, last].into(),
+            lookup_error: None,
+        };
         assert!(addresses.insert(dialed("hub", 1)));
         assert!(!addresses.insert(dialed("hub", 1)));
         assert!(addresses.insert(dialed("hub", 2)));

@@ -17,7 +17,7 @@ pub use changes::{Changes, Path, Retry, announce_change, watch_routes};
 pub use counter::{ByteCounter, DataLimit};
 pub use dial::DialError;
 pub use grace::Grace;
-pub use last_addresses::{DialedAddress, keep_last_addresses};
+pub use last_addresses::{DialedAddress, keep_last_addresses, read_last_addresses};
 pub use outage::{Failure, Outage, RetrySchedule};
 pub use progress::{Progress, TimeoutError, client_slack};
 pub use proxy::ProxyRule;

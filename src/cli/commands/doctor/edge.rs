@@ -14,6 +14,7 @@ use super::permissions::{self, ConfiguredFile};
 use super::{certificates, clock, machine, membership};
 use crate::installation::effective_config::{self, EffectiveConfig};
 use crate::installation::target::Target;
+use tidegate_common::net::read_last_addresses;
 use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::Cluster;
@@ -119,7 +120,11 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     let config = config.clone();
     Check::over_link("broker", async move {
         let whole = config.clone();
-        let read = timeout(OUTBOX_MAX, spawn_blocking(move || lanes(&whole, run_state))).await;
+        let read_disk = move || {
+            read_last_addresses(&whole.gateway.data_dir);
+            lanes(&whole, run_state)
+        };
+        let read = timeout(OUTBOX_MAX, spawn_blocking(read_disk)).await;
         // The disk check reports a hung disk. The topics can still be checked without the outbox.
         let lanes = read.ok().and_then(Result::ok).unwrap_or_else(|| lanes(&config, RunState::Unknown));
         // A standby cluster's sequence numbers cannot be compared with the outbox.

@@ -59,7 +59,7 @@ impl PulsarEndpoint {
     pub async fn check(mut self, lanes: Vec<LaneTarget>) -> Vec<Finding> {
         let checked = join_all(self.urls.iter().map(|url| self.check_url(url))).await;
         let (mut findings, slacks): (Vec<_>, Vec<_>) = checked.into_iter().unzip();
-        if let Some(index) = findings.iter().position(|finding| finding.level == Level::Ok) {
+        if let Some(index) = findings.iter().position(|finding| finding.level < Level::Error) {
             // The uplink tries the URLs in turn, so one is enough. Failures of the others are only warnings.
             findings = findings.into_iter().map(Finding::downgrade).collect();
             self.connector.connect_timeout = STEP_MAX + slacks[index];
@@ -81,9 +81,12 @@ impl PulsarEndpoint {
             Err(error) => return (self.error_finding(NAME, &error, WHY), Duration::ZERO),
         };
         match self.connect(&address).await {
-            Ok(Way { description, slack }) => {
+            Ok(Way { description, slack, lookup_error }) => {
                 let what = format!("connected to {url} ({description}) in {} ms", started.elapsed().as_millis());
-                (Finding::ok(NAME, what), slack)
+                let Some(error) = lookup_error else { return (Finding::ok(NAME, what), slack) };
+                let what = format!("{what}, at its last good address, because DNS fails: {error}");
+                let why = "events are delivered, but only for as long as the server keeps this address";
+                (Finding::warning(NAME, what, why, "check the DNS servers in /etc/resolv.conf"), slack)
             }
             Err(error) => (self.explain(&address, error).await, Duration::ZERO),
         }
@@ -110,7 +113,7 @@ impl PulsarEndpoint {
     async fn connect(&self, address: &Address) -> Result<Way, LinkError> {
         let way = match self.connector.proxy.proxy_for(&address.host) {
             Some(proxy) => {
-                Way { description: format!("through the proxy {proxy} of {}", proxy.source), slack: Duration::ZERO }
+                Way { description: format!("through the proxy {proxy} of {}", proxy.source), ..Way::default() }
             }
             None => reach_directly(&self.connector, address).await?,
         };
@@ -167,22 +170,32 @@ impl PulsarEndpoint {
 }
 
 /// How a broker was reached.
+#[derive(Default)]
 struct Way {
     /// The broker's IP address, or the proxy.
     description: String,
     /// The additional time that this link needs for a wait.
     slack: Duration,
+    /// Why the name was not resolved, if its last good address was used.
+    lookup_error: Option<String>,
 }
 
 /// Resolves the host and opens a TCP connection, as the gateway does.
 async fn reach_directly(connector: &Connector, address: &Address) -> Result<Way, LinkError> {
+    let started = Instant::now();
     let dialed = connector.proxy.dial(&address.host, address.port, &connector.traffic, connector.connect_timeout).await;
-    let stream = dialed.map_err(|error| match error {
+    let mut stream = dialed.map_err(|error| match error {
         DialError::Dns(reason) => LinkError::Dns { host: address.host.clone(), reason: reason.to_string() },
         other => LinkError::Connect { broker: address.authority(), reason: other.to_string() },
     })?;
     let description = stream.peer_ip().map(|ip| ip.to_string()).unwrap_or_default();
-    Ok(Way { description, slack: stream.progress().grace().slack })
+    let mut slack = stream.progress().grace().slack;
+    let lookup_error = stream.dialed.take().and_then(|address| address.lookup_error);
+    if lookup_error.is_some() {
+        // Each further connection waits for its lookup again.
+        slack += started.elapsed();
+    }
+    Ok(Way { description, slack, lookup_error })
 }
 
 /// Infers whether Pulsar deduplication is enabled for `topic`.
