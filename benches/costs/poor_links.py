@@ -32,7 +32,7 @@ ROUNDS = int(os.environ.get("ROUNDS", 5))
 PROGRAMS = {"tidegate": rig.TIDEGATE}
 if "BEFORE" in os.environ:
     PROGRAMS["before"] = os.path.abspath(os.environ["BEFORE"])
-BURST_READINGS, CLEAN_BACKLOG_READINGS, LONE_READINGS = 1000, 50_000, 20
+BURST_READINGS, CLEAN_BACKLOG_READINGS, LONE_READINGS = 1000, 50_000, 100
 ALERTS, ALERT_PAUSE = 6, 6
 
 # The carrier's settings while the connection is made and afterward, and the readings of a backlog that outlasts the alerts.
