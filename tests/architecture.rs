@@ -262,8 +262,8 @@ fn rooms_never_import_from_a_higher_room() {
 #[test]
 fn module_layering_check_rejects_upward_imports_and_files_outside_any_layer() {
     for (file, text, violations) in [
-        ("stream/lane.rs", "use crate::api::Problem;", 1),
-        ("stream/lane.rs", "let problem = crate::api::Problem::new();", 1),
+        ("stream/lane.rs", "use crate::api::ApiError;", 1),
+        ("stream/lane.rs", "let problem = crate::api::ApiError::new();", 1),
         ("stream/lane.rs", "use crate::{\n    monitoring::{run, api},\n    replay::Control,\n    migrate,\n};", 2),
         ("stream/lane.rs", "use super::super::api;", 1),
         ("stream/lane.rs", "use super::{metrics, super::{monitoring, api}};", 1),

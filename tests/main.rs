@@ -14,6 +14,7 @@ mod broker;
 mod cli;
 mod clocks;
 mod cloud;
+mod disks;
 mod five_years;
 mod fleet;
 mod ingest;

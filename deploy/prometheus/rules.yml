@@ -12,7 +12,7 @@ groups:
           summary: "{{ $labels.gateway }} is offline"
           description: Check its power and its link. Acknowledged events are safe on its disk. tidegate gateways show {{ $labels.gateway }} shows its last report.
       - alert: TidegateGatewayFailing
-        expr: max by (namespace, cluster, gateway, problem) (tidegate_cloud_gateway_problem{severity="error"}) > 0
+        expr: max by (namespace, cluster, gateway, problem) (tidegate_cloud_gateway_problem{severity!="warning"}) > 0
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -9,8 +9,9 @@ use crate::members::Standing;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::assignment_number::AssignmentNumber;
-use tidegate_fleet::health::{Health, Problem};
+use tidegate_fleet::health::Health;
 use tidegate_fleet::parts::Part;
+use tidegate_fleet::problem::Problem;
 use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome};
 
 /// One gateway in the response of `/v1/gateways`.

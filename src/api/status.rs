@@ -19,7 +19,7 @@ pub struct Status {
     pub lanes: Vec<LaneStatus>,
     pub control: ControlStatus,
     /// Topics that a client has locked with an exclusive producer, and faults of the clusters. Each has its remedy.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<Failure>,
     pub refused: Vec<RefusalSummary>,
     /// Null unless this process makes a backup.
     pub backup: Option<BackupStatus>,
@@ -76,22 +76,22 @@ pub struct LaneStatus {
     /// Number of those that the broker has assigned to other processes, which share the sink with this one.
     pub elsewhere: usize,
     /// The current problems, by the component that has them.
-    pub problems: BTreeMap<String, Problem>,
+    pub problems: BTreeMap<String, Failure>,
     /// The most recent problem, until a minute after it was resolved.
-    pub last_problem: Option<Problem>,
+    pub last_problem: Option<Failure>,
 }
 
 /// A failure of one of the process's components.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "LaneProblem"))]
-pub struct Problem {
+pub struct Failure {
     /// Description of the failure and its remedy.
     pub text: String,
     /// Start of the failure, in Unix milliseconds.
     pub since_ms: i64,
 }
 
-impl Problem {
+impl Failure {
     /// Returns a problem for each of `texts`. It keeps its time if it is among the `known` ones, and else starts now.
     pub fn with_times(texts: Vec<String>, known: &[Self], now_ms: i64) -> Vec<Self> {
         let with_time = |text: String| {
@@ -129,7 +129,7 @@ pub struct ControlStatus {
     pub bundle_epoch: u64,
     /// Number of gateways that have not yet been sent their current configuration assignment.
     pub to_send: usize,
-    pub problems: Vec<Problem>,
+    pub problems: Vec<Failure>,
     /// Whether the process is still reading its control topics for the first time.
     pub reading: bool,
 }

@@ -9,7 +9,7 @@ use crate::shared::receivers::{self, Receiver, ReceiverEntry};
 use crate::shared::{fleet_rules, series};
 use crate::syntax::document::Document;
 use crate::syntax::env::Env;
-use crate::syntax::problem::{ConfigErrors, Problem};
+use crate::syntax::problem::{ConfigErrors, Diagnostic};
 use crate::syntax::reader::{ConfigReader, OtherMode};
 use tidegate_readings::rules::Rule;
 use tidegate_readings::series::SeriesTables;
@@ -99,7 +99,7 @@ fn paragraph(table: &str, assignments: &[String]) -> String {
 }
 
 /// Stops at the first problem.
-fn read_labels(document: &Document, section: &Spanned<DeValue<'_>>) -> Result<DeviceLabels, Problem> {
+fn read_labels(document: &Document, section: &Spanned<DeValue<'_>>) -> Result<DeviceLabels, Diagnostic> {
     let mut all = DeviceLabels::new();
     for (gateway, devices) in table(document, section)? {
         let gateway: &str = gateway.get_ref();
@@ -121,12 +121,12 @@ fn read_labels(document: &Document, section: &Spanned<DeValue<'_>>) -> Result<De
     Ok(all)
 }
 
-fn table<'v, 'd>(document: &Document, value: &'v Spanned<DeValue<'d>>) -> Result<&'v DeTable<'d>, Problem> {
+fn table<'v, 'd>(document: &Document, value: &'v Spanned<DeValue<'d>>) -> Result<&'v DeTable<'d>, Diagnostic> {
     value.get_ref().as_table().ok_or_else(|| problem(document, value, LABELS_FORM))
 }
 
-fn problem(document: &Document, value: &Spanned<DeValue<'_>>, text: impl ToString) -> Problem {
-    Problem { location: document.location(value.span().start), key: LABELS.to_owned(), text: text.to_string() }
+fn problem(document: &Document, value: &Spanned<DeValue<'_>>, text: impl ToString) -> Diagnostic {
+    Diagnostic { location: document.location(value.span().start), key: LABELS.to_owned(), text: text.to_string() }
 }
 
 #[cfg(test)]

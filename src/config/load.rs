@@ -11,7 +11,7 @@ use crate::edge::{EdgeConfig, Gateway};
 use crate::shared::CLOUD_SECTIONS;
 use crate::syntax::document::Document;
 use crate::syntax::env::{Env, with_cloud_prefix};
-use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
+use crate::syntax::problem::{ConfigErrors, Diagnostic, SourceLocation, Warning};
 use crate::syntax::reader::{ConfigReader, Fallbacks, KeyPath, OtherMode};
 
 /// All that a gateway's local configuration is read from, except for the variables.
@@ -33,7 +33,7 @@ struct Membership {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinedError {
     #[error("{}: {}", .0.key, .0.text)]
-    InvalidValue(Problem),
+    InvalidValue(Diagnostic),
     #[error(transparent)]
     BrokenRule(#[from] ConfigErrors),
 }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::alerts::AlertStatus;
 use crate::device_configs::SetStatus;
 use crate::parts::{self, Stamps};
+use crate::problem::{Problem, ProblemCode};
 use crate::raw::RawStatus;
 use tidegate_common::sys::text::shorten;
 
@@ -17,62 +18,12 @@ const TEXT_BYTES_MAX: usize = 600;
 /// Maximum length of the version of a trust bundle: two numbers of 16 digits and a short digest.
 const VERSION_BYTES_MAX: usize = 48;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
-#[serde(rename_all = "lowercase")]
-#[strum(serialize_all = "kebab-case")]
-pub enum Severity {
-    /// Events are not accepted, not delivered or lost.
-    Error,
-    /// The gateway works, but needs attention.
-    #[serde(other)]
-    Warning,
-}
-
-impl Severity {
-    pub fn text(self) -> &'static str {
-        self.into()
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayProblem"))]
-pub struct Problem {
-    /// The kind of problem, such as `uplink-down`. `docs/reference/observability.md` lists them.
-    pub code: String,
-    pub severity: Severity,
-    /// A short sentence that stays the same while the problem lasts.
-    pub summary: String,
-    /// The cause and the remedy.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub detail: String,
-    /// For how long the problem has been seen, in seconds. A wrong clock has no effect on it, and a restart resets it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lasted_s: Option<u64>,
-}
-
-impl Problem {
-    pub fn error(code: &str, summary: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self {
-            code: code.to_owned(),
-            severity: Severity::Error,
-            summary: summary.into(),
-            detail: detail.into(),
-            lasted_s: None,
-        }
-    }
-
-    pub fn warning(code: &str, summary: impl Into<String>, detail: impl Into<String>) -> Self {
-        Self { severity: Severity::Warning, ..Self::error(code, summary, detail) }
-    }
-}
-
 /// The part of a heartbeat that says how the gateway is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "GatewayHealth"))]
 #[serde(default)]
 pub struct Health {
-    /// The current problems, errors first.
+    /// The current problems, the worst first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
     /// Free space on the file system of the data directory, in bytes.
@@ -123,11 +74,15 @@ impl Health {
         if self.problems.len() > PROBLEMS_MAX {
             let omitted = self.problems.split_off(PROBLEMS_MAX - 1);
             let summary = format!("{} more problems", omitted.len());
-            let rest = Problem::warning("more-problems", summary, "\"tidegate doctor --gateway NAME\" lists them");
+            let rest =
+                Problem::warning(ProblemCode::MoreProblems, summary, "\"tidegate doctor --gateway NAME\" lists them");
             self.problems.push(Problem { severity: omitted[0].severity, ..rest });
         }
-        for Problem { code, summary, detail, .. } in &mut self.problems {
-            *code = code.chars().filter(|c| c.is_ascii_lowercase() || *c == '-').take(32).collect();
+        for Problem { code, subject, summary, detail, .. } in &mut self.problems {
+            if let ProblemCode::Unknown(word) = code {
+                *word = word.chars().filter(|c| c.is_ascii_lowercase() || *c == '-').take(32).collect();
+            }
+            bound(subject, TEXT_BYTES_MAX / 4);
             bound(summary, TEXT_BYTES_MAX / 4);
             bound(detail, TEXT_BYTES_MAX);
         }
@@ -142,7 +97,8 @@ impl Health {
 
     /// Estimates the size in memory or as JSON, in bytes.
     pub fn bytes(&self) -> usize {
-        let problems: usize = self.problems.iter().map(|problem| problem.summary.len() + problem.detail.len()).sum();
+        let text_bytes = |problem: &Problem| problem.subject.len() + problem.summary.len() + problem.detail.len();
+        let problems: usize = self.problems.iter().map(text_bytes).sum();
         problems
             + 128 * (2 + self.problems.len())
             + self.alerts.as_ref().map_or(0, AlertStatus::bytes)
@@ -153,10 +109,11 @@ impl Health {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::problem::Severity;
 
     #[test]
     fn heartbeat_counts_the_problems_that_it_leaves_out() {
-        let problems = vec![Problem::error("bridge-down", "Bridge is not connected", ""); 20];
+        let problems = vec![Problem::error(ProblemCode::BridgeDown, "Bridge is not connected", ""); 20];
         let sent = Health { problems, ..Health::default() }.bounded();
         let last = &sent.problems[PROBLEMS_MAX - 1];
         assert_eq!((last.summary.as_str(), last.severity), ("9 more problems", Severity::Error));

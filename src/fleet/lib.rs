@@ -19,6 +19,7 @@ pub mod names;
 pub mod pack;
 pub mod parts;
 pub mod plan;
+pub mod problem;
 pub mod raw;
 pub mod reason;
 pub mod release;

@@ -20,6 +20,8 @@ pub mod cloud;
 pub mod control_link;
 #[cfg(test)]
 pub mod count;
+#[cfg(test)]
+pub mod failing_disk;
 pub mod fake_cloud;
 pub mod files;
 pub mod gateway;

@@ -7,7 +7,7 @@ use tidegate_config::layers::Labels;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::assignment_number::{NEW_EPOCH, REPLACE_UNKNOWN};
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::Problem;
 use tidegate_fleet::release;
 use tidegate_fleet::report::{ModelOutcome, Outcome};
 

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::refusals::RefusalSummary;
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_fleet::raw::RawStatus;
 
 #[derive(Debug, Default, Deserialize)]
@@ -39,14 +39,12 @@ impl GatewayStatus {
     }
 
     /// Returns the problem `code`. With a `lane`, only a problem of that lane counts.
-    pub fn problem(&self, code: &str, lane: Option<&str>) -> Option<&Problem> {
-        let names = |problem: &Problem, lane| problem.summary.split(' ').nth(1) == Some(lane);
-        let mut with_code = self.problems.iter().filter(|problem| problem.code == code);
-        with_code.find(|problem| lane.is_none_or(|lane| names(problem, lane)))
+    pub fn problem(&self, code: &ProblemCode, lane: Option<&str>) -> Option<&Problem> {
+        self.problems.iter().find(|problem| problem.code == *code && lane.is_none_or(|lane| problem.subject == lane))
     }
 
     /// Returns for how long that problem has lasted, in seconds.
-    pub fn lasted_s(&self, code: &str, lane: Option<&str>) -> Option<u64> {
+    pub fn lasted_s(&self, code: &ProblemCode, lane: Option<&str>) -> Option<u64> {
         self.problem(code, lane)?.lasted_s
     }
 }

@@ -20,7 +20,7 @@ use tidegate_clusters::ClusterMonitor;
 use tidegate_common::sys::text::{escape, shorten};
 use tidegate_config::EPISODES_LANE;
 use tidegate_control::Control;
-use tidegate_fleet::health::{PROBLEMS_MAX, Problem};
+use tidegate_fleet::health::PROBLEMS_MAX;
 use tidegate_history::History;
 use tidegate_readings::rules::{Rule, When};
 use tidegate_store::compaction;
@@ -212,7 +212,7 @@ pub(super) fn unhealthy_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
     let mut findings = Findings::default();
     for (id, gateway) in gateways {
         for problem in &gateway.problems {
-            let key = Key { series: problem_name(problem), ..gateway_key(rule, id) };
+            let key = Key { series: escape(&problem.id()).to_string(), ..gateway_key(rule, id) };
             let separator = if problem.detail.is_empty() { "" } else { ": " };
             let summary = format!("{id}: {}{separator}{}", problem.summary, problem.detail);
             findings.add(rule, Some(gateway), key, one_line(&summary));
@@ -251,13 +251,6 @@ fn failing_destinations(rule: &Rule, situation: &Situation<'_>) -> Findings {
         }
     }
     findings
-}
-
-/// Returns a name that stays the same while a problem lasts. The summary tells the lanes, bridges and models of one
-/// code apart, but a summary with a count changes.
-fn problem_name(problem: &Problem) -> String {
-    let has_count = problem.summary.split(' ').any(|word| word.parse::<u64>().is_ok());
-    if has_count { problem.code.clone() } else { format!("{}: {}", problem.code, escape(&problem.summary)) }
 }
 
 fn gateway_key(rule: &Rule, gateway: &str) -> Key {

@@ -14,7 +14,7 @@ use super::mirror::{Mirror, MirrorError};
 use super::replication::stuck_messages;
 use super::sites::{Site, Sites, Survey, admin_path, parse_term};
 use super::term::{ClusterView, Holding, Placement, Term};
-use tidegate_api::status::{ClustersStatus, Problem};
+use tidegate_api::status::{ClustersStatus, Failure};
 use tidegate_cloud_config::{CloudConfig, ControlPlane};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
@@ -79,7 +79,7 @@ enum Subject {
 }
 
 struct Failure {
-    problem: Problem,
+    problem: Failure,
     reported_from: Instant,
 }
 
@@ -173,12 +173,12 @@ impl ClusterMonitor {
     }
 
     /// Returns all problems, each with its remedy.
-    pub fn problems(&self) -> Vec<Problem> {
+    pub fn problems(&self) -> Vec<Failure> {
         self.0.iter().flat_map(|monitored| monitored.problems(|_| true)).collect()
     }
 
     /// Returns the problems that keep events from reaching this process.
-    pub fn delivery_problems(&self) -> Vec<Problem> {
+    pub fn delivery_problems(&self) -> Vec<Failure> {
         self.0.iter().flat_map(|monitored| monitored.problems(|subject| subject == Subject::Inbound)).collect()
     }
 
@@ -454,7 +454,7 @@ impl Monitored {
     fn fail(&self, cluster: &str, subject: Subject, text: String, grace: Duration) {
         let mut state = self.state();
         let failure = state.failures.entry((cluster.to_owned(), subject)).or_insert_with(|| Failure {
-            problem: Problem { text: String::new(), since_ms: self.clock.unix_ms() },
+            problem: Failure { text: String::new(), since_ms: self.clock.unix_ms() },
             reported_from: Instant::now() + grace,
         });
         failure.reported_from = failure.reported_from.min(Instant::now() + grace);
@@ -468,7 +468,7 @@ impl Monitored {
         self.state().failures.remove(&(cluster.to_owned(), subject));
     }
 
-    fn problems(&self, is_wanted: impl Fn(Subject) -> bool) -> Vec<Problem> {
+    fn problems(&self, is_wanted: impl Fn(Subject) -> bool) -> Vec<Failure> {
         let now = Instant::now();
         let state = self.state();
         let due =

@@ -12,7 +12,7 @@ use super::commit_limit::CommitLimit;
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
 use super::{compaction, retention};
-pub use tidegate_api::status::{LaneStatus, Problem};
+pub use tidegate_api::status::{Failure, LaneStatus};
 use tidegate_audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary, gateway_of};
 use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::LaneProgress;
@@ -43,8 +43,8 @@ struct Inner {
     /// The last entry of each connected partition that the sink has handled.
     stored: BTreeMap<u32, EntryId>,
     /// Current problems by component: `topic`, `partition 0`, or the name of the sink.
-    problems: BTreeMap<String, Problem>,
-    last_problem: Option<Problem>,
+    problems: BTreeMap<String, Failure>,
+    last_problem: Option<Failure>,
     /// The running time at which a problem last ended, or a warning was recorded.
     cured_ms: i64,
     /// Whether the sink has limits, and this process has not tried to enforce them yet.
@@ -132,7 +132,7 @@ impl ReportQueue {
 }
 
 /// Returns the first problem that keeps the lane from storing events.
-pub fn blocking_problem(lane: &LaneStatus) -> Option<&Problem> {
+pub fn blocking_problem(lane: &LaneStatus) -> Option<&Failure> {
     lane.problems.iter().find(|(part, _)| is_blocking(part)).map(|(_, problem)| problem)
 }
 
@@ -246,7 +246,7 @@ impl LaneMonitor {
         }
         tracing::warn!(lane = &*self.name, sink = &*self.sink, part, "{text}");
         let since_ms = inner.problems.get(part).map_or_else(|| self.clock.unix_ms(), |p| p.since_ms);
-        let problem = Problem { text, since_ms };
+        let problem = Failure { text, since_ms };
         inner.last_problem = Some(problem.clone());
         inner.problems.insert(part.to_owned(), problem);
     }
@@ -255,7 +255,7 @@ impl LaneMonitor {
     pub fn record_warning(&self, text: String) {
         tracing::warn!(lane = &*self.name, sink = &*self.sink, "{text}");
         let mut inner = self.lock();
-        inner.last_problem = Some(Problem { text, since_ms: self.clock.unix_ms() });
+        inner.last_problem = Some(Failure { text, since_ms: self.clock.unix_ms() });
         inner.cured_ms = self.clock.running_ms();
     }
 
@@ -496,7 +496,7 @@ mod tests {
         board.set_standby(true);
         let status = board.status();
         assert!(status.ready && status.standby, "it waits for nothing but its turn");
-        assert_eq!(status.last_problem.unwrap(), Problem { text: "disk full".into(), since_ms: 7 });
+        assert_eq!(status.last_problem.unwrap(), Failure { text: "disk full".into(), since_ms: 7 });
         clock.skip_ms(CURED_AFTER_MS);
         assert_eq!(board.status().last_problem, None);
         board.set_problem(bucket::PART, "away".into());

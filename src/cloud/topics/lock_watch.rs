@@ -6,7 +6,7 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
-use tidegate_api::status::Problem;
+use tidegate_api::status::Failure;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
@@ -22,7 +22,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(30);
 const RECHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// Starts the checks, and returns the current problems with their remedies.
-pub fn start(tasks: &Tasks, config: &CloudConfig, clock: Clock, metrics: &Metrics) -> watch::Receiver<Vec<Problem>> {
+pub fn start(tasks: &Tasks, config: &CloudConfig, clock: Clock, metrics: &Metrics) -> watch::Receiver<Vec<Failure>> {
     let (problems, current) = watch::channel(Vec::new());
     let count = Gauge::default();
     let help = "Topics and partitions that a client has locked with an exclusive producer";
@@ -37,7 +37,7 @@ pub fn start(tasks: &Tasks, config: &CloudConfig, clock: Clock, metrics: &Metric
     current
 }
 
-async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Problem>>, count: Gauge, clock: Clock) {
+async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Failure>>, count: Gauge, clock: Clock) {
     let log = LogThrottle::default();
     loop {
         let config = config.clone();
@@ -48,7 +48,7 @@ async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Problem>>, co
         match checking.await {
             Ok(Ok(locked)) => {
                 let found: Vec<String> = locked.iter().map(ToString::to_string).collect();
-                let found = Problem::with_times(found, &problems.borrow(), clock.unix_ms());
+                let found = Failure::with_times(found, &problems.borrow(), clock.unix_ms());
                 let before = problems.send_replace(found.clone());
                 for new_problem in found.iter().filter(|problem| !before.contains(problem)) {
                     tracing::error!("{}", new_problem.text);

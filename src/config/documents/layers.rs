@@ -23,7 +23,7 @@ use crate::edge::mapping::presets;
 use crate::edge::{EdgeConfig, Series};
 pub use crate::shared::labels::Labels;
 use crate::syntax::names::gateway_name;
-use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
+use crate::syntax::problem::{ConfigErrors, Diagnostic, SourceLocation, Warning};
 use crate::syntax::table::Section;
 use crate::syntax::value_error::ValueError;
 
@@ -241,13 +241,13 @@ impl LayerDocument {
             Ok(checked) => return Ok(checked.warnings),
             Err(errors) => errors,
         };
-        let certain: Vec<Problem> =
+        let certain: Vec<Diagnostic> =
             errors.problems().iter().filter(|problem| !self.may_resolve(problem)).cloned().collect();
         if certain.is_empty() { Ok(Vec::new()) } else { Err(ConfigErrors::new(certain)) }
     }
 
     /// Returns whether `problem` may go away once the needed layers and the labels are known.
-    fn may_resolve(&self, problem: &Problem) -> bool {
+    fn may_resolve(&self, problem: &Diagnostic) -> bool {
         // A key such as `mapping.lane` may name a lane that a needed layer defines.
         let names_a_lane = problem.key.ends_with("lane") && problem.key != "lane";
         // A listener may rely on the `identity.mode` of a needed layer.

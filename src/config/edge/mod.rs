@@ -47,7 +47,7 @@ use crate::shared::series;
 pub use crate::shared::series::Series;
 pub use crate::shared::tls::{ClientCertificates, Tls, TlsVersion};
 use crate::syntax::env::Env;
-use crate::syntax::problem::Problem;
+use crate::syntax::problem::Diagnostic;
 use crate::syntax::reader::ConfigReader;
 pub use crate::syntax::secret::Secret;
 use crate::syntax::table::{Section, changes, variables_of};
@@ -290,7 +290,7 @@ impl EdgeConfig {
 ///
 /// A table of an array takes no key from the local file, which therefore cannot resolve its errors. The exception is
 /// the lane that a mapping names: a document without lanes uses the local ones.
-fn depends_on_local_configuration(reader: &ConfigReader<'_>, problem: &Problem) -> bool {
+fn depends_on_local_configuration(reader: &ConfigReader<'_>, problem: &Diagnostic) -> bool {
     match problem.key.split_once('.') {
         Some((Mapping::NAME, "lane")) => !reader.has_section::<Lane>(),
         Some((Mapping::NAME | Lane::NAME | Bridge::NAME | Modbus::NAME | Inference::NAME, _)) => false,

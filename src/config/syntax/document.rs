@@ -7,7 +7,7 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::problem::{ConfigErrors, Problem, SourceLocation};
+use super::problem::{ConfigErrors, Diagnostic, SourceLocation};
 use super::units::format_size;
 use tidegate_common::sys::files;
 
@@ -123,11 +123,11 @@ impl Document {
     }
 
     /// Parses the configuration file as TOML, without any overlay pushed from the cloud.
-    pub fn parse(&self) -> Result<DeTable<'_>, Vec<Problem>> {
+    pub fn parse(&self) -> Result<DeTable<'_>, Vec<Diagnostic>> {
         self.base.parse()
     }
 
-    pub(crate) fn parse_pushed(&self) -> Result<Option<DeTable<'_>>, Vec<Problem>> {
+    pub(crate) fn parse_pushed(&self) -> Result<Option<DeTable<'_>>, Vec<Diagnostic>> {
         let Some(pushed) = &self.pushed else { return Ok(None) };
         pushed.parse().map(|table| Some(shift_table(table, self.pushed_start())))
     }
@@ -178,7 +178,7 @@ impl Source {
         }
     }
 
-    fn parse(&self) -> Result<DeTable<'_>, Vec<Problem>> {
+    fn parse(&self) -> Result<DeTable<'_>, Vec<Diagnostic>> {
         let (table, errors) = DeTable::parse_recoverable(&self.text);
         if errors.is_empty() {
             return Ok(table.into_inner());
@@ -186,10 +186,10 @@ impl Source {
         Err(errors.iter().take(SYNTAX_ERRORS_MAX).map(|error| self.syntax_problem(error)).collect())
     }
 
-    fn syntax_problem(&self, error: &toml::de::Error) -> Problem {
+    fn syntax_problem(&self, error: &toml::de::Error) -> Diagnostic {
         let span = error.span().unwrap_or_default();
         let text = format!("is not valid TOML: {}\n{}", reason(error.message(), &span), self.excerpt(&span));
-        Problem { location: self.location(span.start), key: String::new(), text }
+        Diagnostic { location: self.location(span.start), key: String::new(), text }
     }
 
     /// Formats the source line at `span` with carets under the error, unless it may contain a secret.

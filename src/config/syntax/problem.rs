@@ -41,7 +41,7 @@ impl fmt::Display for SourceLocation {
 
 /// One error or warning.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Problem {
+pub struct Diagnostic {
     pub location: SourceLocation,
     /// The affected key as `section.key`, or empty if the problem is not about one key.
     pub key: String,
@@ -49,7 +49,7 @@ pub struct Problem {
     pub text: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.location)?;
         if !self.key.is_empty() {
@@ -61,7 +61,7 @@ impl fmt::Display for Problem {
 
 /// A problem that is reported but does not prevent the configuration from being used.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Warning(pub Problem);
+pub struct Warning(pub Diagnostic);
 
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -72,12 +72,12 @@ impl fmt::Display for Warning {
 /// All errors of a configuration in file order, displayed one per line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigErrors {
-    problems: Vec<Problem>,
+    problems: Vec<Diagnostic>,
     is_transient: bool,
 }
 
 impl ConfigErrors {
-    pub fn new(mut problems: Vec<Problem>) -> Self {
+    pub fn new(mut problems: Vec<Diagnostic>) -> Self {
         problems.sort();
         problems.dedup();
         Self { problems, is_transient: false }
@@ -85,7 +85,7 @@ impl ConfigErrors {
 
     /// Creates a single error that has no line in `file`. `key` may be empty.
     pub(crate) fn in_file(file: &str, key: &str, text: String) -> Self {
-        Self::new(vec![Problem { location: SourceLocation::File(file.to_owned()), key: key.to_owned(), text }])
+        Self::new(vec![Diagnostic { location: SourceLocation::File(file.to_owned()), key: key.to_owned(), text }])
     }
 
     /// Marks the errors as ones that may go away on a retry, such as a missing or unreadable CA file.
@@ -99,7 +99,7 @@ impl ConfigErrors {
         self.is_transient
     }
 
-    pub fn problems(&self) -> &[Problem] {
+    pub fn problems(&self) -> &[Diagnostic] {
         &self.problems
     }
 

@@ -13,7 +13,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::document::Document;
 use super::env::{Env, PREFIX, Program};
-use super::problem::{ConfigErrors, Problem, SourceLocation, Warning};
+use super::problem::{ConfigErrors, Diagnostic, SourceLocation, Warning};
 use super::suggest::closest;
 use super::table::{Section, Spec, variable};
 use super::value_error::{ValueError, echo};
@@ -106,7 +106,7 @@ pub struct ConfigReader<'d> {
     env: &'d Env,
     fallbacks: Fallbacks,
     files: FileChecks,
-    problems: Vec<Problem>,
+    problems: Vec<Diagnostic>,
     /// Number of `problems` caused by a referenced file that cannot be used right now, such as a missing CA file.
     unusable_files: usize,
     warnings: Vec<Warning>,
@@ -145,7 +145,7 @@ impl<'d> ConfigReader<'d> {
     }
 
     /// Starts with the errors of an earlier validation step, so that all are reported together.
-    pub(crate) fn with_problems(self, problems: Vec<Problem>) -> Self {
+    pub(crate) fn with_problems(self, problems: Vec<Diagnostic>) -> Self {
         Self { problems, ..self }
     }
 
@@ -165,11 +165,11 @@ impl<'d> ConfigReader<'d> {
     ///
     /// This is needed to check a pushed configuration without the gateway's local file, which might resolve those
     /// errors.
-    pub(crate) fn downgrade_to_warnings(&mut self, first: usize, is_resolvable: impl Fn(&Self, &Problem) -> bool) {
+    pub(crate) fn downgrade_to_warnings(&mut self, first: usize, is_resolvable: impl Fn(&Self, &Diagnostic) -> bool) {
         for problem in self.problems.split_off(first) {
             if is_resolvable(self, &problem) {
                 let text = format!("{UNLESS_RESOLVED}: {}", problem.text);
-                self.warnings.push(Warning(Problem { text, ..problem }));
+                self.warnings.push(Warning(Diagnostic { text, ..problem }));
             } else {
                 self.problems.push(problem);
             }
@@ -278,7 +278,7 @@ impl<'d> ConfigReader<'d> {
 
     pub fn warn(&mut self, path: KeyPath, text: impl Into<String>) {
         let location = self.location_of(path);
-        self.warnings.push(Warning(Problem { location, key: path.to_string(), text: text.into() }));
+        self.warnings.push(Warning(Diagnostic { location, key: path.to_string(), text: text.into() }));
     }
 
     /// Reports a key that its own table makes useless. A pushed one is an error, and a local one prevents no start.
@@ -350,7 +350,7 @@ impl<'d> ConfigReader<'d> {
     }
 
     fn problem_at(&mut self, location: SourceLocation, key: String, text: String) {
-        self.problems.push(Problem { location, key, text });
+        self.problems.push(Diagnostic { location, key, text });
     }
 
     fn report_unknown_sections(&mut self, other: &OtherMode) {
@@ -367,7 +367,11 @@ impl<'d> ConfigReader<'d> {
             } else {
                 format!("there is no such section; there are [{}]", self.sections.join("], ["))
             };
-            self.problems.push(Problem { location: self.document.location(key.span().start), key: bare(name), text });
+            self.problems.push(Diagnostic {
+                location: self.document.location(key.span().start),
+                key: bare(name),
+                text,
+            });
         }
     }
 
@@ -385,7 +389,7 @@ impl<'d> ConfigReader<'d> {
                 "has no effect: there is no such key; see config/*.toml for how variables are named".to_owned()
             };
             let location = SourceLocation::Variable(name.to_owned());
-            self.warnings.push(Warning(Problem { location, key: String::new(), text }));
+            self.warnings.push(Warning(Diagnostic { location, key: String::new(), text }));
         }
     }
 }
@@ -434,7 +438,8 @@ impl<'d> TableReader<'_, 'd> {
         let path = self.path(key);
         let Some(text) = self.reader.fallbacks.values.get(&path) else { return false };
         if let Err(error) = parser.parse_text(text) {
-            let problem = Problem { location: SourceLocation::Default, key: path.to_string(), text: error.to_string() };
+            let problem =
+                Diagnostic { location: SourceLocation::Default, key: path.to_string(), text: error.to_string() };
             self.reader.warnings.push(Warning(problem));
             return false;
         }

@@ -16,7 +16,7 @@ export function presence({ standing, present, last_seen_at, problems, stopped, d
   if (standing === "pending") return state("busy", "waits for approval");
   if (standing === "revoked") return state("bad", "revoked");
   if (standing === "reserved" && !last_seen_at) return state("off", "reserved for a new machine");
-  if (present) return state(problems.some(({ severity }) => severity === "error") ? "bad" : "ok", "online");
+  if (present) return state(problems.some(({ severity }) => severity !== "warning") ? "bad" : "ok", "online");
   if (!last_seen_at) return standing === "joined" ? state("bad", "joined, but silent") : state("off", "never seen");
   return stopped ? state("off", "stopped") : state("bad", disconnected_at ? "disconnected" : "offline");
 }
@@ -31,7 +31,7 @@ export const problems = (gateway, withDetail) =>
     const detail = withDetail && problem.detail ? `: ${localTimes(problem.detail)}` : "";
     if (!gateway.present) return line("off", `When last seen: ${summary}`, detail);
     return line(
-      severity === "error" ? "bad" : "warn",
+      severity !== "warning" ? "bad" : "warn",
       summary,
       (lasted_s ? ` for ${duration(lasted_s)}` : "") + detail,
     );

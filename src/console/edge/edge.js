@@ -79,7 +79,7 @@ function troubles(status) {
     (severity === "critical" ? bad : warn)(`${rule}: ${device}`, " since ", moment(since), `: ${summary}`);
   if (firing > open.length) warn(count(firing - open.length, "more alert"));
   for (const { severity, summary, detail, lasted_s } of status.problems)
-    (severity === "error" ? bad : warn)(summary, ` for ${duration(lasted_s)}`, detail ? `: ${detail}` : "");
+    (severity !== "warning" ? bad : warn)(summary, ` for ${duration(lasted_s)}`, detail ? `: ${detail}` : "");
   const { downlink } = status;
   const { refused, last } = downlink;
   if (downlink.open && linkOf(downlink.link) === "down") {

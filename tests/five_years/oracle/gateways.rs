@@ -3,8 +3,9 @@
 use serde::Deserialize;
 use serde_json::Value;
 use tidegate_api::gateways::GatewayView;
+use tidegate_fleet::problem::ProblemCode;
 
-use super::{CLOCK_WRONG, Verdict, require};
+use super::{ProblemCode::ClockWrong, Verdict, require};
 use crate::five_years::truth::{GatewayState, MINUTE_MS, ServerState, Truth, max_batch_of, name_of, version_of};
 use crate::five_years::world::World;
 
@@ -45,11 +46,11 @@ pub fn check_views(world: &World, truth: &Truth) -> Verdict {
         if gateway.is_away() {
             require(!view.present, || format!("false ok: {name} is shown as online, but is away"))?;
         } else if gateway.is_disk_full {
-            let is_flagged = !view.present || has_problem(&view, "disk-full");
+            let is_flagged = !view.present || has_problem(&view, &ProblemCode::DiskFull);
             require(is_flagged, || format!("false ok: the disk of {name} is full, but it has {:?}", view.problems))?;
         } else {
             require(view.present, || format!("{name} is stranded: {view:?}"))?;
-            let is_right = are_problems_of(gateway, view.problems.iter().map(|problem| &*problem.code));
+            let is_right = are_problems_of(gateway, view.problems.iter().map(|problem| problem.code.clone()));
             require(is_right, || format!("{name} is {gateway:?}, but has {:?}", view.problems))?;
             let version = plant.good_release.map_or_else(|| env!("CARGO_PKG_VERSION").to_owned(), version_of);
             let is_current = view.software.as_ref() == Some(&version) && view.trial.is_none();
@@ -94,8 +95,11 @@ pub fn check_machines(world: &World, truth: &Truth) -> Verdict {
         let machine = &world.machines[index];
         let status = machine.status().ok_or(format!("{name} has no status page"))?;
         let gateway = &plant.gateways[index];
-        let mut codes =
-            status["problems"].as_array().into_iter().flatten().map(|problem| problem["code"].as_str().unwrap());
+        let mut codes = status["problems"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|problem| ProblemCode::from(problem["code"].as_str().unwrap()));
         if plant.delivers(index) {
             require(are_problems_of(gateway, codes), || {
                 format!("{name} is {gateway:?}, but its page has {}", status["problems"])
@@ -109,7 +113,7 @@ pub fn check_machines(world: &World, truth: &Truth) -> Verdict {
             let model = machine.model_version();
             require(model == plant.models, || format!("false ok: {name} really has version {model} of the model"))?;
         } else if gateway.is_disk_full || !gateway.has_link || plant.server == ServerState::Off {
-            let has_problems = codes.any(|code| code != CLOCK_WRONG);
+            let has_problems = codes.any(|code| code != ProblemCode::ClockWrong);
             require(has_problems, || format!("false ok: {name} is {gateway:?}, but its page has no problem"))?;
         }
     }
@@ -118,7 +122,9 @@ pub fn check_machines(world: &World, truth: &Truth) -> Verdict {
 
 pub fn shows_wrong_clock(world: &World, machine: usize) -> Verdict {
     let view: GatewayView = world.get(&format!("/v1/gateways/{}", name_of(machine)))?;
-    require(has_problem(&view, CLOCK_WRONG), || format!("false ok: the wrong clock is not shown: {view:?}"))
+    require(has_problem(&view, &ProblemCode::ClockWrong), || {
+        format!("false ok: the wrong clock is not shown: {view:?}")
+    })
 }
 
 pub fn shows_clone(world: &World, original: usize) -> Verdict {
@@ -128,12 +134,12 @@ pub fn shows_clone(world: &World, original: usize) -> Verdict {
 }
 
 /// Returns whether `codes` are exactly the problems of `gateway`, which delivers.
-fn are_problems_of<'a>(gateway: &GatewayState, codes: impl Iterator<Item = &'a str>) -> bool {
-    codes.eq(gateway.has_wrong_clock().then_some(CLOCK_WRONG))
+fn are_problems_of(gateway: &GatewayState, codes: impl Iterator<Item = ProblemCode>) -> bool {
+    codes.eq(gateway.has_wrong_clock().then_some(ProblemCode::ClockWrong))
 }
 
-fn has_problem(view: &GatewayView, code: &str) -> bool {
-    view.problems.iter().any(|problem| problem.code == code)
+fn has_problem(view: &GatewayView, code: &ProblemCode) -> bool {
+    view.problems.iter().any(|problem| problem.code == *code)
 }
 
 fn row_of(list: &str, machine: usize) -> Result<&str, String> {

@@ -11,7 +11,7 @@ use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Listener;
-use tidegate_fleet::health::Severity;
+use tidegate_fleet::problem::{ProblemCode, Severity};
 use tidegate_fleet::release::Version;
 use tidegate_ingest::http::paths;
 
@@ -111,7 +111,7 @@ fn status_findings(status: &GatewayStatus, pid: Option<u32>) -> Vec<Finding> {
     for warning in &status.warnings {
         let why = "persistent MQTT sessions, retained messages and commands are rejected";
         let finding = Finding::from_error(NAME, warning, why, "check the disk's free space and dmesg");
-        findings.push(finding.lasting(status.lasted_s("journal-failing", None)));
+        findings.push(finding.lasting(status.lasted_s(&ProblemCode::JournalFailing, None)));
     }
     add_summary_findings(status, &mut findings);
     findings
@@ -120,14 +120,16 @@ fn status_findings(status: &GatewayStatus, pid: Option<u32>) -> Vec<Finding> {
 fn add_summary_findings(status: &GatewayStatus, findings: &mut Vec<Finding>) {
     findings.extend(status.describe_raw().map(|text| Finding::ok("summaries", text)));
     for problem in &status.problems {
-        let why = match problem.code.as_str() {
-            "summary-unused" | "summaries-limited" => "events that should stay on the gateway may cross the link",
-            "summaries-not-sent" => "charts and exports lack the readings until the summaries are made",
+        let why = match problem.code {
+            ProblemCode::SummaryUnused | ProblemCode::SummariesLimited => {
+                "events that should stay on the gateway may cross the link"
+            }
+            ProblemCode::SummariesNotSent => "charts and exports lack the readings until the summaries are made",
             _ => continue,
         };
         let text = format!("{}: {}", problem.summary, problem.detail);
         let finding = Finding::from_error("summaries", &text, why, "read the gateway's log").lasting(problem.lasted_s);
-        findings.push(if problem.severity == Severity::Error { finding } else { finding.downgrade() });
+        findings.push(if problem.severity <= Severity::Error { finding } else { finding.downgrade() });
     }
 }
 
@@ -142,12 +144,15 @@ fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Fin
         let why = "devices get 503 responses and must keep their events";
         let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to the broker so that the \
              backlog drains";
-        findings.push(Finding::from_error("outbox", &about(reason), why, remedy).lasting(lasted_s("events-refused")));
+        findings.push(
+            Finding::from_error("outbox", &about(reason), why, remedy).lasting(lasted_s(&ProblemCode::EventsRefused)),
+        );
     }
     let link = &lane.link;
     if let Some(warning) = &link.warning {
         let why = "events are still delivered, but this should be fixed";
-        findings.push(Finding::from_error("lanes", &about(warning), why, "").lasting(lasted_s("lane-warning")));
+        findings
+            .push(Finding::from_error("lanes", &about(warning), why, "").lasting(lasted_s(&ProblemCode::LaneWarning)));
     }
     if lane.dead_letters > 0 {
         let why = "the broker rejects these events; all others are delivered";
@@ -155,11 +160,11 @@ fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Fin
         findings.push(Finding::warning("lanes", about(&format!("{} dead letters", lane.dead_letters)), why, remedy));
     }
     let waiting = lane.backlog_events;
-    match (link.state, &link.last_error, status.problem("uplink-down", Some(&lane.name))) {
+    match (link.state, &link.last_error, status.problem(&ProblemCode::UplinkDown, Some(&lane.name))) {
         (LinkState::Down | LinkState::Connecting, Some(error), _) => {
             let why = format!("nothing is lost: {waiting} events are waiting on disk");
             let finding = Finding::from_error("lanes", &about(error), &why, NOT_DELIVERING_REMEDY);
-            findings.push(finding.lasting(lasted_s("uplink-down")));
+            findings.push(finding.lasting(lasted_s(&ProblemCode::UplinkDown)));
         }
         (state, _, Some(problem)) => {
             let what = about(&format!("{}, but not delivering: {}", state.text(), problem.detail));
@@ -170,8 +175,10 @@ fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Fin
         (LinkState::Held, ..) if !link.paused_by.contains("quiet_hours") => {
             let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
             let remedy = "wait, or raise the limit with a push or a reload";
-            findings
-                .push(Finding::warning("lanes", about(&link.paused_by), &why, remedy).lasting(lasted_s("lane-paused")));
+            findings.push(
+                Finding::warning("lanes", about(&link.paused_by), &why, remedy)
+                    .lasting(lasted_s(&ProblemCode::LanePaused)),
+            );
         }
         (state, ..) => {
             findings.push(Finding::ok("lanes", about(&format!("{}, {waiting} events waiting", state.text()))));
@@ -245,7 +252,7 @@ mod tests {
     #[test]
     fn connected_lane_that_does_not_deliver_is_an_error() {
         let lanes = ["a", "not"].map(|name| json!({ "name": name, "link": { "state": "up" } }));
-        let problem = json!({ "code": "uplink-down", "severity": "error", "summary": "Lane a is not delivering" });
+        let problem = json!({ "code": "uplink-down", "subject": "a", "severity": "error", "summary": "Lane a is not delivering" });
         let page = json!({ "lanes": lanes, "problems": [problem] }).to_string();
         let found = status_findings(&read(&page).unwrap(), None);
         assert_eq!([found[1].level, found[2].level], [Level::Error, Level::Ok], "{found:?}");

@@ -15,7 +15,7 @@ use tidegate_api::gateways::{GatewayView, LinkUsageView, RejectionView};
 use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_api::routes::Operation;
 use tidegate_common::event::Timestamp;
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::Problem;
 
 pub const AFTER: &str = "\
   tidegate gateways list --group plant-7

@@ -23,6 +23,7 @@ use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::text::{escape_control, lasted, or_dash, rough_duration};
 use tidegate_config::{EdgeConfig, RAW_LANE};
+use tidegate_fleet::problem::ProblemCode;
 use tidegate_ingest::http::paths;
 use tidegate_storage::outbox::{Inspection, LaneStatus, inspect};
 
@@ -208,11 +209,11 @@ fn lane_lines(gateway: &GatewayStatus, lane: &Lane) -> String {
         out += &format!("  {dead_letters} dead letters: see `tidegate outbox dead-letters list`\n");
     }
     if let Some(reason) = &lane.refusing {
-        out += &format!("  rejecting events: {}{}\n", escape_control(reason), duration_of("events-refused"));
+        out += &format!("  rejecting events: {}{}\n", escape_control(reason), duration_of(&ProblemCode::EventsRefused));
     }
     if let (LinkState::Down | LinkState::Connecting, Some(error)) = (lane.link.state, &lane.link.last_error) {
-        out += &format!("  last error: {}{}\n", escape_control(error), duration_of("uplink-down"));
-    } else if let Some(problem) = gateway.problem("uplink-down", Some(&lane.name)) {
+        out += &format!("  last error: {}{}\n", escape_control(error), duration_of(&ProblemCode::UplinkDown));
+    } else if let Some(problem) = gateway.problem(&ProblemCode::UplinkDown, Some(&lane.name)) {
         out += &format!("  not delivering: {}{}\n", escape_control(&problem.detail), lasted(problem.lasted_s));
     }
     if !lane.lost.is_empty() {

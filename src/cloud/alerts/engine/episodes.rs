@@ -9,6 +9,7 @@ use tidegate_api::alerts::{Alert, Key, State};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::text::{escape, shorten, truncate};
 use tidegate_control::views::problems::GatewayCondition;
+use tidegate_fleet::problem::ProblemCode;
 use tidegate_readings::rules::{Episode, EpisodeState, Rule};
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
@@ -174,7 +175,7 @@ impl Engine {
             table.unknown_since_ms = None;
             return;
         }
-        let has_wrong_clock = gateway.problems.iter().any(|problem| problem.code == "clock-wrong");
+        let has_wrong_clock = gateway.problems.iter().any(|problem| problem.code == ProblemCode::ClockWrong);
         let wait_ms = if has_wrong_clock { OPEN_WITH_WRONG_CLOCK_AFTER_MS } else { OPEN_AFTER_MS };
         if now.elapsed_ms - *table.unknown_since_ms.get_or_insert(now.elapsed_ms) < wait_ms {
             return;

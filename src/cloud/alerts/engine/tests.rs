@@ -11,7 +11,7 @@ use tidegate_common::event::Timestamp;
 use tidegate_config::receivers::NotifyFormat;
 use tidegate_control::state::reports::ReportedAlerts;
 use tidegate_fleet::alerts::AlertStatus;
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_readings::rules::{Episode, EpisodeState, When};
 
 use State::{Firing, Resolved, Unwatched};
@@ -382,7 +382,7 @@ fn alert_from_a_gateway_in_1970_has_the_corrected_start() {
     let mut rig = Rig::new();
     let started = rig.episode(1, EpisodeState::Firing);
     let since = Timestamp::from_unix_ms(0);
-    rig.gateway().problems = vec![Problem::warning("clock-wrong", "The clock is not set", "")];
+    rig.gateway().problems = vec![Problem::warning(ProblemCode::ClockWrong, "The clock is not set", "")];
     rig.report(AlertStatus { open: vec![Episode { since, ..started.clone() }], ..AlertStatus::default() });
     assert_eq!(rig.states_after(30_000), []);
     rig.apply("g", started);
@@ -432,8 +432,12 @@ fn offline_alert_needs_a_report_and_other_alerts_stay_as_old_knowledge() {
 fn each_problem_is_one_alert_that_stays_while_nothing_is_known() {
     let mut rig = Rig::new();
     let problems = |days: u8, lanes: &[&str]| {
-        let paused = lanes.iter().map(|lane| Problem::warning("lane-paused", format!("Lane {lane} is paused"), ""));
-        paused.chain([Problem::warning("certificate-expiry", format!("It expires in {days} days"), "")]).collect()
+        let paused = lanes
+            .iter()
+            .map(|lane| Problem::warning(ProblemCode::LanePaused, format!("Lane {lane} is paused"), "").about(*lane));
+        paused
+            .chain([Problem::warning(ProblemCode::CertificateExpiry, format!("It expires in {days} days"), "")])
+            .collect()
     };
     rig.gateway().problems = problems(9, &["line1"]);
     assert_eq!(rig.states_after(0), []);

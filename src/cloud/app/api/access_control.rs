@@ -14,7 +14,7 @@ use super::Request;
 use super::operators::{
     self, AuthError, Credential, FILE_CONSEQUENCE, Operator, Operators, PresentedCredentials, Role,
 };
-use super::response::Problem;
+use super::response::ApiError;
 use super::sessions::http::{cookie_name, presented_session};
 use super::sessions::{Issuer, Sessions};
 use tidegate_api::routes::Operation;
@@ -90,7 +90,7 @@ impl AccessControl {
 
     /// Authorizes `request` for `operation` and returns the operator's name. The name is empty if no credentials are
     /// needed.
-    pub(super) fn authorize(&self, operation: Operation, request: &Request) -> Result<String, Problem> {
+    pub(super) fn authorize(&self, operation: Operation, request: &Request) -> Result<String, ApiError> {
         if matches!(operation, Operation::SignIn | Operation::SignOut) {
             // No limit by address applies, because strangers behind the same proxy could use it up.
             return self.check_own_page(request).map(|()| String::new());
@@ -148,15 +148,15 @@ impl AccessControl {
     }
 
     /// Returns the operator who has `credential`, or `None` if it has ended.
-    pub(super) fn owner(&self, credential: Credential, request: &Request) -> Result<Option<Operator>, Problem> {
+    pub(super) fn owner(&self, credential: Credential, request: &Request) -> Result<Option<Operator>, ApiError> {
         match self.0.authenticate(Some(Issuer { credential, session: None }), None) {
-            Err(denied @ AuthError::File { .. }) => Err(Problem::unavailable(self.denial_text(&denied, request))),
+            Err(denied @ AuthError::File { .. }) => Err(ApiError::unavailable(self.denial_text(&denied, request))),
             found => Ok(found.ok()),
         }
     }
 
     /// Refuses all cross-origin requests, including followed links, because only the console uses sessions.
-    fn check_own_page(&self, request: &Request) -> Result<(), Problem> {
+    fn check_own_page(&self, request: &Request) -> Result<(), ApiError> {
         let site = request.headers.get("sec-fetch-site");
         if site.is_some_and(|site| site != "same-origin" && site != "none") {
             return Err(cross_site(&CrossSiteError::OtherSite));
@@ -172,7 +172,7 @@ impl AccessControl {
     }
 
     /// Fails unless the operator has `role`. This is for a request whose body asks for more than its route allows.
-    pub(super) fn require(&self, role: Role, request: &Request) -> Result<(), Problem> {
+    pub(super) fn require(&self, role: Role, request: &Request) -> Result<(), ApiError> {
         require_role(self.operator(request)?, role).map(drop)
     }
 
@@ -199,7 +199,7 @@ impl AccessControl {
 
     /// Authenticates the request. Only invalid credentials are throttled, so that one stale token cannot lock out
     /// others at the same address.
-    pub(super) fn operator(&self, request: &Request) -> Result<Operator, Problem> {
+    pub(super) fn operator(&self, request: &Request) -> Result<Operator, ApiError> {
         let from = request.peer.from;
         let now = self.0.started.elapsed();
         let guesses = || self.0.guesses.lock();
@@ -216,7 +216,11 @@ impl AccessControl {
             if matches!(denied, AuthError::UnknownToken | AuthError::UnknownCertificate) {
                 self.remember(request, false);
                 if let Some(wait) = wait {
-                    return Problem::too_many(Limit::ApiWrongTokens, "too many invalid tokens from this address", wait);
+                    return ApiError::too_many(
+                        Limit::ApiWrongTokens,
+                        "too many invalid tokens from this address",
+                        wait,
+                    );
                 }
                 guesses().failed(from, 0, now);
             }
@@ -228,7 +232,7 @@ impl AccessControl {
                 | AuthError::NotLocal { .. } => StatusCode::UNAUTHORIZED,
                 AuthError::File { .. } => StatusCode::SERVICE_UNAVAILABLE,
             };
-            Problem::new(status, self.denial_text(&denied, request))
+            ApiError::new(status, self.denial_text(&denied, request))
         })?;
         self.remember(request, true);
         if issuer.is_some_and(|issuer| issuer.session.is_some()) {
@@ -314,7 +318,7 @@ impl AccessControl {
 
     /// Charges the request to its address. Valid, invalid and other credentials have separate allowances, so that a
     /// client with a stale token cannot use up the requests of the operators behind the same proxy.
-    fn check_rate_limit(&self, request: &Request) -> Result<(), Problem> {
+    fn check_rate_limit(&self, request: &Request) -> Result<(), ApiError> {
         let now = self.0.started.elapsed();
         // The three buckets of an address are neighbors. Hashed separately, two of them could be the same.
         let first = self.0.hashes.hash_one(login_throttle::source(request.peer.from)) % BUCKETS;
@@ -334,7 +338,7 @@ impl AccessControl {
         }
         let text =
             format!("this address exceeded the limit of {} requests per second (http.max_requests)", bucket.rate());
-        Err(Problem::too_many(Limit::ApiRequests, text, wait))
+        Err(ApiError::too_many(Limit::ApiRequests, text, wait))
     }
 }
 
@@ -359,15 +363,15 @@ fn presented(request: &Request) -> PresentedCredentials<'_> {
 }
 
 /// Returns the operator's name if they have at least the role `required`.
-fn require_role(Operator { name, role }: Operator, required: Role) -> Result<String, Problem> {
+fn require_role(Operator { name, role }: Operator, required: Role) -> Result<String, ApiError> {
     if role >= required {
         return Ok(name);
     }
     let text =
         format!("operator {name} has the role {:?}, but this request requires {:?}", role.text(), required.text());
-    Err(Problem::new(StatusCode::FORBIDDEN, text))
+    Err(ApiError::new(StatusCode::FORBIDDEN, text))
 }
 
-fn cross_site(error: &CrossSiteError) -> Problem {
-    Problem::new(StatusCode::FORBIDDEN, error.to_string())
+fn cross_site(error: &CrossSiteError) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, error.to_string())
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use super::response::{Problem, Query, json_with_summary};
+use super::response::{ApiError, Query, json_with_summary};
 use super::{ApiContext, is_unprovisioned, lane_exists};
 use tidegate_api::audit::{ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, StreamView, Totals};
 use tidegate_api::damage;
@@ -29,7 +29,7 @@ const STREAMS_MAX: usize = 10_000;
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Builds the audit for the sink, lane and gateway that `query` selects.
-pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Problem> {
+pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, ApiError> {
     let gateways = query.get("gateway").map(|gateway| GatewayPattern(gateway.to_owned()));
     let limit = query.get("limit").map(|_| query.limit()).transpose()?;
     let (sink, monitors) = select(shared, query.get("sink"), query.get("lane"))?;
@@ -155,16 +155,16 @@ pub async fn handle_action(
     action: AuditAction,
     body: &[u8],
     by: &str,
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     let ActionRequest { gateway, lane, sink, reason } =
-        tidegate_common::json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request: {e}")))?;
+        tidegate_common::json::from_slice(body).map_err(|e| ApiError::bad_request(format!("invalid request: {e}")))?;
     if reason.trim().is_empty() {
-        return Err(Problem::bad_request("the reason is empty; say why, for the operator log"));
+        return Err(ApiError::bad_request("the reason is empty; say why, for the operator log"));
     }
     let (sink, monitors) = select(shared, sink.as_deref(), lane.as_deref())?;
     if let Some(lane) = monitors.iter().find(|monitor| monitor.is_standby()).map(|monitor| monitor.lane()) {
         let text = format!("another process stores lane {lane} in sink {sink}; send this request to that process");
-        return Err(Problem::unavailable(text));
+        return Err(ApiError::unavailable(text));
     }
     let mut streams = 0;
     let mut events = 0_u64;
@@ -173,7 +173,7 @@ pub async fn handle_action(
             tokio::time::timeout(ACTION_TIMEOUT, monitor.request(action, GatewayPattern(gateway.clone()))).await;
         let Ok(Ok((changed_streams, changed_events))) = result else {
             let text = format!("sink {sink} has not stored the change for lane {}; try again", monitor.lane());
-            return Err(Problem::unavailable(text));
+            return Err(ApiError::unavailable(text));
         };
         streams += changed_streams;
         events = events.saturating_add(changed_events);
@@ -181,7 +181,7 @@ pub async fn handle_action(
     let pattern = GatewayPattern(gateway.clone());
     let unheard = shared.control.unheard.accept(|name| pattern.matches(name), by).await.map_err(RequestError::from)?;
     if streams == 0 && unheard == 0 {
-        return Err(Problem::not_found(format!("no open stream of {gateway:?}; `tidegate audit` lists the streams")));
+        return Err(ApiError::not_found(format!("no open stream of {gateway:?}; `tidegate audit` lists the streams")));
     }
     let lane = lane.map_or_else(|| "all lanes".to_owned(), |lane| format!("lane {lane}"));
     let about = format!("{events} events of {gateway}, {lane}, sink {sink}: {reason}");
@@ -193,28 +193,28 @@ fn select<'a>(
     shared: &'a ApiContext,
     sink: Option<&str>,
     lane: Option<&str>,
-) -> Result<(&'a str, Vec<&'a LaneMonitor>), Problem> {
+) -> Result<(&'a str, Vec<&'a LaneMonitor>), ApiError> {
     lane_exists(shared, lane)?;
     let sink = select_sink(shared, sink)?;
     let is_selected =
         |monitor: &&LaneMonitor| monitor.sink() == sink && lane.is_none_or(|lane| lane == &**monitor.lane());
     let monitors: Vec<_> = shared.monitors.iter().filter(is_selected).collect();
     match monitors.iter().find_map(|monitor| Some((monitor.lane(), monitor.unavailable_reason()?))) {
-        Some((lane, reason)) => {
-            Err(Problem::unavailable(format!("the audit of lane {lane} in sink {sink} is not available yet: {reason}")))
-        }
+        Some((lane, reason)) => Err(ApiError::unavailable(format!(
+            "the audit of lane {lane} in sink {sink} is not available yet: {reason}"
+        ))),
         None => Ok((sink, monitors)),
     }
 }
 
 /// Returns the requested sink, or the first configured sink by default.
-fn select_sink<'a>(shared: &'a ApiContext, requested: Option<&str>) -> Result<&'a str, Problem> {
+fn select_sink<'a>(shared: &'a ApiContext, requested: Option<&str>) -> Result<&'a str, ApiError> {
     let mut sinks: Vec<&str> = shared.monitors.iter().map(LaneMonitor::sink).collect();
     sinks.dedup();
     let found = sinks.iter().find(|sink| requested.is_none_or(|asked| asked == **sink));
     let none = || {
         let text = format!("unknown sink {:?}; the sinks are {}", requested.unwrap_or_default(), sinks.join(", "));
-        Problem::not_found(text)
+        ApiError::not_found(text)
     };
     found.copied().ok_or_else(none)
 }

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warp::http::{HeaderMap, StatusCode, header};
 
-use super::response::Problem;
+use super::response::ApiError;
 use tidegate_common::observe::limit::Limit;
 
 /// Time limit for receiving a request body.
@@ -42,7 +42,7 @@ pub struct Body {
 impl Body {
     /// Reserves memory for a body of `bytes` in total from the budget that all requests share. Fails with 503 if the
     /// budget is exhausted.
-    fn reserve(&mut self, bytes: usize, bodies: &BodyBudget) -> Result<(), Problem> {
+    fn reserve(&mut self, bytes: usize, bodies: &BodyBudget) -> Result<(), ApiError> {
         let has = self.reservation.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let more = u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT).saturating_sub(has)).unwrap_or(u32::MAX);
         if more == 0 {
@@ -51,7 +51,7 @@ impl Body {
         let full = |_| {
             let text =
                 format!("other requests are using all {ALL_BYTES_MAX} bytes of memory for request bodies; try again");
-            Problem::unavailable(text).for_limit(Limit::ApiMemory)
+            ApiError::unavailable(text).for_limit(Limit::ApiMemory)
         };
         let permit = bodies.0.clone().try_acquire_many_owned(more).map_err(full)?;
         match &mut self.reservation {
@@ -71,10 +71,10 @@ impl BodyBudget {
         &self,
         body: impl Stream<Item = Result<B, warp::Error>>,
         bytes_max: usize,
-    ) -> Result<Body, Problem> {
+    ) -> Result<Body, ApiError> {
         let slow = || {
             let text = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            Problem::new(StatusCode::REQUEST_TIMEOUT, text).for_limit(Limit::ApiBodyTime)
+            ApiError::new(StatusCode::REQUEST_TIMEOUT, text).for_limit(Limit::ApiBodyTime)
         };
         let whole = self.read_to_end(body, bytes_max);
         tokio::time::timeout(BODY_TIMEOUT, whole).await.unwrap_or_else(|_| Err(slow()))
@@ -84,12 +84,12 @@ impl BodyBudget {
         &self,
         body: impl Stream<Item = Result<B, warp::Error>>,
         bytes_max: usize,
-    ) -> Result<Body, Problem> {
+    ) -> Result<Body, ApiError> {
         let mut body = std::pin::pin!(body);
         let mut whole = Body::default();
         while let Some(chunk) = body.next().await {
             let mut chunk =
-                chunk.map_err(|e| Problem::bad_request(format!("the request body was interrupted: {e}")))?;
+                chunk.map_err(|e| ApiError::bad_request(format!("the request body was interrupted: {e}")))?;
             let bytes = whole.bytes.len() + chunk.remaining();
             if bytes > bytes_max {
                 return Err(too_large(bytes_max));
@@ -110,38 +110,38 @@ impl BodyBudget {
 ///
 /// The media type check also prevents cross-site requests: another site can make a local browser post a form, but not
 /// JSON.
-pub fn expect_json(headers: &HeaderMap, bytes_max: usize) -> Result<(), Problem> {
+pub fn expect_json(headers: &HeaderMap, bytes_max: usize) -> Result<(), ApiError> {
     let kind = media_type(headers).split(';').next().unwrap_or_default().trim();
     if !kind.eq_ignore_ascii_case("application/json") {
         let text = "the request body must be JSON; send content-type: application/json";
-        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
+        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
     let length = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
     if length.is_some_and(|length| length > bytes_max) { Err(too_large(bytes_max)) } else { Ok(()) }
 }
 
 /// Rejects a model upload whose content type is not `application/octet-stream`.
-pub fn expect_model(headers: &HeaderMap) -> Result<(), Problem> {
+pub fn expect_model(headers: &HeaderMap) -> Result<(), ApiError> {
     const MEDIA_TYPE: &str = "application/octet-stream";
     if media_type(headers).eq_ignore_ascii_case(MEDIA_TYPE) {
         return Ok(());
     }
     let text = format!("a model upload requires content-type: {MEDIA_TYPE}");
-    Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
+    Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
 }
 
 fn media_type(headers: &HeaderMap) -> &str {
     headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-fn too_large(bytes_max: usize) -> Problem {
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body exceeds the limit of {bytes_max} bytes"))
+fn too_large(bytes_max: usize) -> ApiError {
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body exceeds the limit of {bytes_max} bytes"))
         .for_limit(Limit::ApiRequestSize)
 }
 
 /// Parses a JSON request body, or fails with 400.
-pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
-    tidegate_common::json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request body: {e}")))
+pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    tidegate_common::json::from_slice(body).map_err(|e| ApiError::bad_request(format!("invalid request body: {e}")))
 }
 
 #[cfg(test)]
@@ -157,7 +157,7 @@ mod tests {
         stream::iter((0..n).map(|_| Ok(Bytes::from(vec![b' '; MIB]))))
     }
 
-    fn status(gathered: Result<Body, Problem>) -> u16 {
+    fn status(gathered: Result<Body, ApiError>) -> u16 {
         gathered.map_or_else(|problem| problem.response().status().as_u16(), |_| 200)
     }
 

@@ -6,7 +6,7 @@
 use warp::http::StatusCode;
 
 use super::ApiContext;
-use super::response::{Problem, Query};
+use super::response::{ApiError, Query};
 use crate::monitoring::QueryError;
 use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::members::SetRequest;
@@ -33,7 +33,7 @@ struct Comparison {
     after: CoverageInputs,
 }
 
-pub async fn require(shared: &ApiContext, query: &Query, proposal: Proposal<'_>) -> Result<(), Problem> {
+pub async fn require(shared: &ApiContext, query: &Query, proposal: Proposal<'_>) -> Result<(), ApiError> {
     if query.flag(CONFIRM)? {
         return Ok(());
     }
@@ -56,7 +56,7 @@ pub async fn require(shared: &ApiContext, query: &Query, proposal: Proposal<'_>)
         return Ok(());
     }
     let text = format!("this change needs confirmation, because after it:\n  {}", losses.join("\n  "));
-    Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, text))
+    Err(ApiError::new(StatusCode::PRECONDITION_REQUIRED, text))
 }
 
 /// Returns the flaws that the local rules of `rollout` would add. They need no confirmation, because a rule may come
@@ -78,7 +78,7 @@ pub async fn new_flaws(shared: &ApiContext, rollout: &RolloutRequest) -> Vec<Str
 }
 
 /// Returns the inputs without their devices, or `None` if the change leaves them alone.
-async fn predict(control: &Control, proposal: Proposal<'_>) -> Result<Option<Comparison>, Problem> {
+async fn predict(control: &Control, proposal: Proposal<'_>) -> Result<Option<Comparison>, ApiError> {
     let mut local_changes = Vec::new();
     if let Proposal::Rollout(request) = proposal {
         local_changes = control.rollouts.local_rules_after(request).await?;

@@ -6,7 +6,7 @@ use warp::reply::Response;
 
 use super::confirmation::{self, Proposal};
 use super::operators::Role;
-use super::response::{Problem, json, json_with_summary};
+use super::response::{ApiError, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, Request, rules};
 use crate::monitoring::{QueryError, TablesOutcome};
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, DescriptionsView};
@@ -31,7 +31,7 @@ pub async fn handle(
     request: &Request,
     authorized: &AuthorizedRequest<'_>,
     body: &[u8],
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     let topic = &shared.control.descriptions;
     let before = topic.current()?;
     if authorized.operation == Operation::GetDescriptions {
@@ -77,7 +77,7 @@ pub async fn handle(
 }
 
 /// Answers `POST /v1/alerts/preview`.
-pub async fn preview(shared: &ApiContext, request: &Request, body: &[u8]) -> Result<Response, Problem> {
+pub async fn preview(shared: &ApiContext, request: &Request, body: &[u8]) -> Result<Response, ApiError> {
     let change = permitted_change(shared, request, body)?;
     let comparing = shared.monitoring.with_coverage(move |before| {
         let mut after = before.clone();
@@ -88,7 +88,7 @@ pub async fn preview(shared: &ApiContext, request: &Request, body: &[u8]) -> Res
     Ok(json_with_summary(StatusCode::OK, &preview, "changed nothing"))
 }
 
-fn permitted_change(shared: &ApiContext, request: &Request, body: &[u8]) -> Result<DescriptionsChange, Problem> {
+fn permitted_change(shared: &ApiContext, request: &Request, body: &[u8]) -> Result<DescriptionsChange, ApiError> {
     let change: DescriptionsChange = parse_body(body)?;
     if change.receivers.is_some() {
         shared.access.require(Role::Admin, request)?;
@@ -97,19 +97,19 @@ fn permitted_change(shared: &ApiContext, request: &Request, body: &[u8]) -> Resu
 }
 
 /// Parses a body that may have rules or receivers. The error is logged, so it quotes no receiver's value.
-pub fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
+pub fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     tidegate_common::json::from_slice(body).map_err(|error| {
         let text = error.to_string();
         if let Some(key) = SWITCH_KEYS.iter().find(|key| text.starts_with(&format!("unknown field `{key}`"))) {
-            return Problem::bad_request(format!("{key} {NO_SWITCH}"));
+            return ApiError::bad_request(format!("{key} {NO_SWITCH}"));
         }
         let may_quote_secret =
             error.is_data() && !text.starts_with("unknown field") && memchr::memmem::find(body, b"receivers").is_some();
         if !may_quote_secret {
-            return Problem::bad_request(format!("invalid request body: {text}"));
+            return ApiError::bad_request(format!("invalid request body: {text}"));
         }
         let place = format!("line {} column {}", error.line(), error.column());
-        Problem::bad_request(format!("invalid request body: the value at {place} is wrong; see /openapi.json"))
+        ApiError::bad_request(format!("invalid request body: the value at {place} is wrong; see /openapi.json"))
     })
 }
 

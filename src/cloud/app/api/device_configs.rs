@@ -4,7 +4,7 @@ use hyper::StatusCode;
 use warp::reply::Response;
 
 use super::body::parse_json;
-use super::response::{Problem, json, json_with_summary};
+use super::response::{ApiError, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use tidegate_api::device_configs::{ChangedConfigs, Devices, SetConfigRequest, UnsetConfigRequest};
 use tidegate_api::routes::Operation;
@@ -16,7 +16,7 @@ use tidegate_fleet::parts::Part;
 /// Maximum number of devices that an entry of the operator log names.
 const LOGGED_MAX: usize = 5;
 
-pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, ApiError> {
     control.replica.require_read(Topic::Descriptions)?;
     control.replica.require_read(Topic::Reports)?;
     let (mut gateways, change, summary) = match (request.operation, request.path_values) {
@@ -27,7 +27,7 @@ pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[
         }
         (Operation::GetDeviceConfig, [gateway, device]) => {
             let assigned = control.replica.with(|state| state.device_configs.of(gateway));
-            let missing = || Problem::not_found(format!("device {device:?} of {gateway:?} has no configuration"));
+            let missing = || ApiError::not_found(format!("device {device:?} of {gateway:?} has no configuration"));
             return Ok(json(StatusCode::OK, &assigned.devices.get(*device).ok_or_else(missing)?.content));
         }
         (Operation::SetDeviceConfigs, []) => {

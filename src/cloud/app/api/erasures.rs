@@ -4,7 +4,7 @@ use hyper::StatusCode;
 use warp::reply::Response;
 
 use super::body::parse_json;
-use super::response::{Problem, json, json_with_summary};
+use super::response::{ApiError, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest};
 use tidegate_api::erasures::{Erasure, ErasureList, ErasureRequest, ErasureView};
 use tidegate_api::routes::Operation;
@@ -14,7 +14,7 @@ use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::random;
 use tidegate_store::erasure::{HISTORY, place_of_sink};
 
-pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, ApiError> {
     if request.operation == Operation::ListErasures {
         return Ok(json(StatusCode::OK, &list(shared, request.query.get("id"))?));
     }
@@ -28,11 +28,11 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
     Ok(json_with_summary(StatusCode::CREATED, &erasure, about))
 }
 
-fn new_erasure(request: ErasureRequest, by: &str, now_ms: i64) -> Result<Erasure, Problem> {
+fn new_erasure(request: ErasureRequest, by: &str, now_ms: i64) -> Result<Erasure, ApiError> {
     let ErasureRequest { gateway, device, from, to, reason } = request;
     let parse = |name: &str, text: Option<String>| match text.as_deref().map(Timestamp::parse).transpose() {
         Ok(time) => Ok(time.map(Timestamp::unix_ms)),
-        Err(error) => Err(Problem::bad_request(format!("{name}: {error}"))),
+        Err(error) => Err(ApiError::bad_request(format!("{name}: {error}"))),
     };
     let from_ms = parse("from", from)?;
     let to_ms = match parse("to", to)? {
@@ -43,7 +43,7 @@ fn new_erasure(request: ErasureRequest, by: &str, now_ms: i64) -> Result<Erasure
     Ok(Erasure { id: random::hex16(), gateway, device, from_ms, to_ms, reason, by: by.to_owned(), at_ms: now_ms })
 }
 
-fn list(shared: &ApiContext, id: Option<&str>) -> Result<ErasureList, Problem> {
+fn list(shared: &ApiContext, id: Option<&str>) -> Result<ErasureList, ApiError> {
     let config = &shared.config;
     let set = shared.control.erasures.current()?;
     let selected: Vec<_> = set.all().iter().filter(|erasure| id.is_none_or(|id| id == erasure.id)).collect();

@@ -9,7 +9,7 @@ use warp::reply::Response;
 
 use super::body::parse_json;
 use super::confirmation::{self, Proposal};
-use super::response::{Problem, Query, json, json_with_summary, typed};
+use super::response::{ApiError, Query, json, json_with_summary, typed};
 use super::{ApiContext, AuthorizedRequest, names, no_handler};
 use crate::monitoring::QueryError;
 use tidegate_api::List;
@@ -26,14 +26,14 @@ use tidegate_fleet::artifact::device_list::ListOwner;
 use tidegate_fleet::artifact::request::{ANSWER_BYTES_MAX, AnswerPart};
 use tidegate_fleet::artifact::{Action, Sha256Digest};
 
-pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, ApiError> {
     match request.operation.route().method {
         "GET" => get(&shared.control, request).await,
         _ => handle_change(shared, request, body).await,
     }
 }
 
-async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
+async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Response, ApiError> {
     let query = request.query;
     match (request.operation, request.path_values) {
         (Operation::ListGateways, []) => {
@@ -48,13 +48,13 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
             let view = control
                 .views
                 .gateway(gateway)
-                .ok_or_else(|| Problem::not_found(format!("the gateway {gateway} is not in the fleet")))?;
+                .ok_or_else(|| ApiError::not_found(format!("the gateway {gateway} is not in the fleet")))?;
             Ok(json(StatusCode::OK, &view))
         }
         (Operation::GetAnswer, [gateway, id]) => {
             require_loaded(control, Topic::Reports)?;
             let from = query.get("offset").map_or(Ok(0), str::parse);
-            let from = from.map_err(|_| Problem::bad_request("offset must be the index of a part"))?;
+            let from = from.map_err(|_| ApiError::bad_request("offset must be the index of a part"))?;
             Ok(json(StatusCode::OK, &Answer { parts: control.requests.answer_parts(gateway, id, from) }))
         }
         // Browsers cannot decompress zstd.
@@ -64,8 +64,8 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
         }
         (Operation::GetDeviceList, [owner]) => {
             require_loaded(control, Topic::Documents)?;
-            let owner = ListOwner::try_from((*owner).to_owned()).map_err(|e| Problem::bad_request(e.to_string()))?;
-            let missing = || Problem::not_found(format!("{owner} has no device list"));
+            let owner = ListOwner::try_from((*owner).to_owned()).map_err(|e| ApiError::bad_request(e.to_string()))?;
+            let missing = || ApiError::not_found(format!("{owner} has no device list"));
             Ok(typed(StatusCode::OK, "application/json", control.device_lists.get(&owner).ok_or_else(missing)?))
         }
         (Operation::ListDocuments, []) => {
@@ -86,7 +86,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
             let view = control
                 .views
                 .rollout(id, usize::MAX)
-                .ok_or_else(|| Problem::not_found(format!("there is no rollout {id:?}")))?;
+                .ok_or_else(|| ApiError::not_found(format!("there is no rollout {id:?}")))?;
             Ok(json(StatusCode::OK, &view))
         }
         (Operation::GetRolloutLog, []) => {
@@ -107,7 +107,11 @@ fn answer_text(parts: &[AnswerPart]) -> AnswerText {
     AnswerText { text: Some(String::from_utf8_lossy(&content).into_owned()), error }
 }
 
-async fn handle_change(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+async fn handle_change(
+    shared: &ApiContext,
+    request: &AuthorizedRequest<'_>,
+    body: &[u8],
+) -> Result<Response, ApiError> {
     let control = &shared.control;
     let by = request.by;
     let status = |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK };
@@ -170,7 +174,7 @@ async fn change_gateway(
     gateway: &GatewayName,
     authorized: &AuthorizedRequest<'_>,
     body: &[u8],
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     let control = &shared.control;
     let AuthorizedRequest { operation, query, by, .. } = *authorized;
     let mut changed = match operation {
@@ -204,30 +208,30 @@ async fn change_gateway(
 }
 
 /// Fails with 503 until the given topic has been read to its end, because a partial state would be wrong.
-fn require_loaded(control: &Control, topic: Topic) -> Result<(), Problem> {
+fn require_loaded(control: &Control, topic: Topic) -> Result<(), ApiError> {
     match control.replica.topic_state(topic) {
         TopicState::Read => Ok(()),
         TopicState::Reading => {
             let text = "this process has just started and is still reading its control topics; try again in a moment";
-            Err(Problem::unavailable(text))
+            Err(ApiError::unavailable(text))
         }
-        TopicState::Problem(why) => Err(Problem::unavailable(why)),
+        TopicState::ApiError(why) => Err(ApiError::unavailable(why)),
     }
 }
 
-fn gateway_filter(query: &Query) -> Result<GatewayFilter, Problem> {
+fn gateway_filter(query: &Query) -> Result<GatewayFilter, ApiError> {
     let parameter = |name| query.get(name).map(str::to_owned);
     let which = |text: &str| {
         text.parse::<GatewayStateFilter>().map_err(|_| {
             let all = GatewayStateFilter::VARIANTS.join(", ");
-            Problem::bad_request(format!("unknown state {text:?}; the states are {all}"))
+            ApiError::bad_request(format!("unknown state {text:?}; the states are {all}"))
         })
     };
     let state = query.get("state").map(which).transpose()?;
     Ok(GatewayFilter { group: parameter("group"), name: query.get("name").map(str::to_lowercase), state })
 }
 
-impl From<RequestError> for Problem {
+impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
         let status = match &error {
             RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
@@ -241,8 +245,8 @@ impl From<RequestError> for Problem {
     }
 }
 
-fn sha256(text: &str) -> Result<Sha256Digest, Problem> {
-    let wrong = || Problem::bad_request(format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"));
+fn sha256(text: &str) -> Result<Sha256Digest, ApiError> {
+    let wrong = || ApiError::bad_request(format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"));
     Sha256Digest::parse(text).ok_or_else(wrong)
 }
 

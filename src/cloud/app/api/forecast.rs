@@ -5,7 +5,7 @@ use tokio::sync::Semaphore;
 use warp::reply::Response;
 
 use super::ApiContext;
-use super::response::{Problem, json};
+use super::response::{ApiError, json};
 use tidegate_api::List;
 use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_store::forecast::{Forecast, broker};
@@ -13,7 +13,7 @@ use tidegate_store::forecast::{Forecast, broker};
 /// Allows one forecast at a time. It lists all stored files, and may wait for a broker that does not answer.
 static TURN: Semaphore = Semaphore::const_new(1);
 
-pub async fn handle(shared: &ApiContext) -> Result<Response, Problem> {
+pub async fn handle(shared: &ApiContext) -> Result<Response, ApiError> {
     let history = shared.monitoring.with_history(|described| Ok(described.history.growth()?)).await.ok();
     let turn = TURN.acquire().await;
     let config = shared.config.clone();
@@ -24,6 +24,7 @@ pub async fn handle(shared: &ApiContext) -> Result<Response, Problem> {
         let partitions = broker::measure(&config, now_ms);
         Forecast::of(&config, partitions, history, now_ms).predictions()
     });
-    let items = predicting.await.map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    let items =
+        predicting.await.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     Ok(json(StatusCode::OK, &List { items }))
 }

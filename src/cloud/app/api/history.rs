@@ -9,7 +9,7 @@ use warp::reply::{Reply as _, Response};
 
 use super::body::parse_json;
 use super::operator_log::AcknowledgedEpisodes;
-use super::response::{Problem, Query, json, json_with_summary};
+use super::response::{ApiError, Query, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, Request, no_handler, stream};
 use crate::export::{EARLIEST_MS, Export, Format, LATEST_MS, Plan};
 use tidegate_alerts::Alerts;
@@ -30,7 +30,7 @@ const TEXT_BYTES_MAX: usize = 256;
 /// More lines in one chart cannot be told apart.
 const COMPARED_DEVICES_MAX: usize = 20;
 
-pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, ApiError> {
     let monitoring = &shared.monitoring;
     let query = request.query;
     match (request.operation, request.path_values) {
@@ -47,7 +47,7 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
         }
         (Operation::GetSeries, []) => {
             let selection = device_selection(query)?;
-            let unknown = Problem::not_found(format!("the history has no device {:?}", selection.device));
+            let unknown = ApiError::not_found(format!("the history has no device {:?}", selection.device));
             let chart = monitoring.with_history(move |history| history.chart(&selection)).await?;
             Ok(json(StatusCode::OK, &chart.ok_or(unknown)?))
         }
@@ -57,14 +57,18 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
             Ok(json(StatusCode::OK, &events))
         }
         (Operation::GetExport, [id]) => {
-            let progress = shared.exports.progress(id).ok_or_else(|| Problem::not_found("there is no such export"))?;
+            let progress = shared.exports.progress(id).ok_or_else(|| ApiError::not_found("there is no such export"))?;
             Ok(json(StatusCode::OK, &progress))
         }
         _ => handle_alerts(shared, request, body).await,
     }
 }
 
-async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+async fn handle_alerts(
+    shared: &ApiContext,
+    request: &AuthorizedRequest<'_>,
+    body: &[u8],
+) -> Result<Response, ApiError> {
     let monitoring = &shared.monitoring;
     match (request.operation, request.path_values) {
         (Operation::ListAlerts, []) => Ok(json(StatusCode::OK, &monitoring.with_alerts(Alerts::view).await?)),
@@ -73,7 +77,7 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             if let Some(name) = request.query.get("receiver") {
                 receivers.retain(|receiver| receiver.name == name);
                 if receivers.is_empty() {
-                    return Err(Problem::not_found(format!("there is no receiver {name:?}; /v1/alerts lists them")));
+                    return Err(ApiError::not_found(format!("there is no receiver {name:?}; /v1/alerts lists them")));
                 }
             }
             let audience = tidegate_alerts::Audience::of(&shared.config, &shared.control);
@@ -105,7 +109,7 @@ async fn handle_alerts(shared: &ApiContext, request: &AuthorizedRequest<'_>, bod
             Ok(json_with_summary(StatusCode::OK, &add_silence(shared, silence).await?, about))
         }
         (Operation::RemoveSilence, [id]) => {
-            let unknown = Problem::not_found(format!("there is no silence {id:?}"));
+            let unknown = ApiError::not_found(format!("there is no silence {id:?}"));
             let id = (*id).to_owned();
             let ended = monitoring.with_alerts(move |alerts| alerts.remove_silence(&id)).await?;
             Ok(json(StatusCode::OK, &ended.ok_or(unknown)?))
@@ -130,7 +134,7 @@ async fn with_flaws(shared: &ApiContext, mut results: Vec<ReceiverView>) -> Vec<
 }
 
 /// Works also while the fleet is not known, because an outage of the broker is a time for silences.
-async fn add_silence(shared: &ApiContext, silence: Silence) -> Result<AddedSilence, Problem> {
+async fn add_silence(shared: &ApiContext, silence: Silence) -> Result<AddedSilence, ApiError> {
     let checked = silence.clone();
     let checking = shared.monitoring.with_coverage(move |inputs| {
         let coverage = Coverage::of(&inputs);
@@ -145,17 +149,17 @@ async fn add_silence(shared: &ApiContext, silence: Silence) -> Result<AddedSilen
 }
 
 /// Returns the text for the operator log. Fails if a pattern is too long.
-fn describe_ack(request: &AckRequest) -> Result<String, Problem> {
+fn describe_ack(request: &AckRequest) -> Result<String, ApiError> {
     let AckRequest { rule, gateway, device, series } = request;
     let [gateway, device, series] = [gateway, device, series].map(|pattern| pattern.as_deref().unwrap_or("*"));
     if [rule, gateway, device, series].iter().any(|pattern| pattern.len() > TEXT_BYTES_MAX) {
-        return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "a pattern has more than 256 bytes; shorten it"));
+        return Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "a pattern has more than 256 bytes; shorten it"));
     }
     Ok(format!("{rule} of gateway {gateway}, device {device} and series {series}"))
 }
 
-fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silence, Problem> {
-    let invalid = |why: &str| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why);
+fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silence, ApiError> {
+    let invalid = |why: &str| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why);
     let time_ms = parse_duration(&request.duration).map_err(|error| invalid(&error.to_string()))?.as_millis();
     let [gateway, device] =
         [&request.gateway, &request.device].map(|pattern| pattern.clone().unwrap_or_else(|| "*".into()));
@@ -170,28 +174,29 @@ fn new_silence(request: &SilenceRequest, by: &str, now_ms: i64) -> Result<Silenc
     Ok(Silence { id, rule, gateway, device, until_ms: now_ms + time_ms as i64, by: by.to_owned(), reason })
 }
 
-pub(super) fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], Problem> {
+pub(super) fn time_range(query: &Query) -> Result<[Option<Timestamp>; 2], ApiError> {
     let time = |name| {
-        query.get(name).map(Timestamp::parse).transpose().map_err(|why| Problem::bad_request(format!("{name}: {why}")))
+        query.get(name).map(Timestamp::parse).transpose().map_err(|why| ApiError::bad_request(format!("{name}: {why}")))
     };
     match [time("from")?, time("to")?] {
         [Some(from), Some(to)] if from >= to => {
-            Err(Problem::bad_request("the time range is empty; let it start before its end"))
+            Err(ApiError::bad_request("the time range is empty; let it start before its end"))
         }
         range => Ok(range),
     }
 }
 
-fn device_selection(query: &Query) -> Result<Selection, Problem> {
+fn device_selection(query: &Query) -> Result<Selection, ApiError> {
     if query.get("device").is_none() {
-        return Err(Problem::bad_request("the parameter device is missing; /v1/devices lists the devices"));
+        return Err(ApiError::bad_request("the parameter device is missing; /v1/devices lists the devices"));
     }
     selection(query)
 }
 
-fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
-    let invalid =
-        |name: &str, value: &str, remedy: &str| Problem::bad_request(format!("invalid {name} {value:?}; use {remedy}"));
+fn device_query(query: &Query) -> Result<DeviceQuery, ApiError> {
+    let invalid = |name: &str, value: &str, remedy: &str| {
+        ApiError::bad_request(format!("invalid {name} {value:?}; use {remedy}"))
+    };
     let mut parsed = DeviceQuery {
         gateway: query.get("gateway").map(str::to_owned),
         name: query.get("name").unwrap_or_default().to_owned(),
@@ -225,35 +230,35 @@ fn device_query(query: &Query) -> Result<DeviceQuery, Problem> {
     Ok(parsed)
 }
 
-fn compared_devices(query: &Query) -> Result<Vec<[String; 2]>, Problem> {
+fn compared_devices(query: &Query) -> Result<Vec<[String; 2]>, ApiError> {
     if query.get("name").is_none() {
-        return Err(Problem::bad_request("the parameter name is missing; name the series to compare"));
+        return Err(ApiError::bad_request("the parameter name is missing; name the series to compare"));
     }
     let devices: Vec<[String; 2]> = serde_json::from_str(query.get("devices").unwrap_or_default()).map_err(|_| {
-        Problem::bad_request(r#"the parameter devices is missing or invalid; write [["GATEWAY","DEVICE"],...]"#)
+        ApiError::bad_request(r#"the parameter devices is missing or invalid; write [["GATEWAY","DEVICE"],...]"#)
     })?;
     if devices.len() > COMPARED_DEVICES_MAX {
         let count = devices.len();
-        return Err(Problem::bad_request(format!(
+        return Err(ApiError::bad_request(format!(
             "the comparison has {count} devices, and the limit is {COMPARED_DEVICES_MAX}; choose fewer"
         )));
     }
     Ok(devices)
 }
 
-fn offset(query: &Query) -> Result<u32, Problem> {
+fn offset(query: &Query) -> Result<u32, ApiError> {
     let offset = query.get("offset").unwrap_or("0");
-    offset.parse().map_err(|_| Problem::bad_request(format!("invalid offset {offset:?}; use a number from 0")))
+    offset.parse().map_err(|_| ApiError::bad_request(format!("invalid offset {offset:?}; use a number from 0")))
 }
 
-fn selection(query: &Query) -> Result<Selection, Problem> {
+fn selection(query: &Query) -> Result<Selection, ApiError> {
     let [from_ms, to_ms] = time_range(query)?.map(|time| time.map(Timestamp::unix_ms));
     let [gateway, device, name] = ["gateway", "device", "name"].map(|name| query.get(name).map(str::to_owned));
     let step = query
         .get("step")
         .map(str::parse::<StepLength>)
         .transpose()
-        .map_err(|why| Problem::bad_request(format!("step: {why}")))?;
+        .map_err(|why| ApiError::bad_request(format!("step: {why}")))?;
     Ok(Selection {
         gateway,
         device: device.unwrap_or_default(),
@@ -267,16 +272,16 @@ fn selection(query: &Query) -> Result<Selection, Problem> {
     })
 }
 
-pub fn export(shared: &ApiContext, request: &Request, query: &Query) -> Result<Response, Problem> {
+pub fn export(shared: &ApiContext, request: &Request, query: &Query) -> Result<Response, ApiError> {
     let (format, content_type) = match query.get("format").unwrap_or("csv") {
         "csv" => (Format::Csv, "text/csv; charset=utf-8"),
         "parquet" => (Format::Parquet, "application/vnd.apache.parquet"),
         "ndjson" => (Format::Ndjson, "application/x-ndjson"),
-        other => return Err(Problem::bad_request(format!("invalid format {other:?}; use csv, parquet or ndjson"))),
+        other => return Err(ApiError::bad_request(format!("invalid format {other:?}; use csv, parquet or ndjson"))),
     };
     let series = query.get("series").map(str::to_owned);
     if series.is_some() && format == Format::Ndjson {
-        return Err(Problem::bad_request("ndjson has whole events, so it cannot select series; use csv or parquet"));
+        return Err(ApiError::bad_request("ndjson has whole events, so it cannot select series; use csv or parquet"));
     }
     let [from, to] = time_range(query)?;
     let from = from.unwrap_or(Timestamp::from_unix_ms(EARLIEST_MS));
@@ -290,7 +295,7 @@ pub fn export(shared: &ApiContext, request: &Request, query: &Query) -> Result<R
     let Export { id, body } = shared
         .exports
         .start(Plan { by, filter, devices, series, from, to, format, tables, allows_losses })
-        .map_err(|error| Problem::unavailable(error.to_string()))?;
+        .map_err(|error| ApiError::unavailable(error.to_string()))?;
     let mut response = warp::reply::stream(ReceiverStream::new(body)).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     let location = Operation::GetExport.at(&[&id]).target;

@@ -6,7 +6,7 @@ use warp::http::StatusCode;
 use warp::reply::Response;
 
 use super::body::parse_json;
-use super::response::{Problem, json, json_with_summary};
+use super::response::{ApiError, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, names, no_handler};
 use tidegate_api::List;
 use tidegate_api::members::{JoinTokenRequest, TokenView};
@@ -21,7 +21,7 @@ pub async fn handle(
     request: &AuthorizedRequest<'_>,
     from: IpAddr,
     body: &[u8],
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     let control = &shared.control;
     match (request.operation, request.path_values) {
         (Operation::GetGreeting, []) => {
@@ -66,7 +66,7 @@ fn token_summary(token: &TokenView) -> String {
     format!("join token {}, {uses} uses, groups [{}]", token.id, token.groups.join(", "))
 }
 
-impl From<JoinError> for Problem {
+impl From<JoinError> for ApiError {
     fn from(error: JoinError) -> Self {
         let text = error.to_string();
         match error {

@@ -31,7 +31,7 @@ use warp::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 pub(super) use self::access_control::AccessControl;
 use self::body::{Body, BodyBudget};
 pub(super) use self::operator_log::OperatorLog;
-use self::response::{Problem, Query, json, typed};
+use self::response::{ApiError, Query, json, typed};
 use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::export::Exports;
 use crate::monitoring::Monitoring;
@@ -130,7 +130,7 @@ pub(super) struct ApiContext {
     pub access: AccessControl,
     pub tls: Option<ServerTls>,
     pub operator_log: OperatorLog,
-    pub problems: tokio::sync::watch::Receiver<Vec<tidegate_api::status::Problem>>,
+    pub problems: tokio::sync::watch::Receiver<Vec<tidegate_api::status::ApiError>>,
 }
 
 /// The sources of the API's connections.
@@ -282,7 +282,7 @@ fn routes(
                 let request = Request { method, path, query, headers, peer, upgrade, slot: held };
                 let answer = respond(shared, request, body).await;
                 let mut response =
-                    answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(Problem::response);
+                    answer.inspect_err(|problem| problem.report(peer.from)).unwrap_or_else(ApiError::response);
                 if has_cookie {
                     // Unlike a token, a cookie does not keep a proxy from caching the response (RFC 9111 §3.5).
                     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
@@ -292,7 +292,7 @@ fn routes(
         },
     );
     // These filters never reject a request, but their types allow it.
-    let refuse = |_| async { Ok(Problem::bad_request("the request cannot be read").response()) };
+    let refuse = |_| async { Ok(ApiError::bad_request("the request cannot be read").response()) };
     answered.recover(refuse).unify()
 }
 
@@ -320,12 +320,12 @@ async fn respond<B: Buf + Send + 'static>(
     shared: ApiContext,
     request: Request,
     body: impl Stream<Item = Result<B, warp::Error>> + Send + 'static,
-) -> Result<warp::reply::Response, Problem> {
+) -> Result<warp::reply::Response, ApiError> {
     // A proxy sends the requests of several operators over one connection.
     request.slot.forget_credential();
     let path = request.path.as_str();
     if request.peer.is_on_broker_port && path != Operation::Join.route().path {
-        return Err(Problem::not_found("this port serves only gateways; use the address of http.listen"));
+        return Err(ApiError::not_found("this port serves only gateways; use the address of http.listen"));
     }
     if shared.config.cloud.is_worker() {
         routes::require_served_by_worker(path)?;
@@ -376,7 +376,7 @@ async fn respond<B: Buf + Send + 'static>(
     receiver.await.unwrap_or_else(|_| {
         let text = "the process stopped or failed before the result of the request was known; check the current state \
              before you retry";
-        Err(Problem::unavailable(text))
+        Err(ApiError::unavailable(text))
     })
 }
 
@@ -413,7 +413,7 @@ async fn dispatch<B: Buf>(
     request: &Request,
     authorized: &AuthorizedRequest<'_>,
     body: impl Stream<Item = Result<B, warp::Error>>,
-) -> Result<warp::reply::Response, Problem> {
+) -> Result<warp::reply::Response, ApiError> {
     let route = authorized.operation.route();
     let body = match route.body {
         BodyKind::Nothing => Body::default(),
@@ -440,7 +440,7 @@ async fn handle(
     request: &Request,
     authorized: &AuthorizedRequest<'_>,
     bytes: &[u8],
-) -> Result<warp::reply::Response, Problem> {
+) -> Result<warp::reply::Response, ApiError> {
     use Operation::*;
     match authorized.operation {
         ListModels | GetModel | PublishModel | AssignModel | CreateModelRollout | ListItemsInUse => {
@@ -498,8 +498,8 @@ async fn handle(
 
 /// Returns a 404 for a route that is in the route table but has no handler. A test of the whole API checks that no such
 /// route exists.
-fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
-    Problem::not_found(format!("no handler for {:?}", request.operation))
+fn no_handler(request: &AuthorizedRequest<'_>) -> ApiError {
+    ApiError::not_found(format!("no handler for {:?}", request.operation))
 }
 
 /// A tenant that was provisioned without the built-in lane must not take the process out of service.
@@ -507,8 +507,8 @@ fn is_unprovisioned(lane: &tidegate_api::status::LaneStatus) -> bool {
     lane.lane == EPISODES_LANE && lane.problems.contains_key(TOPIC_PART)
 }
 
-fn request_repair(shared: &ApiContext, bytes: &[u8]) -> Result<warp::reply::Response, Problem> {
-    let scrubber = shared.scrubber.as_ref().ok_or_else(|| Problem::not_found("only the control process repairs"))?;
+fn request_repair(shared: &ApiContext, bytes: &[u8]) -> Result<warp::reply::Response, ApiError> {
+    let scrubber = shared.scrubber.as_ref().ok_or_else(|| ApiError::not_found("only the control process repairs"))?;
     scrubber.request_repair(body::parse_json(bytes)?);
     Ok(json(StatusCode::OK, &scrubber.status()))
 }
@@ -534,13 +534,13 @@ fn status(shared: &ApiContext) -> Status {
 }
 
 /// Handles `/readyz`. The reasons name addresses and paths, so only a client that may read `/v1/status` gets them.
-fn ready(shared: &ApiContext, request: &Request) -> Result<warp::reply::Response, Problem> {
+fn ready(shared: &ApiContext, request: &Request) -> Result<warp::reply::Response, ApiError> {
     let status = status(shared);
     if status.ready {
         return Ok(json(StatusCode::OK, &Health { status: HealthStatus::Ready }));
     }
     if !shared.access.may_view(request) {
-        return Err(Problem::unavailable("not every lane is being stored; send a viewer's token to see the reason"));
+        return Err(ApiError::unavailable("not every lane is being stored; send a viewer's token to see the reason"));
     }
     let reasons = status.lanes.iter().filter(|lane| !lane.ready).map(|lane| {
         let problems: Vec<_> =
@@ -548,23 +548,24 @@ fn ready(shared: &ApiContext, request: &Request) -> Result<warp::reply::Response
         let reason = if problems.is_empty() { "connecting".to_owned() } else { problems.join("; ") };
         format!("lane {} in sink {}: {reason}", lane.lane, lane.sink)
     });
-    Err(Problem::unavailable(reasons.collect::<Vec<_>>().join(" | ")))
+    Err(ApiError::unavailable(reasons.collect::<Vec<_>>().join(" | ")))
 }
 
-fn metrics_text(shared: &ApiContext) -> Result<warp::reply::Response, Problem> {
+fn metrics_text(shared: &ApiContext) -> Result<warp::reply::Response, ApiError> {
     let text = shared.metrics.text();
-    let text = text.map_err(|_| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the metrics could not be written"))?;
+    let text =
+        text.map_err(|_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "the metrics could not be written"))?;
     Ok(typed(StatusCode::OK, metrics::CONTENT_TYPE, text))
 }
 
-fn lane_exists(shared: &ApiContext, lane: Option<&str>) -> Result<(), Problem> {
+fn lane_exists(shared: &ApiContext, lane: Option<&str>) -> Result<(), ApiError> {
     let known = |name: &str| shared.monitors.iter().any(|monitor| &**monitor.lane() == name);
     match lane {
         Some(name) if !known(name) => {
             let mut lanes: Vec<_> = shared.monitors.iter().map(|monitor| monitor.lane().to_string()).collect();
             lanes.sort();
             lanes.dedup();
-            Err(Problem::not_found(format!("unknown lane {name:?}; the lanes are {}", lanes.join(", "))))
+            Err(ApiError::not_found(format!("unknown lane {name:?}; the lanes are {}", lanes.join(", "))))
         }
         _ => Ok(()),
     }

@@ -10,7 +10,7 @@ use warp::http::StatusCode;
 use warp::reply::Response;
 
 use super::body::parse_json;
-use super::response::{Problem, json, json_with_summary};
+use super::response::{ApiError, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use tidegate_api::models::{AssignRequest, AssignResult, ModelRolloutRequest};
 use tidegate_api::rollouts::CreatedRollout;
@@ -23,7 +23,7 @@ use tidegate_fleet::manifest::ModelName;
 /// Maximum number of gateway names listed in the API response after a model is assigned to gateways.
 const GATEWAYS_SHOWN: usize = 100;
 
-pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, ApiError> {
     control.models.catalog.require_read().map_err(|e| problem(&e))?;
     match (request.operation, request.path_values) {
         (Operation::ListItemsInUse, []) => Ok(json(StatusCode::OK, &control.model_views.in_use().await?)),
@@ -32,7 +32,7 @@ pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[
         }
         (Operation::GetModel, [name]) => {
             let view = ModelName::parse(name).and_then(|name| control.model_views.details(&name));
-            Ok(json(StatusCode::OK, &view.ok_or_else(|| Problem::not_found(format!("there is no model {name:?}")))?))
+            Ok(json(StatusCode::OK, &view.ok_or_else(|| ApiError::not_found(format!("there is no model {name:?}")))?))
         }
         (Operation::AssignModel, [name]) => assign(control, name, &parse_json(body)?, request.by).await,
         (Operation::CreateModelRollout, [name]) => roll_out(control, name, parse_json(body)?, request.by).await,
@@ -40,7 +40,7 @@ pub async fn handle(control: &Control, request: &AuthorizedRequest<'_>, body: &[
     }
 }
 
-async fn assign(control: &Control, name: &str, request: &AssignRequest, by: &str) -> Result<Response, Problem> {
+async fn assign(control: &Control, name: &str, request: &AssignRequest, by: &str) -> Result<Response, ApiError> {
     let model = control.models.assignments.resolve_version(name, request.version, request.mode)?;
     let version = model.version;
     let mode = model.mode;
@@ -56,7 +56,7 @@ async fn assign(control: &Control, name: &str, request: &AssignRequest, by: &str
     Ok(json_with_summary(StatusCode::OK, &answer, format!("version {version}, {}", mode.text())))
 }
 
-async fn roll_out(control: &Control, name: &str, request: ModelRolloutRequest, by: &str) -> Result<Response, Problem> {
+async fn roll_out(control: &Control, name: &str, request: ModelRolloutRequest, by: &str) -> Result<Response, ApiError> {
     let model = control.models.assignments.resolve_version(name, request.version, request.mode)?;
     let version = model.version;
     let mode = model.mode.text();
@@ -72,21 +72,23 @@ pub async fn accept_upload<B: Buf>(
     control: &Control,
     request: &AuthorizedRequest<'_>,
     body: impl Stream<Item = Result<B, warp::Error>>,
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     let [name] = request.path_values else { return Err(no_handler(request)) };
     let permit = control.models.uploads.permit();
-    let _permit = permit.map_err(|e| Problem::unavailable(e.to_string()).for_limit(Limit::ModelUploads))?;
+    let _permit = permit.map_err(|e| ApiError::unavailable(e.to_string()).for_limit(Limit::ModelUploads))?;
     let stored = control.models.uploads.publish(name, request.by, body).await.map_err(|error| match error {
         UploadError::Publish(e) => problem(&e),
-        UploadError::Slow => Problem::new(StatusCode::REQUEST_TIMEOUT, error.to_string()).for_limit(Limit::ApiBodyTime),
-        _ => Problem::bad_request(error.to_string()),
+        UploadError::Slow => {
+            ApiError::new(StatusCode::REQUEST_TIMEOUT, error.to_string()).for_limit(Limit::ApiBodyTime)
+        }
+        _ => ApiError::bad_request(error.to_string()),
     })?;
     let status = if stored.already_published { StatusCode::OK } else { StatusCode::CREATED };
     let about = format!("version {}", stored.version.manifest.version);
     Ok(json_with_summary(status, &control.model_views.version(&stored.version), about))
 }
 
-fn problem(error: &PublishError) -> Problem {
+fn problem(error: &PublishError) -> ApiError {
     let status = match error {
         PublishError::Rejected(CatalogRejection::NotHigher { .. })
         | PublishError::SignedBefore { .. }
@@ -96,7 +98,7 @@ fn problem(error: &PublishError) -> Problem {
         _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::UNPROCESSABLE_ENTITY,
     };
-    let problem = Problem::new(status, format!("{}: {error}", error.code()));
+    let problem = ApiError::new(status, format!("{}: {error}", error.code()));
     match error {
         PublishError::TooLarge { .. } => problem.for_limit(Limit::ModelSize),
         PublishError::Rejected(CatalogRejection::TooMany) => problem.for_limit(Limit::Models),

@@ -5,7 +5,7 @@
 use serde_json::Value;
 use warp::http::StatusCode;
 
-use super::response::{Problem, Query};
+use super::response::{ApiError, Query};
 use super::{ApiContext, is_unprovisioned};
 use tidegate_api::gateways::Names;
 use tidegate_api::routes::{Operation, RESERVE};
@@ -33,7 +33,7 @@ enum Accepts {
 }
 
 /// Answers `GET /v1/names`.
-pub fn list(shared: &ApiContext) -> Result<Names, Problem> {
+pub fn list(shared: &ApiContext) -> Result<Names, ApiError> {
     shared.control.replica.require_read(Topic::Keys)?;
     Ok(shared.control.replica.with(|state| state.members.names()))
 }
@@ -44,7 +44,7 @@ pub fn resolve_address(
     operation: Operation,
     path_values: &mut [String],
     query: &mut Query,
-) -> Result<(), Problem> {
+) -> Result<(), ApiError> {
     if let Some(gateway) = query.get_mut("gateway") {
         *gateway = resolve(shared, gateway, Accepts::Filter)?;
     }
@@ -60,13 +60,13 @@ pub fn resolve_address(
     *gateway = resolve(shared, gateway, accepts)?;
     if !is_gateway(gateway) {
         let text = format!("invalid gateway ID \"{gateway:.64}\"; use 1 to 64 letters, digits, - and _");
-        return Err(Problem::not_found(text));
+        return Err(ApiError::not_found(text));
     }
     Ok(())
 }
 
 /// Returns `body` with IDs in the place of names, or `None` if it needs no change.
-pub fn resolve_body(shared: &ApiContext, operation: Operation, body: &[u8]) -> Result<Option<Vec<u8>>, Problem> {
+pub fn resolve_body(shared: &ApiContext, operation: Operation, body: &[u8]) -> Result<Option<Vec<u8>>, ApiError> {
     let Some((fields, accepts)) = fields_of(operation) else { return Ok(None) };
     // The handler explains what is wrong with an invalid body.
     let Ok(mut json) = tidegate_common::json::from_slice::<Value>(body) else { return Ok(None) };
@@ -82,10 +82,10 @@ pub fn resolve_body(shared: &ApiContext, operation: Operation, body: &[u8]) -> R
 }
 
 /// Fails if events have arrived under the ID `name`, from another gateway than `id`. The fleet checks its own IDs.
-pub fn check_unused(shared: &ApiContext, id: Option<&GatewayName>, name: &str) -> Result<(), Problem> {
+pub fn check_unused(shared: &ApiContext, id: Option<&GatewayName>, name: &str) -> Result<(), ApiError> {
     if id.is_none_or(|id| name != id.as_str()) && has_sent(shared, name) {
         let text = format!("{name} is the ID of another gateway; choose another name");
-        return Err(Problem::new(StatusCode::CONFLICT, text));
+        return Err(ApiError::new(StatusCode::CONFLICT, text));
     }
     Ok(())
 }
@@ -115,8 +115,8 @@ fn fields_of(operation: Operation) -> Option<(&'static [&'static str], Accepts)>
 fn replace(
     json: &mut Value,
     field: &str,
-    id_of: &mut dyn FnMut(&str) -> Result<String, Problem>,
-) -> Result<(), Problem> {
+    id_of: &mut dyn FnMut(&str) -> Result<String, ApiError>,
+) -> Result<(), ApiError> {
     match json {
         Value::Array(items) => {
             for item in items {
@@ -127,7 +127,7 @@ fn replace(
         Value::Object(entries) if field.is_empty() => {
             for (text, value) in std::mem::take(entries) {
                 if entries.insert(id_of(&text)?, value).is_some() {
-                    return Err(Problem::bad_request(format!("{text} is given by name and by ID; use only one")));
+                    return Err(ApiError::bad_request(format!("{text} is given by name and by ID; use only one")));
                 }
             }
         }
@@ -142,7 +142,7 @@ fn replace(
     Ok(())
 }
 
-fn resolve(shared: &ApiContext, text: &str, accepts: Accepts) -> Result<String, Problem> {
+fn resolve(shared: &ApiContext, text: &str, accepts: Accepts) -> Result<String, ApiError> {
     let replica = &shared.control.replica;
     if let Some(id) = replica.with(|state| state.members.named(text).map(GatewayName::to_string)) {
         // A later record may give the name to another gateway.
@@ -152,7 +152,7 @@ fn resolve(shared: &ApiContext, text: &str, accepts: Accepts) -> Result<String, 
     if is_accepted(shared, text, accepts) {
         return Ok(text.to_owned());
     }
-    name::check(text).map_err(|error| Problem::not_found(error.to_string()))?;
+    name::check(text).map_err(|error| ApiError::not_found(error.to_string()))?;
     replica.require_read(Topic::Keys)?;
     if accepts == Accepts::Any {
         return Ok(text.to_owned());
@@ -161,9 +161,9 @@ fn resolve(shared: &ApiContext, text: &str, accepts: Accepts) -> Result<String, 
     let is_opening =
         |monitor: &LaneMonitor| monitor.unavailable_reason().is_some() && !is_unprovisioned(&monitor.status());
     if accepts != Accepts::Listed && !shared.config.join.required && shared.monitors.iter().any(is_opening) {
-        return Err(Problem::unavailable(format!("a sink is not open yet, and so far {refusal}")));
+        return Err(ApiError::unavailable(format!("a sink is not open yet, and so far {refusal}")));
     }
-    Err(Problem::not_found(refusal))
+    Err(ApiError::not_found(refusal))
 }
 
 fn is_accepted(shared: &ApiContext, text: &str, accepts: Accepts) -> bool {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use warp::reply::Response;
 
 use super::Request;
-use super::response::{Problem, RequestSummary};
+use super::response::{ApiError, RequestSummary};
 use tidegate_alerts::EpisodeIds;
 use tidegate_api::alerts::{Acknowledgment, EpisodeList, EpisodeView};
 use tidegate_api::damage;
@@ -142,12 +142,12 @@ impl OperatorLog {
                 damage::report(format!("the operator log {place}"), LOSS_TEXT, LOSS_REMEDY);
             }
             TopicEvent::Rewound => *cache = EntryCache::default(),
-            TopicEvent::Problem(reason) => cache.problem = Some(reason),
+            TopicEvent::ApiError(reason) => cache.problem = Some(reason),
         }
     }
 
     /// Appends `request` and its result to the operator log.
-    pub(super) async fn write(&self, request: &Request, by: &str, answer: &Result<Response, Problem>) {
+    pub(super) async fn write(&self, request: &Request, by: &str, answer: &Result<Response, ApiError>) {
         let (status, details) = match answer {
             Ok(response) => {
                 (response.status(), response.extensions().get::<RequestSummary>().map_or("", |about| &about.0))
@@ -211,11 +211,11 @@ impl OperatorLog {
     }
 
     /// Returns up to `limit` entries, newest first.
-    pub(super) fn newest(&self, limit: usize) -> Result<OperatorLogView, Problem> {
+    pub(super) fn newest(&self, limit: usize) -> Result<OperatorLogView, ApiError> {
         let cache = self.cache();
         if !cache.is_read {
             let reason = cache.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
-            return Err(Problem::unavailable(format!("the operator log is not available: {reason}")));
+            return Err(ApiError::unavailable(format!("the operator log is not available: {reason}")));
         }
         let items = cache.lines.iter().rev().take(limit).cloned().collect();
         let truncated = cache.lines.len() >= LINES_MAX;

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use warp::reply::{Reply as _, Response};
 
 use super::history::time_range;
-use super::response::{Problem, Query, json, record_too_large};
+use super::response::{ApiError, Query, json, record_too_large};
 use super::{ApiContext, names};
 use crate::export::{EARLIEST_MS, LATEST_MS};
 use crate::monitoring::{DescribedHistory, QueryError};
@@ -43,7 +43,7 @@ struct LocalHistory<'h> {
     ended: CancellationToken,
 }
 
-pub async fn list_episodes(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
+pub async fn list_episodes(shared: &ApiContext, query: &Query) -> Result<Response, ApiError> {
     let [from, to] = time_range(query)?;
     let range_ms = from.map_or(EARLIEST_MS, Timestamp::unix_ms)..to.map_or(LATEST_MS, Timestamp::unix_ms);
     let Scope { gateway, group, devices, .. } = scope_of(query);
@@ -54,18 +54,18 @@ pub async fn list_episodes(shared: &ApiContext, query: &Query) -> Result<Respons
     Ok(json(StatusCode::OK, &list))
 }
 
-pub async fn download(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
+pub async fn download(shared: &ApiContext, query: &Query) -> Result<Response, ApiError> {
     let zone = query.get("time_zone").unwrap_or("UTC");
     let calendar = Calendar::of_zone(zone)
-        .ok_or_else(|| Problem::bad_request(format!("unknown time zone {zone:?}; use one such as Europe/Berlin")))?;
+        .ok_or_else(|| ApiError::bad_request(format!("unknown time zone {zone:?}; use one such as Europe/Berlin")))?;
     let month = query.get("month").unwrap_or_default();
     let range_ms = calendar
         .month_ms(month)
-        .ok_or_else(|| Problem::bad_request(format!("invalid month {month:?}; write one such as 2026-12")))?;
+        .ok_or_else(|| ApiError::bad_request(format!("invalid month {month:?}; write one such as 2026-12")))?;
     let scope = scope_of(query);
 
     let turn = timeout(TURN_TIMEOUT, shared.record_turn.clone().lock_owned()).await;
-    let turn = turn.map_err(|_| Problem::unavailable("other records are being made; try again in a few minutes"))?;
+    let turn = turn.map_err(|_| ApiError::unavailable("other records are being made; try again in a few minutes"))?;
     let ended = shared.tasks.stopping().child_token();
     let _client = ended.clone().drop_guard();
     let context = shared.clone();
@@ -103,9 +103,9 @@ fn send(shared: &ApiContext, file: Vec<u8>) -> Response {
 }
 
 impl LocalHistory<'_> {
-    fn write(&self, scope: &Scope, calendar: &Calendar, range_ms: &Range<i64>) -> Result<Vec<u8>, Problem> {
+    fn write(&self, scope: &Scope, calendar: &Calendar, range_ms: &Range<i64>) -> Result<Vec<u8>, ApiError> {
         if self.history.history.progress().complete_ms.is_none() {
-            return Err(Problem::unavailable("history is still reading the stored events; try again later"));
+            return Err(ApiError::unavailable("history is still reading the stored events; try again later"));
         }
         // Without the fleet's labels, the record would have IDs in the place of names.
         self.shared.control.descriptions.current()?;
@@ -114,7 +114,7 @@ impl LocalHistory<'_> {
         let reader = StepReader::new(self, scope, calendar)?;
         let record = Record::read(&reader, range_ms, Limits { dir, values_max: VALUES_MAX, ..Limits::default() })?;
         if record.is_empty() {
-            return Err(Problem::not_found("there are no readings in this month; choose another one"));
+            return Err(ApiError::not_found("there are no readings in this month; choose another one"));
         }
         let (mut file, _) = record.write()?;
         let mut bytes = Vec::new();
@@ -122,9 +122,9 @@ impl LocalHistory<'_> {
         Ok(bytes)
     }
 
-    fn check_time(&self) -> Result<(), Problem> {
+    fn check_time(&self) -> Result<(), ApiError> {
         if self.ended.is_cancelled() {
-            return Err(Problem::unavailable("the server is stopping; try again"));
+            return Err(ApiError::unavailable("the server is stopping; try again"));
         }
         if self.started.elapsed() > READ_TIMEOUT {
             return Err(record_too_large(&format!("takes more than {} s to read", READ_TIMEOUT.as_secs())));
@@ -134,23 +134,23 @@ impl LocalHistory<'_> {
 }
 
 impl Source for LocalHistory<'_> {
-    type Error = Problem;
+    type Error = ApiError;
 
-    fn names(&self) -> Result<Names, Problem> {
+    fn names(&self) -> Result<Names, ApiError> {
         names::list(self.shared)
     }
 
-    fn devices(&self, query: &DeviceQuery) -> Result<DevicePage, Problem> {
+    fn devices(&self, query: &DeviceQuery) -> Result<DevicePage, ApiError> {
         self.check_time()?;
         Ok(self.history.devices(query)?)
     }
 
-    fn chart(&self, selection: &Selection) -> Result<Chart, Problem> {
+    fn chart(&self, selection: &Selection) -> Result<Chart, ApiError> {
         self.check_time()?;
-        self.history.chart(selection)?.ok_or_else(|| Problem::unavailable("a device was just erased; try again"))
+        self.history.chart(selection)?.ok_or_else(|| ApiError::unavailable("a device was just erased; try again"))
     }
 
-    fn episodes(&self, scope: &Scope, range_ms: &Range<i64>) -> Result<EpisodeList, Problem> {
+    fn episodes(&self, scope: &Scope, range_ms: &Range<i64>) -> Result<EpisodeList, ApiError> {
         let Scope { gateway, group, devices, .. } = scope;
         let mut list = self.history.episodes(gateway.as_deref(), group.as_deref(), devices, range_ms.clone())?;
         self.shared.operator_log.add_acknowledgments(&mut list);

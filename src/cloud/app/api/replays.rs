@@ -8,7 +8,7 @@ use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::{Reply as _, Response};
 
 use super::body::parse_json;
-use super::response::{Problem, RequestSummary, json, json_with_summary};
+use super::response::{ApiError, RequestSummary, json, json_with_summary};
 use super::{AuthorizedRequest, no_handler};
 use crate::replay::{RUNNING_MAX, ReplayJob, ReplayRequest, Replays, Target};
 use tidegate_api::List;
@@ -18,7 +18,7 @@ use tidegate_common::observe::limit::Limit;
 /// `Retry-After` value of the response that rejects a replay because too many are running.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, ApiError> {
     let by = request.by;
     match (request.operation, request.path_values) {
         (Operation::ListReplays, []) => Ok(json(StatusCode::OK, &List { items: replays.list() })),
@@ -27,7 +27,7 @@ pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -
         (Operation::StopReplay, [id]) => stop(replays, id),
         (Operation::TriggerReplay, []) => {
             let parameter = |name| request.query.get(name).map(str::to_owned);
-            let wrong = |_| Problem::bad_request("the query parameter `partition` must be a non-negative integer");
+            let wrong = |_| ApiError::bad_request("the query parameter `partition` must be a non-negative integer");
             let partition = parameter("partition").map(|text| text.parse()).transpose().map_err(wrong)?;
             let replay = ReplayRequest {
                 topic: parameter("topic"),
@@ -39,16 +39,16 @@ pub fn handle(replays: &Replays, request: &AuthorizedRequest<'_>, body: &[u8]) -
         }
         (Operation::StopTriggeredReplay, []) => {
             let missing =
-                || Problem::bad_request("the replay ID is missing; add ?id=… with an ID from the GET response");
+                || ApiError::bad_request("the replay ID is missing; add ?id=… with an ID from the GET response");
             stop(replays, request.query.get("id").ok_or_else(missing)?)
         }
         _ => Err(no_handler(request)),
     }
 }
 
-fn create(replays: &Replays, replay: &ReplayRequest, by: &str, created: StatusCode) -> Result<Response, Problem> {
+fn create(replays: &Replays, replay: &ReplayRequest, by: &str, created: StatusCode) -> Result<Response, ApiError> {
     let plan =
-        replays.plan(replay).map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))?;
+        replays.plan(replay).map_err(|error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))?;
     let full = || {
         let running: Vec<String> =
             replays.jobs().iter().filter(|job| !job.is_finished()).map(|job| job.id.clone()).collect();
@@ -56,7 +56,7 @@ fn create(replays: &Replays, replay: &ReplayRequest, by: &str, created: StatusCo
             "the limit of {RUNNING_MAX} running replays is reached; wait for one to finish, or stop one of {}",
             running.join(", ")
         );
-        Problem::too_many(Limit::Replays, text, RETRY_AFTER)
+        ApiError::too_many(Limit::Replays, text, RETRY_AFTER)
     };
     let (job, download) = replays.start(plan, by).ok_or_else(full)?;
     let about = summary(&job);
@@ -75,15 +75,15 @@ fn create(replays: &Replays, replay: &ReplayRequest, by: &str, created: StatusCo
     Ok(response)
 }
 
-fn stop(replays: &Replays, id: &str) -> Result<Response, Problem> {
+fn stop(replays: &Replays, id: &str) -> Result<Response, ApiError> {
     let job = require_job(replays, id)?;
     job.stop();
     Ok(json_with_summary(StatusCode::OK, &job.view(), summary(&job)))
 }
 
-fn require_job(replays: &Replays, id: &str) -> Result<std::sync::Arc<ReplayJob>, Problem> {
+fn require_job(replays: &Replays, id: &str) -> Result<std::sync::Arc<ReplayJob>, ApiError> {
     replays.find(id).ok_or_else(|| {
-        Problem::not_found(format!("replay {id:?} does not exist; a restart of the server ends all replays"))
+        ApiError::not_found(format!("replay {id:?} does not exist; a restart of the server ends all replays"))
     })
 }
 

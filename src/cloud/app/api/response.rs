@@ -27,7 +27,7 @@ const PAGE: usize = 100;
 
 /// An error response, rendered as a problem document (RFC 9457).
 #[derive(Debug)]
-pub struct Problem {
+pub struct ApiError {
     status: StatusCode,
     detail: String,
     /// Methods to list in the `Allow` header of a 405 response.
@@ -45,7 +45,7 @@ const RETRY_AFTER: u64 = 5;
 #[derive(Clone, Debug)]
 pub struct RequestSummary(pub String);
 
-impl Problem {
+impl ApiError {
     pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
         let retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(RETRY_AFTER);
         Self { status, detail: detail.into(), allow: None, retry_after, limit: None }
@@ -115,7 +115,7 @@ impl Problem {
     }
 }
 
-impl From<QueryError> for Problem {
+impl From<QueryError> for ApiError {
     fn from(error: QueryError) -> Self {
         let text = error.to_string();
         match error {
@@ -129,13 +129,13 @@ impl From<QueryError> for Problem {
     }
 }
 
-impl From<AlertsError> for Problem {
+impl From<AlertsError> for ApiError {
     fn from(error: AlertsError) -> Self {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, error.to_string())
     }
 }
 
-impl From<RecordError> for Problem {
+impl From<RecordError> for ApiError {
     fn from(error: RecordError) -> Self {
         match error {
             RecordError::NoDevice(_) => {
@@ -151,8 +151,8 @@ impl From<RecordError> for Problem {
     }
 }
 
-pub fn record_too_large(reason: &str) -> Problem {
-    Problem::bad_request(format!("the record {reason}; choose fewer sites, or use \"tidegate export --step 1h\""))
+pub fn record_too_large(reason: &str) -> ApiError {
+    ApiError::bad_request(format!("the record {reason}; choose fewer sites, or use \"tidegate export --step 1h\""))
 }
 
 pub fn typed(status: StatusCode, content_type: &'static str, body: String) -> Response {
@@ -165,7 +165,7 @@ pub fn typed(status: StatusCode, content_type: &'static str, body: String) -> Re
 pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
     match serde_json::to_string(value) {
         Ok(body) => typed(status, "application/json", body),
-        Err(e) => Problem::new(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()).response(),
+        Err(e) => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()).response(),
     }
 }
 
@@ -182,9 +182,9 @@ pub struct Query(Vec<(String, String)>);
 
 impl Query {
     /// Parses a query string such as `a=1&b=x%20y`.
-    pub fn parse(text: &str) -> Result<Self, Problem> {
+    pub fn parse(text: &str) -> Result<Self, ApiError> {
         if text.len() > QUERY_BYTES_MAX {
-            return Err(Problem::bad_request(format!(
+            return Err(ApiError::bad_request(format!(
                 "the query string has {} bytes, the limit is {QUERY_BYTES_MAX}",
                 text.len()
             ))
@@ -196,12 +196,12 @@ impl Query {
             let decode = |part: &str| {
                 let spaced = part.replace('+', " ");
                 let decoded = percent_decode_str(&spaced).decode_utf8().map(|text| text.into_owned());
-                decoded.map_err(|_| Problem::bad_request(format!("{part:?} in the query string is not valid UTF-8")))
+                decoded.map_err(|_| ApiError::bad_request(format!("{part:?} in the query string is not valid UTF-8")))
             };
             let name = decode(name)?;
             let value = decode(value)?;
             if query.get(&name).is_some() {
-                return Err(Problem::bad_request(format!("duplicate query parameter {name:?}")));
+                return Err(ApiError::bad_request(format!("duplicate query parameter {name:?}")));
             }
             query.0.push((name, value));
         }
@@ -217,18 +217,18 @@ impl Query {
     }
 
     /// Returns the value of a parameter that is false by default.
-    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
+    pub fn flag(&self, name: &str) -> Result<bool, ApiError> {
         let flag = self.get(name).map_or(Ok(false), str::parse);
-        flag.map_err(|_| Problem::bad_request(format!("the parameter {name} must be true or false")))
+        flag.map_err(|_| ApiError::bad_request(format!("the parameter {name} must be true or false")))
     }
 
     /// Returns the page size from the `limit` parameter, or the default.
-    pub fn limit(&self) -> Result<usize, Problem> {
+    pub fn limit(&self) -> Result<usize, ApiError> {
         let Some(text) = self.get("limit") else { return Ok(PAGE) };
         text.parse()
             .ok()
             .filter(|n| (1..=PAGE_MAX).contains(n))
-            .ok_or_else(|| Problem::bad_request(format!("invalid limit {text:?}; use a number from 1 to {PAGE_MAX}")))
+            .ok_or_else(|| ApiError::bad_request(format!("invalid limit {text:?}; use a number from 1 to {PAGE_MAX}")))
     }
 
     /// Returns the parameters that start with `$`. Each is a path into the event data and the value to match there.
@@ -238,13 +238,13 @@ impl Query {
 
     /// Rejects parameters that are not in `known`, so that a misspelled filter does not silently match everything. `$…`
     /// allows all [paths](Self::paths).
-    pub fn reject_unknown(&self, known: &[&str]) -> Result<(), Problem> {
+    pub fn reject_unknown(&self, known: &[&str]) -> Result<(), ApiError> {
         let is_known = |name: &str| known.contains(&if name.starts_with('$') { PATHS } else { name });
         match self.0.iter().find(|(name, _)| !is_known(name)) {
             None => Ok(()),
             Some((name, _)) => {
                 let detail = format!("unknown query parameter {name:?}; the valid parameters are {}", known.join(", "));
-                Err(Problem::bad_request(detail))
+                Err(ApiError::bad_request(detail))
             }
         }
     }

@@ -5,7 +5,7 @@ use warp::reply::Response;
 
 use super::body::parse_json;
 use super::operators::{self, Operator, Role};
-use super::response::{Problem, json, json_with_summary};
+use super::response::{ApiError, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler, sessions};
 use tidegate_api::List;
 use tidegate_api::operators::{OperatorRemoval, OperatorToken, OperatorView, is_name};
@@ -20,7 +20,7 @@ struct Member {
     credential_ids: Vec<Sha256Digest>,
 }
 
-pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, ApiError> {
     shared.control.replica.require_read(Topic::Descriptions)?;
     let members = members(shared)?;
     match (request.operation, request.path_values) {
@@ -34,11 +34,11 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
 }
 
 /// Returns all operators, ordered by name.
-fn members(shared: &ApiContext) -> Result<Vec<Member>, Problem> {
+fn members(shared: &ApiContext) -> Result<Vec<Member>, ApiError> {
     let roster = shared.control.operators.roster();
     let mut members = Vec::new();
     if let Some(file) = shared.access.operators_file() {
-        let listed = operators::listed(file, &roster).map_err(|error| Problem::unavailable(error.to_string()))?;
+        let listed = operators::listed(file, &roster).map_err(|error| ApiError::unavailable(error.to_string()))?;
         for (Operator { name, role }, credential_ids) in listed {
             let view = OperatorView { name, role, added_by: None, added_at: None, is_valid: true };
             members.push(Member { view, credential_ids });
@@ -59,15 +59,15 @@ fn members(shared: &ApiContext) -> Result<Vec<Member>, Problem> {
     Ok(members)
 }
 
-async fn add(shared: &ApiContext, members: &[Member], operator: Operator, by: &str) -> Result<Response, Problem> {
+async fn add(shared: &ApiContext, members: &[Member], operator: Operator, by: &str) -> Result<Response, ApiError> {
     let name = operator.name.as_str();
     if !is_name(name) {
         let text = format!("invalid operator name {name:?}; use 1 to 64 letters, digits and -_.@+");
-        return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, text));
+        return Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, text));
     }
     if members.iter().any(|member| member.view.name == name && member.view.is_valid) {
         let text = format!("the operator {name} already exists; choose another name, or remove that one first");
-        return Err(Problem::new(StatusCode::CONFLICT, text));
+        return Err(ApiError::new(StatusCode::CONFLICT, text));
     }
     // The new token takes the place of one that has ended.
     end_credentials(shared, members, name, by).await?;
@@ -78,17 +78,17 @@ async fn add(shared: &ApiContext, members: &[Member], operator: Operator, by: &s
     Ok(json_with_summary(StatusCode::CREATED, &OperatorToken { token, link }, summary))
 }
 
-async fn remove(shared: &ApiContext, members: &[Member], name: &str, by: &str) -> Result<Response, Problem> {
+async fn remove(shared: &ApiContext, members: &[Member], name: &str, by: &str) -> Result<Response, ApiError> {
     let views = || members.iter().map(|member| &member.view);
     if views().all(|view| view.name != name) {
-        return Err(Problem::not_found(format!(
+        return Err(ApiError::not_found(format!(
             "there is no operator {name:?}; \"tidegate operators list\" lists them"
         )));
     }
     let has_local_token = shared.access.operators_file().is_none();
     if !has_local_token && !views().any(|view| view.name != name && view.role == Role::Admin && view.is_valid) {
         let text = format!("{name} is the last administrator; add another one first");
-        return Err(Problem::new(StatusCode::CONFLICT, text));
+        return Err(ApiError::new(StatusCode::CONFLICT, text));
     }
     end_credentials(shared, members, name, by).await?;
     let mut warnings = Vec::new();
@@ -101,7 +101,7 @@ async fn remove(shared: &ApiContext, members: &[Member], name: &str, by: &str) -
     Ok(json_with_summary(StatusCode::OK, &OperatorRemoval { warnings }, format!("removed the operator {name}")))
 }
 
-async fn end_credentials(shared: &ApiContext, members: &[Member], name: &str, by: &str) -> Result<(), Problem> {
+async fn end_credentials(shared: &ApiContext, members: &[Member], name: &str, by: &str) -> Result<(), ApiError> {
     for member in members {
         if member.view.name == name {
             for id in &member.credential_ids {

@@ -3,7 +3,7 @@
 use percent_encoding::percent_decode_str;
 use warp::http::{Method, StatusCode};
 
-use super::response::Problem;
+use super::response::ApiError;
 use tidegate_api::routes::{Operation, Route};
 
 const WORKER_OPERATIONS: [Operation; 5] = [
@@ -15,7 +15,7 @@ const WORKER_OPERATIONS: [Operation; 5] = [
 ];
 
 /// Returns the matching operation, and the decoded values of its placeholders.
-pub fn find(method: &Method, path: &str) -> Result<(Operation, Vec<String>), Problem> {
+pub fn find(method: &Method, path: &str) -> Result<(Operation, Vec<String>), ApiError> {
     let parts = path.split('/').skip(1).map(decoded).collect::<Result<Vec<_>, _>>()?;
     let requested = if *method == Method::HEAD { "GET" } else { method.as_str() };
     let mut candidates = Vec::new();
@@ -33,14 +33,14 @@ pub fn find(method: &Method, path: &str) -> Result<(Operation, Vec<String>), Pro
     Err(no_match(path, &candidates))
 }
 
-pub fn require_served_by_worker(path: &str) -> Result<(), Problem> {
+pub fn require_served_by_worker(path: &str) -> Result<(), ApiError> {
     let paths = WORKER_OPERATIONS.map(|operation| operation.route().path);
     if paths.contains(&path) {
         return Ok(());
     }
     let paths = paths.join(", ");
     let text = format!("this process is a worker, and serves only {paths}; send this request to the control process");
-    Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, text))
+    Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, text))
 }
 
 fn matches(route: &Route, path: &[String]) -> bool {
@@ -52,23 +52,23 @@ fn matches(route: &Route, path: &[String]) -> bool {
     route.segments().count() == path.len() && route.segments().zip(path).all(segment_matches)
 }
 
-fn decoded(part: &str) -> Result<String, Problem> {
+fn decoded(part: &str) -> Result<String, ApiError> {
     let decoded = percent_decode_str(part).decode_utf8().map(|text| text.into_owned());
-    decoded.map_err(|_| Problem::bad_request("the request path is not valid UTF-8"))
+    decoded.map_err(|_| ApiError::bad_request("the request path is not valid UTF-8"))
 }
 
 /// Returns 404 if no route has this path, or 405 if only the method is wrong.
-fn no_match(path: &str, candidates: &[&Route]) -> Problem {
+fn no_match(path: &str, candidates: &[&Route]) -> ApiError {
     if candidates.is_empty() {
         let paths = Operation::ALL.iter().map(|operation| operation.route().path);
         let mut whole: Vec<&str> = paths.filter(|path| !path.contains('{')).collect();
         whole.dedup();
         let text = format!("unknown path {path}; see /openapi.json for the available paths: {}", whole.join(", "));
-        return Problem::not_found(text);
+        return ApiError::not_found(text);
     }
     let with_head = |route: &&Route| if route.method == "GET" { "GET, HEAD" } else { route.method };
     let methods = candidates.iter().map(with_head).collect::<Vec<_>>().join(", ");
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} supports only {methods}")).allowing(methods)
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} supports only {methods}")).allowing(methods)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use warp::reply::Response;
 
 use super::descriptions::parse_body;
-use super::response::{Problem, Query, json, json_with_summary};
+use super::response::{ApiError, Query, json, json_with_summary};
 use super::{ApiContext, AuthorizedRequest, no_handler};
 use crate::monitoring::Monitoring;
 use tidegate_alerts::Alerts;
@@ -23,7 +23,7 @@ use tidegate_readings::rules::Rule;
 /// Maximum number of watches in a response.
 const WATCHES_MAX: usize = 10_000;
 
-pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, ApiError> {
     match request.operation {
         Operation::ListRules => {
             let targets = shared.control.descriptions.rule_targets()?;
@@ -83,9 +83,9 @@ fn warnings_about(inputs: &CoverageInputs, rules: &[Rule], receivers: &[String])
 }
 
 /// Covers only one device, because each open page of a device asks for this again and again.
-async fn watches(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
+async fn watches(shared: &ApiContext, query: &Query) -> Result<Response, ApiError> {
     let [Some(gateway), Some(device)] = ["gateway", "device"].map(|name| query.get(name).map(str::to_owned)) else {
-        return Err(Problem::bad_request("the parameter gateway or device is missing; /v1/devices lists both"));
+        return Err(ApiError::bad_request("the parameter gateway or device is missing; /v1/devices lists both"));
     };
     let silences = shared.monitoring.with_alerts(Alerts::view).await?.silences;
     let topic = shared.control.descriptions.clone();
@@ -98,7 +98,7 @@ async fn watches(shared: &ApiContext, query: &Query) -> Result<Response, Problem
     Ok(json(StatusCode::OK, &listing.await?))
 }
 
-async fn dry_run(shared: &ApiContext, DryRunRequest { rules }: DryRunRequest) -> Result<Response, Problem> {
+async fn dry_run(shared: &ApiContext, DryRunRequest { rules }: DryRunRequest) -> Result<Response, ApiError> {
     check_rules(&rules).map_err(RequestError::from)?;
     let tried = judged_by_gateways(&rules);
     let mut result = shared.monitoring.with_history(move |history| history.dry_run(&tried)).await?;

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use warp::reply::Response;
 
 use super::ApiContext;
-use super::response::{Problem, Query, json};
+use super::response::{ApiError, Query, json};
 use crate::monitoring::{DescribedHistory, QueryError};
 use tidegate_alerts::{Alerts, GatewayAlerts};
 use tidegate_api::sites::{Site, SiteState, Sites};
@@ -20,7 +20,7 @@ const HISTORY_WAIT_MAX: Duration = Duration::from_secs(3);
 const SITE_ALERTS_MAX: usize = 3;
 const SERVER_ALERTS_MAX: usize = 20;
 
-pub async fn handle(shared: &ApiContext, query: &Query) -> Result<Response, Problem> {
+pub async fn handle(shared: &ApiContext, query: &Query) -> Result<Response, ApiError> {
     let limit = query.limit()?;
     let counting = shared.monitoring.with_history(DescribedHistory::count_devices);
     let counted = timeout(HISTORY_WAIT_MAX, counting).await.unwrap_or(Err(QueryError::Busy));

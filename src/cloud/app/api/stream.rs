@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use warp::http::{HeaderMap, HeaderValue, Request as HttpRequest, header};
 use warp::reply::{Reply, Response};
 
-use super::response::{Problem, Query};
+use super::response::{ApiError, Query};
 use super::{ApiContext, AuthorizedRequest, Request, SHUTDOWN_GRACE, lane_exists};
 use crate::stream::{Filter, StreamPosition, SubscriberLimitError, Subscription, Transport, encrypted, socket};
 use tidegate_common::observe::limit::Limit;
@@ -120,7 +120,7 @@ pub fn subscribe(
     shared: &ApiContext,
     request: &Request,
     authorized: &AuthorizedRequest<'_>,
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     let query = authorized.query;
     lane_exists(shared, query.get("lane"))?;
     let filter = filter(query)?;
@@ -131,7 +131,7 @@ pub fn subscribe(
         if !authorized.by.is_empty() {
             feed.only_while(shared.access.credential_check(request));
         }
-        Ok::<Subscription, Problem>(feed)
+        Ok::<Subscription, ApiError>(feed)
     };
     if !request.headers.contains_key(header::UPGRADE) {
         let feed = join(Transport::Sse)?;
@@ -147,13 +147,13 @@ pub fn subscribe(
     let mut upgrading = HttpRequest::new(());
     *upgrading.headers_mut() = request.headers.clone();
     let response =
-        create_response(&upgrading).map_err(|e| Problem::bad_request(format!("invalid WebSocket handshake: {e}")))?;
-    let upgrade = request.upgrade.clone().ok_or_else(|| Problem::bad_request("a WebSocket needs HTTP/1.1"))?;
+        create_response(&upgrading).map_err(|e| ApiError::bad_request(format!("invalid WebSocket handshake: {e}")))?;
+    let upgrade = request.upgrade.clone().ok_or_else(|| ApiError::bad_request("a WebSocket needs HTTP/1.1"))?;
     request.slot.lock().upgrade = Some((upgrade, join(Transport::WebSocket)?));
     Ok(response.map(|()| bytes::Bytes::new().into()))
 }
 
-pub(super) fn filter(query: &Query) -> Result<Filter, Problem> {
+pub(super) fn filter(query: &Query) -> Result<Filter, ApiError> {
     let parameter = |name| query.get(name).map(Into::into);
     let mut filter = Filter {
         gateway: parameter("gateway"),
@@ -163,23 +163,23 @@ pub(super) fn filter(query: &Query) -> Result<Filter, Problem> {
         data: Vec::new(),
     };
     for (path, value) in query.paths() {
-        filter.require(path, value).map_err(|e| Problem::bad_request(e.to_string()))?;
+        filter.require(path, value).map_err(|e| ApiError::bad_request(e.to_string()))?;
     }
     Ok(filter)
 }
 
 /// Returns the resume position from the `Last-Event-ID` header or the `after` parameter. The header takes precedence,
 /// because a reconnecting browser repeats its original query.
-fn resume_position(query: &Query, headers: &HeaderMap) -> Result<Option<StreamPosition>, Problem> {
+fn resume_position(query: &Query, headers: &HeaderMap) -> Result<Option<StreamPosition>, ApiError> {
     let header = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let Some(id) = header.or(query.get("after")).filter(|id| !id.is_empty()) else { return Ok(None) };
     let wrong =
-        |e| Problem::bad_request(format!("invalid resume position {id:?}: {e}; omit it to start with the next event"));
+        |e| ApiError::bad_request(format!("invalid resume position {id:?}: {e}; omit it to start with the next event"));
     id.parse().map(Some).map_err(wrong)
 }
 
-fn full(full: SubscriberLimitError) -> Problem {
-    Problem::unavailable(full.to_string()).for_limit(Limit::Subscribers)
+fn full(full: SubscriberLimitError) -> ApiError {
+    ApiError::unavailable(full.to_string()).for_limit(Limit::Subscribers)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use super::problems::problems;
 use crate::state::ControlState;
 use crate::topics::Replica;
 use tidegate_common::observe::metrics::{Metrics, family};
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::Problem;
 
 /// Interval between updates of the fleet's gauges.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(5);
@@ -121,8 +121,11 @@ impl Collector for GatewayCollector {
                 problems(state, gateway, now_ms, present_ms).into_iter().map(move |problem| (gateway, problem))
             });
             for (gateway, Problem { code, severity, .. }) in all_problems.take(SERIES_MAX) {
-                let labels =
-                    vec![("gateway", gateway.to_string()), ("problem", code), ("severity", severity.text().to_owned())];
+                let labels = vec![
+                    ("gateway", gateway.to_string()),
+                    ("problem", code.to_string()),
+                    ("severity", severity.text().to_owned()),
+                ];
                 problem_gauges.get_or_create(&labels).set(1);
             }
         });

@@ -36,7 +36,7 @@ use tidegate_api::documents::DocumentPage;
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::rollouts::{RolloutLogView, RolloutView};
 use tidegate_api::sites::Site;
-use tidegate_api::status::{ControlStatus, Problem};
+use tidegate_api::status::{ControlStatus, Failure};
 use tidegate_fleet::artifact::Sha256Digest;
 
 /// Maximum in-memory size of one page of gateways, in bytes. Its JSON is at most twice as large, and clients accept 10
@@ -60,7 +60,7 @@ pub struct Views {
     permissions: Arc<Permissions>,
     secrets: Option<Arc<JoinSecrets>>,
     /// The problems in the last status.
-    problems: Mutex<Vec<Problem>>,
+    problems: Mutex<Vec<Failure>>,
 }
 
 impl Views {
@@ -212,7 +212,7 @@ impl Views {
             problems.extend(state.ahead().problem(state.fleet.after(None).map(|(gateway, _)| gateway), now_ms));
         }
         let mut known = self.problems.lock();
-        *known = Problem::with_times(problems, &known, self.replica.clock.unix_ms());
+        *known = Failure::with_times(problems, &known, self.replica.clock.unix_ms());
 
         let (leader_term, _) = state.rollouts.leader();
         ControlStatus {

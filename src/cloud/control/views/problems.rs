@@ -8,7 +8,7 @@ use crate::state::reports::{RejectedMessage, ReportedAlerts};
 use crate::state::rollout::GatewayName;
 use crate::state::{ControlState, timestamp};
 use tidegate_common::sys::clock::{DRIFT_MS_MAX, describe_offset};
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 
 /// What alerts need to know about a gateway that has joined, and so is expected to report.
 #[derive(Clone, Debug, Default)]
@@ -103,7 +103,7 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
         *lasted_s = lasted_s.saturating_add(seconds_since(reported.present_ms));
     }
     // A gateway that knows that its clock is wrong says so itself. Otherwise either clock may be the wrong one.
-    let knows_fault = problems.iter().any(|problem| problem.code == "clock-wrong");
+    let knows_fault = problems.iter().any(|problem| problem.code == ProblemCode::ClockWrong);
     let offset_ms = reported.clock_offset_ms.filter(|offset| offset.unsigned_abs() > DRIFT_MS_MAX);
     if let Some(offset_ms) = offset_ms.filter(|_| !knows_fault) {
         let detail = format!(
@@ -111,19 +111,19 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
              both, and give each a time service",
             describe_offset(offset_ms)
         );
-        let problem = Problem::warning("clock-wrong", "The clocks of gateway and server differ", detail);
+        let problem = Problem::warning(ProblemCode::ClockWrong, "The clocks of gateway and server differ", detail);
         problems.push(Problem { lasted_s: reported.clocks_differ_since_ms.map(seconds_since), ..problem });
     }
     if let Err(error) = state.layers().next_change(gateway) {
         problems.push(Problem::warning(
-            "layer-blocked",
+            ProblemCode::LayerBlocked,
             "Its configuration cannot follow its groups and labels",
             error.to_string(),
         ));
     }
     if let Some(obstacle) = state.alert_rules().obstacle(gateway) {
         problems.push(Problem::warning(
-            "rules-blocked",
+            ProblemCode::RulesBlocked,
             "It does not get the fleet's alert rules",
             obstacle.to_string(),
         ));
@@ -134,7 +134,8 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
              survive a reboot. Otherwise run \"tidegate gateways replace {former} --with {gateway}\", or remove \
              {former}."
         );
-        let problem = Problem::warning("joined-again", format!("This machine has joined before, as {former}"), detail);
+        let problem =
+            Problem::warning(ProblemCode::JoinedAgain, format!("This machine has joined before, as {former}"), detail);
         problems.push(Problem { lasted_s: Some(seconds_since(reported.first_seen_ms)), ..problem });
     }
     problems

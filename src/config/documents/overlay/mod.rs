@@ -22,7 +22,7 @@ use crate::edge::{EdgeConfig, IdentityMode, listeners};
 use crate::load::EdgeSource;
 use crate::syntax::document::Document;
 use crate::syntax::env::{Env, Program};
-use crate::syntax::problem::{ConfigErrors, Problem, SourceLocation, Warning};
+use crate::syntax::problem::{ConfigErrors, Diagnostic, SourceLocation, Warning};
 use crate::syntax::reader::{ConfigReader, FileChecks, KeyPath, OtherMode, UNLESS_RESOLVED, bare};
 use crate::syntax::table::{Section, key, section, variable};
 use crate::syntax::value_types::{Count, Instant, List, OneOrList, Optional, Text};
@@ -121,7 +121,7 @@ pub struct OverlaidConfig {
     /// Problems that do not prevent the configuration from being used.
     pub warnings: Vec<Warning>,
     /// The warnings about pushed keys that are not in effect.
-    pub(super) overridden: Vec<Problem>,
+    pub(super) overridden: Vec<Diagnostic>,
 }
 
 /// The TOML text of a pushed document and the name used for it in error messages.
@@ -215,13 +215,13 @@ pub(crate) fn read(
     config.lock_out.clone_from(&header.lock_out);
     let written = EdgeConfig::read_keys(&mut ConfigReader::new(&source.document, &root, &Env::empty()), None);
     let changes = settings::overridden_values(&written, &config).into_iter().filter(|(key, _)| sets.contains(key));
-    let mut overridden: Vec<Problem> =
+    let mut overridden: Vec<Diagnostic> =
         changes.map(|(key, value)| overridden_key(document.name, key, &value, env)).collect();
     config.overridden = overridden.iter().map(|problem| format!("{} {}", problem.key, problem.text)).collect();
     if env.program().lacks_inference && file_checks == FileChecks::Local && !config.inferences.is_empty() {
         let location = SourceLocation::File(document.name.to_owned());
         let text = format!("this gateway's program cannot run models; {CHANGE_PROGRAM}");
-        overridden.push(Problem { location, key: "inference".to_owned(), text });
+        overridden.push(Diagnostic { location, key: "inference".to_owned(), text });
     }
     let is_opened_by_variable =
         env.get(&variable("identity", "mode")).is_some() && config.identity.mode == Some(IdentityMode::Open);
@@ -246,7 +246,7 @@ pub(crate) fn read(
 }
 
 /// Explains why `key` has `value`, and not the one in the document `name`.
-fn overridden_key(name: &str, key: String, value: &str, env: &Env) -> Problem {
+fn overridden_key(name: &str, key: String, value: &str, env: &Env) -> Diagnostic {
     let variable = key.split_once('.').map(|(section, key)| variable(section, key));
     let text = match variable.filter(|variable| env.get(variable).is_some()) {
         Some(variable) => format!(
@@ -255,7 +255,7 @@ fn overridden_key(name: &str, key: String, value: &str, env: &Env) -> Problem {
         ),
         None => "has no effect, because this gateway has got the value by joining; remove the key".to_owned(),
     };
-    Problem { location: SourceLocation::File(name.to_owned()), key, text }
+    Diagnostic { location: SourceLocation::File(name.to_owned()), key, text }
 }
 
 /// The TOML of the local file, while the keys of a pushed document are laid over it.
@@ -265,7 +265,7 @@ struct MergedTables<'d> {
     root: DeTable<'d>,
     /// See [`OverlaidConfig::sets`].
     sets: BTreeSet<String>,
-    problems: Vec<Problem>,
+    problems: Vec<Diagnostic>,
 }
 
 /// The name of a section or key, with its position in the text.
@@ -275,7 +275,7 @@ type Name<'d> = Spanned<toml::de::DeString<'d>>;
 fn merge<'d>(
     document: &'d Document,
     remove: &[String],
-    problems: Vec<Problem>,
+    problems: Vec<Diagnostic>,
 ) -> Result<MergedTables<'d>, ConfigErrors> {
     let mut root = document.parse().map_err(ConfigErrors::new)?;
     for (section, value) in root.iter_mut() {
@@ -372,7 +372,7 @@ impl<'d> MergedTables<'d> {
 
     fn reject<T>(&mut self, at: &Spanned<T>, key: String, text: &str) {
         let location = self.document.location(at.span().start);
-        self.problems.push(Problem { location, key, text: text.to_owned() });
+        self.problems.push(Diagnostic { location, key, text: text.to_owned() });
     }
 }
 

@@ -37,8 +37,8 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::local_rules;
 use tidegate_config::{EPISODES_LANE, EdgeConfig};
 use tidegate_fleet::alerts::{AlertStatus, LocalRules};
-use tidegate_fleet::health::Problem;
 use tidegate_fleet::parts::Stamp;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_identity::Authenticator;
 use tidegate_readings::rules::{Episode, RuleSet};
 use tidegate_readings::series::SeriesTables;
@@ -266,7 +266,7 @@ impl Alerts {
         let mut problems = Vec::new();
         for watcher in self.watchers() {
             for problem in watcher.problems() {
-                if problems.iter().all(|known: &Problem| known.summary != problem.summary) {
+                if problems.iter().all(|known: &Problem| known.id() != problem.id()) {
                     problems.push(problem);
                 }
             }
@@ -275,7 +275,10 @@ impl Alerts {
         let is_refusing = |lane: &LaneStatus| lane.refusing.is_some() && lane.lane != EPISODES_LANE;
         if self.watchers().into_iter().any(has_rules) && self.context.parts.outbox.status().iter().any(is_refusing) {
             let detail = "they see only stored events; give the full lane on_full = \"drop-oldest\" or \"thin\"";
-            problems.push(Problem::error("alerts-limited", "Alert rules do not see rejected events", detail));
+            problems.push(
+                Problem::error(ProblemCode::AlertsLimited, "Alert rules do not see rejected events", detail)
+                    .about("rejected events"),
+            );
         }
         problems
     }
@@ -309,30 +312,37 @@ impl WatcherHandle {
         let mut problems = Vec::new();
         if self.wanted.is_closed() {
             let detail = "the task that applies them has ended; read the log, and restart the gateway";
-            problems.push(Problem::error("alerts-not-sent", "Alert rules are not applied", detail));
+            problems
+                .push(Problem::error(ProblemCode::AlertsNotSent, "Alert rules are not applied", detail).about("rules"));
         }
         if let Some(error) = &shared.lane_error {
             let detail = format!("only heartbeats carry them, and only while they fire: {error}");
-            problems.push(Problem::error("alerts-not-sent", "Episodes of alerts cannot be stored", detail));
+            problems.push(
+                Problem::error(ProblemCode::AlertsNotSent, "Episodes of alerts cannot be stored", detail)
+                    .about("episodes"),
+            );
         }
         if let Some(error) = &shared.file_error {
             let detail = format!("after a restart, an episode may be reported again: {error}");
-            problems.push(Problem::warning("alerts-not-sent", "The state of alerts cannot be saved", detail));
+            problems.push(
+                Problem::warning(ProblemCode::AlertsNotSent, "The state of alerts cannot be saved", detail)
+                    .about("state"),
+            );
         }
         if let Some((detail, _)) = shared.limit.as_ref().filter(|(_, at)| at.elapsed() < LIMIT_SHOWN_FOR) {
-            problems.push(Problem::warning("alerts-limited", "Alerts have reached a limit", detail));
+            problems.push(Problem::warning(ProblemCode::AlertsLimited, "Alerts have reached a limit", detail));
         }
         let lapses = shared.state.evaluator.lapses();
         for lapse in lapses.iter().take(LAPSES_LISTED_MAX) {
-            problems.push(Problem::warning("alerts-limited", lapse.summary(), lapse.detail()));
+            let subject = format!("{} {}", lapse.device, lapse.series);
+            problems.push(Problem::warning(ProblemCode::AlertsLimited, lapse.summary(), lapse.detail()).about(subject));
         }
         if let Some(next) = lapses.get(LAPSES_LISTED_MAX) {
             let summary = format!("Devices no longer send {} more watched series", lapses.len() - LAPSES_LISTED_MAX);
-            problems.push(Problem::warning(
-                "alerts-limited",
-                summary,
-                format!("{}: {}", next.summary(), next.detail()),
-            ));
+            problems.push(
+                Problem::warning(ProblemCode::AlertsLimited, summary, format!("{}: {}", next.summary(), next.detail()))
+                    .about("more series"),
+            );
         }
         problems
     }

@@ -41,7 +41,7 @@ use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, RAW_LANE};
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_fleet::raw::{RawRange, RawStatus};
 use tidegate_readings::series::SeriesTables;
 use tidegate_storage::outbox::{OpenError, Outbox, RawLane, RawSelector, Seq};
@@ -197,10 +197,14 @@ impl Summaries {
         } else {
             lock(&running.shared).error.clone()
         };
-        problems.extend(error.map(|error| Problem::error("summaries-not-sent", "Summaries are not made", error)));
+        problems
+            .extend(error.map(|error| Problem::error(ProblemCode::SummariesNotSent, "Summaries are not made", error)));
         if self.selector.shortest_window().is_some() && !running.raw.has_room() {
             let detail = "events are delivered as they are; raise outbox.max_bytes, or free space on the disk";
-            problems.push(Problem::warning("summaries-limited", "There is no room for raw events", detail));
+            problems.push(
+                Problem::warning(ProblemCode::SummariesLimited, "There is no room for raw events", detail)
+                    .about("raw events"),
+            );
         }
         problems
     }

@@ -11,7 +11,7 @@ use super::lock;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::event::record::EventRef;
 use tidegate_config::edge::Summary;
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_readings::series::with_view;
 use tidegate_readings::summaries::{self, is_summarizable};
 use tidegate_storage::outbox::RawSelector;
@@ -122,12 +122,12 @@ impl Selector {
                 let summary = format!("The [[summary]] table for {:?} matches nothing", config.device);
                 let detail = "no such device has sent readings outside a lane of priority 1; compare the pattern with \
                               the names on the gateway's status page";
-                problems.push(Problem::warning("summary-unused", summary, detail));
+                problems.push(Problem::warning(ProblemCode::SummaryUnused, summary, detail).about(&config.device));
             }
         }
         if let Some((detail, _)) = state.limit.as_ref().filter(|(_, at)| at.elapsed() < LIMIT_SHOWN_FOR) {
             problems.push(Problem::warning(
-                "summaries-limited",
+                ProblemCode::SummariesLimited,
                 "Summaries have reached their limit of series",
                 detail,
             ));

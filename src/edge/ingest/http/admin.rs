@@ -25,7 +25,7 @@ use tidegate_common::security::server::{ServerTls, TlsStatus};
 use tidegate_config::EPISODES_LANE;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
 use tidegate_downlink::agent::status::Snapshot;
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::Problem;
 use tidegate_identity::IdentityStatus;
 use tidegate_mqtt::broker::Counts;
 use tidegate_storage::outbox::{LaneStatus, Wear};

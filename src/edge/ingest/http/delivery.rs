@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use tidegate_common::observe::status::{LinkState, LinkStatus};
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 
 /// Time for which a lane may wait for a receipt, if nothing fails meanwhile.
 const STALL_MAX: Duration = Duration::from_secs(120);
@@ -59,7 +59,7 @@ impl DeliveryWatch {
         }
     }
 
-    /// Returns the problem as of the last sample. Code and summary identify the server's alert, and never change.
+    /// Returns the problem as of the last sample.
     pub fn problem(&self, lane: &str, now: Instant) -> Option<Problem> {
         let wait = self.wait.as_ref()?;
         let waited = now.saturating_duration_since(wait.since);
@@ -71,7 +71,8 @@ impl DeliveryWatch {
             None => return None,
         };
         let summary = format!("Lane {lane} is not delivering");
-        let problem = Problem::error("uplink-down", summary, format!("events are kept on disk: {step}"));
+        let problem =
+            Problem::error(ProblemCode::UplinkDown, summary, format!("events are kept on disk: {step}")).about(lane);
         Some(Problem { lasted_s: Some(waited.as_secs()), ..problem })
     }
 }

@@ -20,7 +20,8 @@ use tidegate_common::sys::clock::{Clock, ClockFault, DRIFT_MS_MAX, describe_offs
 use tidegate_common::sys::machine::FileSystem;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
-use tidegate_fleet::health::{Health, Problem};
+use tidegate_fleet::health::Health;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_storage::outbox::LaneStatus;
 
 /// The file in the data directory that counts the starts.
@@ -65,8 +66,8 @@ pub struct Vitals {
 #[derive(Default)]
 struct Onsets {
     checked_at: Option<Instant>,
-    /// When each problem of the last check was first seen, by its summary.
-    by_summary: BTreeMap<String, Instant>,
+    /// When each problem of the last check was first seen.
+    by_id: BTreeMap<String, Instant>,
 }
 
 impl Vitals {
@@ -137,13 +138,13 @@ impl Vitals {
     fn add_durations(&self, problems: &mut [Problem]) {
         let now = Instant::now();
         let mut onsets = self.onsets.lock();
-        let mut by_summary = BTreeMap::new();
+        let mut by_id = BTreeMap::new();
         for problem in problems {
-            let onset = onsets.by_summary.get(&problem.summary).copied().unwrap_or(now);
+            let onset = onsets.by_id.get(&problem.id()).copied().unwrap_or(now);
             problem.lasted_s.get_or_insert(now.saturating_duration_since(onset).as_secs());
-            by_summary.insert(problem.summary.clone(), onset);
+            by_id.insert(problem.id(), onset);
         }
-        *onsets = Onsets { checked_at: Some(now), by_summary };
+        *onsets = Onsets { checked_at: Some(now), by_id };
     }
 
     /// Returns whether the counter `name` has grown recently. Time offline does not count, so the center learns of it.
@@ -192,15 +193,18 @@ pub fn check(gateway: &HttpContext) -> Health {
     problems.extend(vitals.data_dir.as_deref().and_then(quarantine_problem));
     let certificates = certificates(gateway, &samples);
     for (file, expires_s) in &certificates {
-        problems.extend(match expires_s - known_s {
-            ..0 => Some(Problem::error("certificate-expiry", "A certificate has expired", file)),
-            left @ ..EXPIRY_WARNING_S => Some(Problem::warning(
-                "certificate-expiry",
-                format!("A certificate expires in {}", count(left as u64 / 86_400, "day")),
-                file,
-            )),
-            _ => None,
-        });
+        problems.extend(
+            match expires_s - known_s {
+                ..0 => Some(Problem::error(ProblemCode::CertificateExpiry, "A certificate has expired", file)),
+                left @ ..EXPIRY_WARNING_S => Some(Problem::warning(
+                    ProblemCode::CertificateExpiry,
+                    format!("A certificate expires in {}", count(left as u64 / 86_400, "day")),
+                    file,
+                )),
+                _ => None,
+            }
+            .map(|problem| problem.about(file)),
+        );
     }
     // A joined gateway renews its own token.
     let mut tokens =
@@ -209,13 +213,17 @@ pub fn check(gateway: &HttpContext) -> Health {
         && vitals.unchanged_for("token".into(), end_s as u64) > DAY
     {
         problems.push(Problem::warning(
-            "token-expiry",
+            ProblemCode::TokenExpiry,
             "The broker token expires soon",
             "write a new one to uplink.token_file",
         ));
     }
-    problems
-        .extend(vitals.fallback.iter().map(|why| Problem::warning("upgrade-fallback", "An earlier release runs", why)));
+    problems.extend(
+        vitals
+            .fallback
+            .iter()
+            .map(|why| Problem::warning(ProblemCode::UpgradeFallback, "An earlier release runs", why)),
+    );
     problems.extend(commands_problem(gateway));
     problems.extend(overridden_problem(gateway));
     problems.sort_by_key(|problem| problem.severity);
@@ -249,7 +257,7 @@ fn overridden_problem(gateway: &HttpContext) -> Option<Problem> {
     if keys.is_empty() {
         return None;
     }
-    Some(Problem::warning("key-overridden", "A pushed key has no effect", keys.join(". ")))
+    Some(Problem::warning(ProblemCode::KeyOverridden, "A pushed key has no effect", keys.join(". ")))
 }
 
 /// Returns a problem if the control link works, except for the commands. After a connect, they may take a moment.
@@ -258,7 +266,7 @@ fn commands_problem(gateway: &HttpContext) -> Option<Problem> {
     let warning = control.warning.filter(|_| control.state == LinkState::Up);
     let lasted = gateway.vitals.unchanged_for("commands".into(), warning.is_some().into());
     let cause = warning.filter(|_| lasted > COMMANDS_DOWN_MAX)?;
-    Some(Problem::warning("commands-down", "Commands from the server do not arrive", cause))
+    Some(Problem::warning(ProblemCode::CommandsDown, "Commands from the server do not arrive", cause))
 }
 
 fn clock_problem(clock: &Clock) -> Option<Problem> {
@@ -275,7 +283,7 @@ fn clock_problem(clock: &Clock) -> Option<Problem> {
             ("The clock is wrong", format!("{} the time that the gateway last saved", describe_offset(-behind_ms)))
         }
     };
-    Some(Problem::warning("clock-wrong", summary, format!("it is {amount}; {REMEDY}")))
+    Some(Problem::warning(ProblemCode::ClockWrong, summary, format!("it is {amount}; {REMEDY}")))
 }
 
 /// Returns a problem if the gateway and its server disagree, and no synchronized clock decides between them.
@@ -288,7 +296,7 @@ fn disputed_clock_problem(clock: &Clock) -> Option<Problem> {
         "the gateway's clock is {} the server's, and either may be the wrong one; run a time service on the server",
         describe_offset(ahead_ms)
     );
-    Some(Problem::warning("clock-wrong", "The clocks of gateway and server differ", detail))
+    Some(Problem::warning(ProblemCode::ClockWrong, "The clocks of gateway and server differ", detail))
 }
 
 fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -> Vec<Problem> {
@@ -298,26 +306,28 @@ fn fleet_problems(gateway: &HttpContext, links: &BTreeMap<String, LinkStatus>) -
             if member.is_clone {
                 let detail = "its disk was copied from another gateway; name it with \"tidegate gateways approve\", or \
                               set gateway.hardware_id if the machine's ID changes at each boot";
-                found.push(Problem::warning("clone", "This machine is a clone", detail));
+                found.push(Problem::warning(ProblemCode::Clone, "This machine is a clone", detail));
             }
             found.extend(match (member.state, member.problem) {
                 ("joined", why) => {
-                    why.map(|why| Problem::warning("not-renewed", "The credentials were not renewed", why))
+                    why.map(|why| Problem::warning(ProblemCode::NotRenewed, "The credentials were not renewed", why))
                 }
                 (_, why) => {
                     let detail = format!("events are kept on disk: {}", why.unwrap_or_else(|| "joining".to_owned()));
-                    Some(Problem::error("not-joined", "The gateway is not part of a fleet", detail))
+                    Some(Problem::error(ProblemCode::NotJoined, "The gateway is not part of a fleet", detail))
                 }
             });
         }
         None if links.values().any(|link| link.state == LinkState::Off) => {
             let detail = "events are kept on disk and are not delivered; run \"tidegate join\", or set uplink.pulsar";
-            found.push(Problem::warning("no-uplink", "No uplink is configured", detail));
+            found.push(Problem::warning(ProblemCode::NoUplink, "No uplink is configured", detail));
         }
         None => {}
     }
     let copy = links.values().find_map(|link| link.duplicate_identity.as_ref());
-    found.extend(copy.map(|why| Problem::error("duplicate-identity", "Another gateway uses the same identity", why)));
+    found.extend(
+        copy.map(|why| Problem::error(ProblemCode::DuplicateIdentity, "Another gateway uses the same identity", why)),
+    );
     found
 }
 
@@ -325,27 +335,31 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
     let name = &lane.lane;
     let mut found = Vec::new();
     let about = |what: &str| format!("Lane {name} {what}");
-    found.extend(lane.refusing.iter().map(|why| Problem::error("events-refused", about("is rejecting events"), why)));
+    found.extend(
+        lane.refusing.iter().map(|why| Problem::error(ProblemCode::EventsRefused, about("is rejecting events"), why)),
+    );
     if vitals.has_grown(format!("lost {name}"), lost_events(lane), DAY) {
         let lost: Vec<_> =
             lane.lost.iter().map(|(why, events)| format!("{} {}", count(*events, "event"), why.code())).collect();
         let detail = format!("{}; \"tidegate audit\" shows which", lost.join(", "));
-        found.push(Problem::error("events-lost", about("has lost events"), detail));
+        found.push(Problem::error(ProblemCode::EventsLost, about("has lost events"), detail));
     }
     if let Some(age_ms) = lane.oldest_ms.map(|at| now_ms - at).filter(|age| *age > BACKLOG_AGE_MS_MAX) {
         let detail = format!("{} wait, the oldest for {} h", count(lane.backlog_events, "event"), age_ms / 3_600_000);
-        found.push(Problem::warning("backlog-old", about("has an old backlog"), detail));
+        found.push(Problem::warning(ProblemCode::BacklogOld, about("has an old backlog"), detail));
     }
-    found.extend(link.paused_by.iter().map(|why| Problem::warning("lane-paused", about("is paused"), why)));
-    found.extend(link.warning.iter().map(|why| Problem::warning("lane-warning", about("needs attention"), why)));
+    found.extend(link.paused_by.iter().map(|why| Problem::warning(ProblemCode::LanePaused, about("is paused"), why)));
+    found.extend(
+        link.warning.iter().map(|why| Problem::warning(ProblemCode::LaneWarning, about("needs attention"), why)),
+    );
     if lane.dead_letters > 0 {
         let detail = format!(
             "the broker rejected {}; \"tidegate outbox dead-letters list\" says why",
             count(lane.dead_letters, "event")
         );
-        found.push(Problem::warning("dead-letters", about("has dead letters"), detail));
+        found.push(Problem::warning(ProblemCode::DeadLetters, about("has dead letters"), detail));
     }
-    found
+    found.into_iter().map(|problem| problem.about(name)).collect()
 }
 
 fn lost_events(lane: &LaneStatus) -> u64 {
@@ -356,7 +370,9 @@ fn listener_problems(faults: &ListenerFaults) -> Vec<Problem> {
     let mut found = Vec::new();
     for (listener, error) in faults.snapshot() {
         let summary = format!("Devices cannot connect to {}", listener.address);
-        found.push(Problem::error("listener-down", summary, error.to_string()));
+        found.push(
+            Problem::error(ProblemCode::ListenerDown, summary, error.to_string()).about(listener.address.to_string()),
+        );
     }
     found
 }
@@ -364,15 +380,16 @@ fn listener_problems(faults: &ListenerFaults) -> Vec<Problem> {
 fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u64>) -> Vec<Problem> {
     let failing = |(what, why)| {
         Problem::error(
-            "journal-failing",
+            ProblemCode::JournalFailing,
             "Some data is not being stored",
             format!("the journal of {what} is failing: {why}"),
         )
+        .about(what)
     };
     let mut found: Vec<_> = admin::failing_journals(gateway).map(failing).collect();
     if gateway.vitals.is_volatile {
         found.push(Problem::warning(
-            "data-in-memory",
+            ProblemCode::DataInMemory,
             "The data directory does not survive a reboot",
             "it is in memory, so each boot loses the waiting events and the gateway's key; set gateway.data_dir to a \
              directory on a writable disk",
@@ -380,7 +397,7 @@ fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u6
     }
     if samples.sum("oldest_work_seconds", "") > DISK_WAIT_S_MAX {
         found.push(Problem::error(
-            "disk-hangs",
+            ProblemCode::DiskHangs,
             "The disk does not respond",
             "events are not acknowledged; check the card",
         ));
@@ -393,20 +410,24 @@ fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u6
     let slow = buckets.take(1).map(|second| commits("le=\"+Inf\"") - commits(&second)).sum::<f64>();
     if gateway.vitals.has_grown("slow commits".into(), slow as u64 / 10, HOUR) {
         found.push(Problem::warning(
-            "disk-slow",
+            ProblemCode::DiskSlow,
             "The disk is slow",
             "commits take over a second; the card may be worn",
         ));
     }
     let room = gateway.outbox.room();
     if let Some(free) = free_bytes.filter(|_| room.is_disk_nearly_full) {
-        found.push(Problem::warning("disk-full", "The disk is nearly full", format!("{} MiB are free", free >> 20)));
+        found.push(Problem::warning(
+            ProblemCode::DiskFull,
+            "The disk is nearly full",
+            format!("{} MiB are free", free >> 20),
+        ));
     } else if room.ratio < ROOM_MIN {
         let detail = format!(
             "{:.0}% is left for new events; the limit is outbox.max_bytes, a lane's max_bytes or the disk",
             room.ratio * 100.0
         );
-        found.push(Problem::warning("disk-full", "The outbox is nearly full", detail));
+        found.push(Problem::warning(ProblemCode::DiskFull, "The outbox is nearly full", detail));
     }
     found
 }
@@ -416,7 +437,11 @@ fn quarantine_problem(data_dir: &Path) -> Option<Problem> {
     let files = quarantine::recent(data_dir, DAY);
     let first = files.first()?.display();
     let summary = format!("The gateway runs without {} that it could not read", count(files.len() as u64, "file"));
-    Some(Problem::warning("file-quarantined", summary, format!("the first is kept as {first}; check the disk")))
+    Some(Problem::warning(
+        ProblemCode::FileQuarantined,
+        summary,
+        format!("the first is kept as {first}; check the disk"),
+    ))
 }
 
 fn device_problems(gateway: &HttpContext) -> Vec<Problem> {
@@ -424,9 +449,13 @@ fn device_problems(gateway: &HttpContext) -> Vec<Problem> {
     let mut found = Vec::new();
     for (name, bridge) in gateway.bridges.snapshot() {
         if let Some(why) = bridge.last_error.as_ref().filter(|_| !bridge.connected) {
-            found.push(Problem::error("bridge-down", format!("Bridge {name} is not connected"), why));
+            found.push(
+                Problem::error(ProblemCode::BridgeDown, format!("Bridge {name} is not connected"), why).about(&name),
+            );
         }
-        let warning = |why| Problem::warning("bridge-warning", format!("Bridge {name} needs attention"), why);
+        let warning = |why| {
+            Problem::warning(ProblemCode::BridgeWarning, format!("Bridge {name} needs attention"), why).about(&name)
+        };
         found.extend(bridge.waiting.or(bridge.warning).map(warning));
     }
     found.extend(gateway.upstream.hub_problems());
@@ -434,19 +463,29 @@ fn device_problems(gateway: &HttpContext) -> Vec<Problem> {
     let mut failing = modbus.iter().filter_map(|(name, status)| Some(format!("{name}: {}", status.problem.as_ref()?)));
     if let Some(first) = failing.next() {
         let title = format!("Values of {} are missing", count(1 + failing.count() as u64, "Modbus device"));
-        found.push(Problem::warning("modbus-incomplete", title, first));
+        found.push(Problem::warning(ProblemCode::ModbusIncomplete, title, first));
     }
     for (model, error) in vitals.inference.iter().flat_map(Inference::problems) {
-        found.push(Problem::warning("model-not-scoring", format!("Model {model} is not scoring"), error.to_string()));
+        found.push(
+            Problem::warning(ProblemCode::ModelNotScoring, format!("Model {model} is not scoring"), error.to_string())
+                .about(model.to_string()),
+        );
     }
     let identity = gateway.authenticator.status();
     let tls = gateway.tls.as_ref().and_then(|tls| tls.status().error);
-    let files = [identity.devices_file_error, identity.jwt_key_file_error, tls].into_iter().flatten();
-    found.extend(files.map(|why| Problem::warning("file-not-applied", "A changed file was not applied", why)));
+    for (key, error) in [
+        ("identity.devices_file", identity.devices_file_error),
+        ("identity.jwt_key_file", identity.jwt_key_file_error),
+        ("tls", tls),
+    ] {
+        let problem =
+            |why| Problem::warning(ProblemCode::FileNotApplied, "A changed file was not applied", why).about(key);
+        found.extend(error.map(problem));
+    }
     let denials = gateway.authenticator.denials();
     if vitals.has_grown("denials".into(), denials.values().sum::<u64>() / 100, HOUR) {
         let reasons: Vec<_> = denials.iter().map(|(reason, n)| format!("{n} x {reason}")).collect();
-        found.push(Problem::warning("clients-denied", "Clients are being denied", reasons.join(", ")));
+        found.push(Problem::warning(ProblemCode::ClientsDenied, "Clients are being denied", reasons.join(", ")));
     }
     found
 }

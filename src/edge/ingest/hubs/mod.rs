@@ -31,7 +31,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{event_ids, files};
 use tidegate_config::EdgeConfig;
 use tidegate_decode::attributes::TOPIC_EXTENSION;
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_storage::outbox::AppendError;
 
 pub(crate) use self::topics::HubTopics;
@@ -131,11 +131,12 @@ impl Hubs {
         let mut problems = Vec::new();
         for Hub { will_topic, sender, state, .. } in &table.hubs {
             if *state == HubState::Down && topics.find(will_topic).is_some() {
-                // The summary identifies the alert, and two senders can use one topic.
+                // Two senders can use one topic.
+                let subject = format!("{will_topic} {sender}");
                 let summary = format!("The hub on {will_topic} has stopped ({sender})");
                 let detail = "its devices have no values; start the hub, or publish an empty retained message on that \
                               topic if it is gone for good";
-                problems.push(Problem::warning("hub-down", summary, detail));
+                problems.push(Problem::warning(ProblemCode::HubDown, summary, detail).about(subject));
             }
         }
         if table.is_incomplete {
@@ -144,7 +145,7 @@ impl Hubs {
                  unneeded topics local"
             );
             problems.push(Problem::warning(
-                "hubs-limited",
+                ProblemCode::HubsLimited,
                 "Some devices keep their values if their hub stops",
                 detail,
             ));

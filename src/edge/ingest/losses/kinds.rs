@@ -2,13 +2,13 @@
 //!
 //! The outbox keeps its own record of lost events. A refusal that tells the sender to try again is not a loss.
 
-use tidegate_fleet::health::{Problem, Severity};
+use tidegate_fleet::problem::{Problem, ProblemCode, Severity};
 
 pub struct LossKind {
     /// The counter, without `tidegate_` and `_total`. It also names the loss on disk.
     pub counter: &'static str,
     pub series: Series,
-    code: &'static str,
+    code: ProblemCode,
     severity: Severity,
     /// `{}` stands for the name of [`Series::ByName`].
     summary: &'static str,
@@ -68,35 +68,35 @@ pub const KINDS: &[LossKind] = &[
     ),
     lost("journal_damaged", Series::ByName, "The journal of {} has lost records", "damaged ranges: {}; check the disk"),
     warning(
-        "data-rejected",
+        ProblemCode::DataRejected,
         "mqtt_discarded",
         Series::All,
         "MQTT messages were not stored",
         "the gateway rejected {} that no retry will bring; see the log",
     ),
     warning(
-        "data-rejected",
+        ProblemCode::DataRejected,
         "http_unfit_posts",
         Series::All,
         "HTTP requests with events were not stored",
         "the gateway rejected {} as invalid, forbidden or too large; its response tells the sender why",
     ),
     warning(
-        "data-missed",
+        ProblemCode::DataMissed,
         "sparkplug_gaps",
         Series::All,
         "Sparkplug messages are missing",
         "gaps in the sequence: {}; the event after each has a decodeerror; check that sender's network",
     ),
     warning(
-        "data-missed",
+        ProblemCode::DataMissed,
         "modbus_incomplete_polls",
         Series::DuringOutage,
         "Modbus polls failed while the gateway was offline",
         "{} lacked a value; see the log",
     ),
     warning(
-        "data-missed",
+        ProblemCode::DataMissed,
         "identity_audit_lost",
         Series::All,
         "Lines of the audit log are missing",
@@ -104,7 +104,7 @@ pub const KINDS: &[LossKind] = &[
     ),
     // A message expires because its sender or subscriber has asked for that.
     warning(
-        "mqtt-dropping",
+        ProblemCode::MqttDropping,
         "mqtt_dropped",
         Series::Only(&["slow", "full", "total", "too-large", "not-retained"]),
         "Messages for an MQTT subscriber are dropped",
@@ -116,16 +116,17 @@ impl LossKind {
     pub fn problem(&self, name: &str, count: u64) -> Problem {
         let summary = self.summary.replace("{}", name);
         let detail = self.detail.replace("{}", &count.to_string());
-        Problem { severity: self.severity, ..Problem::error(self.code, summary, detail) }
+        let subject = if name.is_empty() { self.counter.to_owned() } else { format!("{} {name}", self.counter) };
+        Problem::new(self.severity, self.code.clone(), summary, detail).about(subject)
     }
 }
 
 const fn lost(counter: &'static str, series: Series, summary: &'static str, detail: &'static str) -> LossKind {
-    LossKind { counter, series, code: "data-lost", severity: Severity::Error, summary, detail }
+    LossKind { counter, series, code: ProblemCode::DataLost, severity: Severity::Error, summary, detail }
 }
 
 const fn warning(
-    code: &'static str,
+    code: ProblemCode,
     counter: &'static str,
     series: Series,
     summary: &'static str,

@@ -19,7 +19,7 @@ use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::Problem;
 
 /// The file in the data directory.
 const FILE: &str = "losses";

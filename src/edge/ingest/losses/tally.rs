@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::kinds::{KINDS, Series};
 use crate::samples::Samples;
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::Problem;
 
 /// Time online for which a loss stays a problem after it last grew. The default alert waits for five minutes.
 const SHOWN_S: u64 = 3600;
@@ -102,6 +102,7 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidegate_fleet::problem::ProblemCode;
 
     const WEEK_S: u64 = 7 * 86_400;
 
@@ -150,7 +151,7 @@ mod tests {
         tally.count(&counter("mqtt_dropped", "expired", 1));
         assert!(tally.problems().is_empty());
         tally.count(&counter("mqtt_dropped", "slow", 1));
-        assert_eq!(tally.problems()[0].code, "mqtt-dropping");
+        assert_eq!(tally.problems()[0].code, ProblemCode::MqttDropping);
     }
 
     #[test]

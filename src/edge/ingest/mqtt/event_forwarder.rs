@@ -23,7 +23,7 @@ use tidegate_decode::mapping::{self, FallbackId, Mapper, MappingError, MessageVi
 use tidegate_decode::payload::sparkplug::Sparkplug;
 use tidegate_decode::payload::{self, Decoders, MessageContext};
 use tidegate_decode::permits::{DecodePermits, off_runtime};
-use tidegate_fleet::health::Problem;
+use tidegate_fleet::problem::Problem;
 use tidegate_identity::{AcceptedAction, Authenticator, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{Authority as _, EventId, StoreFailure};

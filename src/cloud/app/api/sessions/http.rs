@@ -7,7 +7,7 @@ use warp::reply::Response;
 use super::table::{Issuer, Now, SESSION_MS, Table, TableError};
 use super::{FIRST_LINK_MS, LINK_MS, SessionError, describe_link, id_of, issuer_of, new_secret};
 use crate::api::body::parse_json;
-use crate::api::response::{Problem, json};
+use crate::api::response::{ApiError, json};
 use crate::api::{ApiContext, AuthorizedRequest, Request, no_handler};
 use tidegate_api::operators::{SignInLink, SignInRequest};
 use tidegate_api::routes::Operation;
@@ -39,7 +39,7 @@ pub(in crate::api) async fn handle(
     request: &Request,
     authorized: &AuthorizedRequest<'_>,
     body: &[u8],
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     match authorized.operation {
         Operation::CreateSignInLink => {
             let by = shared.access.operator(request)?.name;
@@ -58,11 +58,11 @@ pub(in crate::api) async fn handle(
 }
 
 /// Returns a link for the new operator who owns `token`.
-pub(in crate::api) async fn invite(shared: &ApiContext, token: &str) -> Result<SignInLink, Problem> {
+pub(in crate::api) async fn invite(shared: &ApiContext, token: &str) -> Result<SignInLink, ApiError> {
     create_link(shared, issuer_of(token), FIRST_LINK_MS).await
 }
 
-async fn create_link(shared: &ApiContext, issuer: Issuer, lifetime_ms: i64) -> Result<SignInLink, Problem> {
+async fn create_link(shared: &ApiContext, issuer: Issuer, lifetime_ms: i64) -> Result<SignInLink, ApiError> {
     let secret = new_secret();
     let id = id_of(&secret);
     change(shared, move |table, now| table.add_link(id, issuer, lifetime_ms, now)).await?;
@@ -83,7 +83,7 @@ fn for_phone(mut link: SignInLink, headers: &HeaderMap) -> SignInLink {
     link
 }
 
-async fn sign_in(shared: &ApiContext, request: &Request, link_secret: &str) -> Result<Response, Problem> {
+async fn sign_in(shared: &ApiContext, request: &Request, link_secret: &str) -> Result<Response, ApiError> {
     let link = id_of(link_secret);
     let credential =
         shared.access.sessions().credential_of_link(link).ok_or_else(|| refusal(TableError::UnknownLink))?;
@@ -97,7 +97,7 @@ async fn sign_in(shared: &ApiContext, request: &Request, link_secret: &str) -> R
 }
 
 /// Needs no valid credential, so that it also works while the operators file cannot be read.
-async fn sign_out(shared: &ApiContext, request: &Request) -> Result<Response, Problem> {
+async fn sign_out(shared: &ApiContext, request: &Request) -> Result<Response, ApiError> {
     let session = shared.access.session(request).ok_or_else(|| refusal(TableError::SessionEnded))?;
     change(shared, move |table, _| {
         table.end(session);
@@ -110,12 +110,12 @@ async fn sign_out(shared: &ApiContext, request: &Request) -> Result<Response, Pr
 async fn change(
     shared: &ApiContext,
     edit: impl FnOnce(&mut Table, Now) -> Result<(), TableError> + Send + 'static,
-) -> Result<(), Problem> {
+) -> Result<(), ApiError> {
     let access = shared.access.clone();
     let _turn = shared.access.sessions().turn.lock().await;
     run_blocking(move || access.sessions().change(edit)).await.map_err(|error| match error {
         BlockingError::Failed(SessionError::Table(error)) => refusal(error),
-        error => Problem::unavailable(error.to_string()),
+        error => ApiError::unavailable(error.to_string()),
     })
 }
 
@@ -132,12 +132,12 @@ fn with_cookie(mut response: Response, config: &CloudConfig, request: &Request, 
     response
 }
 
-fn refusal(error: TableError) -> Problem {
+fn refusal(error: TableError) -> ApiError {
     let status = match error {
         TableError::UnknownLink | TableError::SessionEnded => StatusCode::UNAUTHORIZED,
         TableError::OwnLink | TableError::Full => StatusCode::CONFLICT,
     };
-    Problem::new(status, error.to_string())
+    ApiError::new(status, error.to_string())
 }
 
 #[cfg(test)]

@@ -1,0 +1,162 @@
+//! One thing that is wrong with a gateway or the server. Each of them keeps one list of problems, which `doctor`, the
+//! API, the console, the alerts and the metrics only show. `[pure]`
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "HealthProblem"))]
+pub struct Problem {
+    /// The kind of problem, such as `uplink-down`. `docs/reference/observability.md` lists them.
+    #[cfg_attr(feature = "testing", schemars(with = "String"))]
+    pub code: ProblemCode,
+    /// The part that has the problem, such as a lane or a file. Code and subject identify a problem while it lasts.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub subject: String,
+    pub severity: Severity,
+    /// A short sentence for people.
+    pub summary: String,
+    /// The cause and the remedy, for people.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub detail: String,
+    /// For how long the problem has been seen, in seconds. A wrong clock has no effect on it, and a restart resets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lasted_s: Option<u64>,
+}
+
+/// The worst comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "kebab-case")]
+pub enum Severity {
+    /// Nothing is stored, or an alarm could go unnoticed.
+    Critical,
+    /// Some events are not accepted, not delivered or lost.
+    Error,
+    /// The work goes on, but something needs attention.
+    #[serde(other)]
+    Warning,
+}
+
+#[derive(
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum::Display,
+    strum::EnumIter,
+    strum::EnumString,
+)]
+#[serde(from = "String", into = "String")]
+#[strum(serialize_all = "kebab-case")]
+pub enum ProblemCode {
+    AlertsLimited,
+    AlertsNotSent,
+    BacklogOld,
+    BridgeDown,
+    BridgeWarning,
+    CertificateExpiry,
+    ClientsDenied,
+    ClockWrong,
+    Clone,
+    CommandsDown,
+    DataInMemory,
+    DataLost,
+    DataMissed,
+    DataRejected,
+    DeadLetters,
+    DiskFull,
+    DiskHangs,
+    DiskSlow,
+    DuplicateIdentity,
+    EventsLost,
+    EventsRefused,
+    FileNotApplied,
+    FileQuarantined,
+    HubDown,
+    HubsLimited,
+    JoinedAgain,
+    JournalFailing,
+    KeyOverridden,
+    LanePaused,
+    LaneWarning,
+    LayerBlocked,
+    ListenerDown,
+    ModbusIncomplete,
+    ModelNotScoring,
+    MoreProblems,
+    MqttDropping,
+    NoUplink,
+    NotJoined,
+    NotRenewed,
+    RulesBlocked,
+    SummariesLimited,
+    SummariesNotSent,
+    SummaryUnused,
+    TokenExpiry,
+    UpgradeFallback,
+    UplinkDown,
+    /// A code of a later release. Only its sender's text explains it.
+    #[strum(default)]
+    Unknown(String),
+}
+
+impl Problem {
+    pub fn new(severity: Severity, code: ProblemCode, summary: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self { code, subject: String::new(), severity, summary: summary.into(), detail: detail.into(), lasted_s: None }
+    }
+
+    pub fn error(code: ProblemCode, summary: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self::new(Severity::Error, code, summary, detail)
+    }
+
+    pub fn warning(code: ProblemCode, summary: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self::new(Severity::Warning, code, summary, detail)
+    }
+
+    #[must_use]
+    pub fn about(self, subject: impl Into<String>) -> Self {
+        Self { subject: subject.into(), ..self }
+    }
+
+    /// Returns code and subject as one name, such as `uplink-down: telemetry`.
+    pub fn id(&self) -> String {
+        if self.subject.is_empty() { self.code.to_string() } else { format!("{}: {}", self.code, self.subject) }
+    }
+}
+
+impl Severity {
+    pub fn text(self) -> &'static str {
+        self.into()
+    }
+}
+
+impl From<String> for ProblemCode {
+    fn from(word: String) -> Self {
+        Self::from(word.as_str())
+    }
+}
+
+impl From<ProblemCode> for String {
+    fn from(code: ProblemCode) -> Self {
+        code.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn code_of_a_later_release_keeps_its_word() {
+        let codes: Vec<ProblemCode> = serde_json::from_value(json!(["uplink-down", "fan-stopped"])).unwrap();
+        assert_eq!(codes, [ProblemCode::UplinkDown, ProblemCode::Unknown("fan-stopped".to_owned())]);
+        assert_eq!(json!(codes), json!(["uplink-down", "fan-stopped"]));
+    }
+}

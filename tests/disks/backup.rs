@@ -1,0 +1,1 @@
+//! The backup's disk fails.
