@@ -37,7 +37,7 @@ struct House {
 
 const CLOUD: House = House {
     folder: "src/cloud/app",
-    rooms: &["monitoring", "scrub", "record", "stream", "export", "replay", "migrate", "api", "run"],
+    rooms: &["monitoring", "scrub", "problems", "record", "stream", "export", "replay", "migrate", "api", "run"],
     single_files: &["run"],
     has_top_code: false,
 };

@@ -254,6 +254,15 @@ fn every_alert_is_documented_and_has_a_firing_test() {
     assert_eq!(tried, alerts, "on the left: those that go out in rules_test.yml");
 }
 
+#[test]
+fn every_problem_is_documented() {
+    let page = fs::read_to_string("docs/reference/observability.md").unwrap();
+    let told: BTreeSet<&str> = page.lines().filter_map(|row| row.split(" | ").next()).flat_map(quoted).collect();
+    let codes = tidegate_fleet::problem::ProblemCode::all().map(|code| code.to_string());
+    let missing: Vec<String> = codes.filter(|code| !told.contains(code.as_str())).collect();
+    assert!(missing.is_empty(), "docs/reference/observability.md has no row for {missing:?}");
+}
+
 /// Returns the metrics that `code` declares: each name in quotes that a help text follows.
 fn declared_metrics(code: &str) -> Vec<&str> {
     let is_name = |text: &str| text.contains('_') && text.chars().all(|c| c.is_ascii_lowercase() || c == '_');

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use tidegate_common::event::pattern::matches;
-use tidegate_config::fleet_rules::NOT_NOTIFYING_RULE;
+use tidegate_config::fleet_rules::UNHEALTHY_RULE;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
+use tidegate_fleet::problem::ProblemCode;
 use tidegate_readings::rules::Severity;
 
 /// Response of `GET /v1/alerts`.
@@ -95,7 +96,7 @@ impl Alert {
             }
             self.label(name).is_some_and(|value| matches(pattern, value))
         };
-        let is_for_all = self.key.rule == NOT_NOTIFYING_RULE && self.key.gateway.is_empty();
+        let is_for_all = self.key.rule == UNHEALTHY_RULE && self.key.failing_destination().is_some();
         receiver.format != NotifyFormat::Heartbeat
             && self.severity >= receiver.severity
             && (is_for_all || receiver.labels.iter().all(has_label))
@@ -123,6 +124,13 @@ pub struct Key {
     pub gateway: String,
     pub device: String,
     pub series: String,
+}
+
+impl Key {
+    /// Returns the name of the receiver or recipient, if the alert says that it fails.
+    pub fn failing_destination(&self) -> Option<&str> {
+        if self.gateway.is_empty() { ProblemCode::ReceiverFailing.subject_in(&self.series) } else { None }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::damage::{Damage, ScrubStatus};
 use tidegate_common::observe::refusals::RefusalSummary;
+use tidegate_fleet::problem::Problem;
 
 /// Response body of `/v1/status`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -18,8 +19,10 @@ pub struct Status {
     pub listeners: usize,
     pub lanes: Vec<LaneStatus>,
     pub control: ControlStatus,
-    /// Topics that a client has locked with an exclusive producer, and faults of the clusters. Each has its remedy.
-    pub problems: Vec<Failure>,
+    /// All that is wrong with this process, the worst first.
+    pub problems: Vec<Problem>,
+    /// The precautions that are missing, such as a backup. They raise no alert.
+    pub advice: Vec<Problem>,
     pub refused: Vec<RefusalSummary>,
     /// Null unless this process makes a backup.
     pub backup: Option<BackupStatus>,

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+const ID_SEPARATOR: &str = ": ";
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "HealthProblem"))]
 pub struct Problem {
@@ -54,16 +56,24 @@ pub enum Severity {
 #[serde(from = "String", into = "String")]
 #[strum(serialize_all = "kebab-case")]
 pub enum ProblemCode {
+    AlertsBlind,
     AlertsLimited,
     AlertsNotSent,
     BacklogOld,
+    BackupStopped,
     BridgeDown,
     BridgeWarning,
     CertificateExpiry,
     ClientsDenied,
+    ClockJumped,
     ClockWrong,
     Clone,
+    ClusterFailing,
     CommandsDown,
+    CompactionFailing,
+    ControlFailing,
+    Damage,
+    DamageHealed,
     DataInMemory,
     DataLost,
     DataMissed,
@@ -77,6 +87,7 @@ pub enum ProblemCode {
     EventsRefused,
     FileNotApplied,
     FileQuarantined,
+    HistoryStopped,
     HubDown,
     HubsLimited,
     JoinedAgain,
@@ -90,16 +101,25 @@ pub enum ProblemCode {
     ModelNotScoring,
     MoreProblems,
     MqttDropping,
+    NoBackup,
+    NoHeartbeat,
+    NoReceiver,
     NoUplink,
     NotJoined,
     NotRenewed,
+    NotStoring,
+    ReceiverFailing,
+    RetentionFailing,
     RulesBlocked,
+    ScrubFailing,
     SummariesLimited,
     SummariesNotSent,
     SummaryUnused,
     TokenExpiry,
+    TopicLocked,
     UpgradeFallback,
     UplinkDown,
+    UploadFailing,
     /// A code of a later release. Only its sender's text explains it.
     #[strum(default)]
     Unknown(String),
@@ -125,7 +145,30 @@ impl Problem {
 
     /// Returns code and subject as one name, such as `uplink-down: telemetry`.
     pub fn id(&self) -> String {
-        if self.subject.is_empty() { self.code.to_string() } else { format!("{}: {}", self.code, self.subject) }
+        self.code.id(&self.subject)
+    }
+
+    /// Returns summary and detail as one text.
+    pub fn text(&self) -> String {
+        if self.detail.is_empty() { self.summary.clone() } else { format!("{}: {}", self.summary, self.detail) }
+    }
+}
+
+impl ProblemCode {
+    /// Returns the codes of this release.
+    pub fn all() -> impl Iterator<Item = Self> {
+        <Self as strum::IntoEnumIterator>::iter().filter(|code| !matches!(code, Self::Unknown(_)))
+    }
+
+    /// Returns the [`Problem::id`] of this problem with `subject`, which may be empty.
+    pub fn id(&self, subject: &str) -> String {
+        if subject.is_empty() { self.to_string() } else { format!("{self}{ID_SEPARATOR}{subject}") }
+    }
+
+    /// Returns the subject in `id`, if that has this code.
+    pub fn subject_in<'i>(&self, id: &'i str) -> Option<&'i str> {
+        let (code, subject) = id.split_once(ID_SEPARATOR)?;
+        (Self::from(code) == *self).then_some(subject)
     }
 }
 

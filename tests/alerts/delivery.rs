@@ -111,16 +111,16 @@ fn dead_broker_stops_the_heartbeat_and_is_notified_after_a_restart() {
     let mut site = start_site(broker, "alerts-broker", "", &[]);
     let receivers =
         [receiver.entry("text"), watchdog.entry("heartbeat")].map(|entry| with(entry, json!({ "repeat_ms": 1000 })));
-    site.configure_alerts(&[impatient("not-storing", "not-storing")], &receivers);
+    site.configure_alerts(&[impatient("unhealthy", "unhealthy")], &receivers);
     watchdog.wait_lines("", 2);
     assert_eq!(site.clouds[0].terminate(PATIENCE), Some(0));
     let state = std::fs::metadata(site.path("cloud-0/cloud-data/history/alerts.json")).unwrap();
     assert_eq!(state.permissions().mode() & 0o077, 0, "the file has the receivers' secrets");
 
     site.broker.proxy().close();
-    let sent = receiver.lines("not-storing").len();
+    let sent = receiver.lines("is not storing").len();
     site.clouds[0].restart();
-    receiver.wait_lines("not-storing", sent + 1);
+    receiver.wait_lines("is not storing", sent + 1);
     let is_withheld = |alerts: &Value| alerts["receivers"].to_string().contains("no heartbeat is sent");
     site.wait(0, "/v1/alerts", is_withheld);
     let beats = watchdog.bodies().len();
@@ -199,15 +199,15 @@ fn working_receiver_is_told_of_those_that_keep_failing() {
     });
     *chat_answer.lock() = "503 Down";
     time.skip(Duration::from_secs(300));
-    phone.wait_line("CRITICAL not-notifying: the receiver chat fails: it answered with HTTP 503");
-    phone.wait_line("CRITICAL not-notifying: the receiver webhook fails");
+    phone.wait_line("CRITICAL unhealthy: the receiver chat fails: it answered with HTTP 503");
+    phone.wait_line("CRITICAL unhealthy: the receiver webhook fails");
 
     *chat_answer.lock() = "200 OK";
-    phone.wait_line("RESOLVED not-notifying: the receiver chat");
+    phone.wait_line("RESOLVED unhealthy: the receiver chat");
     // The jump may have ended the cloud's connections, so a removal can fail, or succeed unseen.
     eventually("the removal", || {
         site.cli(0, &["alerts", "receivers", "remove", "webhook"]);
-        !phone.lines("NO LONGER WATCHED not-notifying: the receiver webhook").is_empty()
+        !phone.lines("NO LONGER WATCHED unhealthy: the receiver webhook").is_empty()
     });
 }
 

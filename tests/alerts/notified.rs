@@ -130,11 +130,11 @@ fn standing_problem_hides_no_later_one() {
     let receiver = Receiver::start();
     let bridge = |name: &str| format!("[[bridge]]\nname = {name:?}\nurl = \"mqtt://127.0.0.1:1\"\ntopics = [\"#\"]\n");
     let site = start_site(Broker::shared(), "alerts-problems", &(bridge("old") + "#later"), &[receiver.entry("text")]);
-    site.configure_alerts(&[impatient("gateway-unhealthy", "unhealthy")], &[receiver.entry("text")]);
-    receiver.wait_line("WARNING gateway-unhealthy: press-7: Bridge old is not connected");
+    site.configure_alerts(&[impatient("unhealthy", "unhealthy")], &[receiver.entry("text")]);
+    receiver.wait_line("WARNING unhealthy: press-7: Bridge old is not connected");
     site.gateways[0].edit_config("#later", &bridge("new"));
     site.gateways[0].signal("HUP");
-    assert!(receiver.wait_line("Bridge new is not connected").starts_with("WARNING gateway-unhealthy"));
+    assert!(receiver.wait_line("Bridge new is not connected").starts_with("WARNING unhealthy"));
     site.wait(0, "/v1/alerts", |alerts| alerts["items"].to_string().matches("\"bridge-down: ").count() == 2);
 }
 

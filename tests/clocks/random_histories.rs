@@ -225,7 +225,9 @@ impl Plant {
         }
         // The camera's used-up limit may make the gateway unhealthy.
         let alerts = get("/v1/alerts");
-        let is_expected = |alert: &Value| alert["rule"] == "gateway-unhealthy" && !alert.to_string().contains("clock");
+        let is_expected = |alert: &Value| {
+            alert["rule"] == "unhealthy" && alert["gateway"] != "" && !alert.to_string().contains("clock")
+        };
         if !alerts["items"].as_array().is_some_and(|alerts| alerts.iter().all(is_expected)) {
             return Some(format!("the alerts are {}", alerts["items"]));
         }

@@ -158,7 +158,7 @@ fn failing_keep_for_shows_in_status_doctor_and_alert() {
     let options = CloudOptions { sink, ..CloudOptions::default() };
     let site = Site::with_cloud(Broker::shared(), "undeletable", options);
     site.wait(0, "/v1/status", |status| status["ready"] == true);
-    site.configure_alerts(&[json!({ "name": "server-disk", "when": "disk-full", "for_ms": 0 })], &[]);
+    site.configure_alerts(&[json!({ "name": "unhealthy", "when": "unhealthy", "for_ms": 0 })], &[]);
     database.sql("create table notes as select gateway, run, lane, seq from events");
     database.sql("alter table notes add foreign key (gateway, run, lane, seq) references events");
     database.sql(

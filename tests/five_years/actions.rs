@@ -37,15 +37,11 @@ name = "gateway-offline"
 for = "20s"
 
 [[alert]]
-name = "gateway-unhealthy"
+name = "unhealthy"
 for = "20s"
 
 [[alert]]
 name = "audit-gap"
-for = "20s"
-
-[[alert]]
-name = "not-storing"
 for = "20s"
 "#;
 

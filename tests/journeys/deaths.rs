@@ -80,7 +80,7 @@ async fn devices_die_with_their_hub_across_restarts_of_the_gateway() {
     let mut time = RunningTime::build();
     let mut plant = Plant::with("[[mapping]]\npreset = 'zigbee2mqtt'\n[[mapping]]\npreset = 'home-assistant'\n");
     let phone = plant.receiver("phone", "text");
-    plant.ok("alerts set gateway-unhealthy --for 1s");
+    plant.ok("alerts set unhealthy --for 1s");
     let mut hub = plant.gateway.client(Options::v311("first")).await;
     hub.publish_and_wait("zigbee2mqtt/freezer", r#"{"temperature":-20}"#).await;
     hub.publish_and_wait("homeassistant/sensor/hall/state", "21").await;

@@ -43,7 +43,7 @@ fn survive_damage_in(folders: &[&str]) -> Plant {
     }
     plant.server.restart();
 
-    let rules = plant.wait_output("alerts rules", "not-storing");
+    let rules = plant.wait_output("alerts rules", "unhealthy");
     assert!(rules.contains("thawing"), "{rules}");
     let stolen = plant.server.wait_until("/v1/gateways/press-8", |view| view["standing"].is_string());
     assert_eq!(stolen["standing"], "revoked");

@@ -27,7 +27,7 @@ fn missing_file_comes_back_from_the_backup_and_somebody_is_told() {
     wait(|| file.exists(), |exists| *exists);
     plant.assert_stored(0..5);
     let message = receiver.wait_line(&format!("healed damage in {}", file.display()));
-    assert!(message.contains("server-disk") && !message.contains("not-storing"), "{message}");
+    assert!(message.starts_with("WARNING unhealthy"), "{message}");
 
     // No reader meets this bit, so it takes the command.
     flip_bit(&file);
@@ -39,7 +39,7 @@ fn missing_file_comes_back_from_the_backup_and_somebody_is_told() {
     plant.ok("backup repair");
     assert_eq!(fs::read(&file).unwrap(), good);
     plant.server.restart();
-    plant.wait_output("doctor", &format!("healed {}", file.display()));
+    plant.wait_output("doctor", &format!("healed damage in {}", file.display()));
 }
 
 #[test]
@@ -58,11 +58,12 @@ fn monthly_pass_finds_damage_also_without_a_backup() {
     plant.server.restart();
     plant.server.wait_until("/v1/status", |status| status["scrub"]["complete_ms"].as_i64() > Some(month_later_ms));
     let message = receiver.wait_line(&format!("damage in {}", file.display()));
+    assert!(message.starts_with("CRITICAL"), "{message}");
     assert!(message.contains("6 events") && message.contains("--accept-loss"), "{message}");
     plant.fails("doctor", "6 events");
     plant.fails("backup repair", "6 events");
     plant.ok("backup repair --accept-loss");
-    receiver.wait_line("RESOLVED not-storing");
+    receiver.wait_line("RESOLVED unhealthy: this problem is over: \"damage in");
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn renamed_field_raises_an_alert_until_a_rule_watches_it() {
     let mut time = RunningTime::build();
     let mut plant = Plant::start();
     let phone = plant.receiver("phone", "text");
-    plant.ok("alerts set gateway-unhealthy --for 1s");
+    plant.ok("alerts set unhealthy --for 1s");
     plant.ok("alerts set warm --series temp --above -15");
     plant.gateway.wait_status("to have the rule", |status| status["alerts"]["rules"] == 1);
     plant.post("freezer-2", json!({ "temp": -20 }));
@@ -48,5 +48,5 @@ fn renamed_field_raises_an_alert_until_a_rule_watches_it() {
     plant.ok("alerts set warm --series temp*");
     phone.wait_line("temperature is -5");
     phone.wait_lines("freezer-2 no longer sends temp", 2);
-    phone.wait_line("RESOLVED gateway-unhealthy");
+    phone.wait_line("RESOLVED unhealthy");
 }

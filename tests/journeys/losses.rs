@@ -8,7 +8,7 @@ use tidegate_support::mqtt::Options;
 
 use crate::plant::{Plant, wait};
 
-const IMPATIENT: &str = "alerts set gateway-unhealthy --for 1s";
+const IMPATIENT: &str = "alerts set unhealthy --for 1s";
 
 #[test]
 #[ignore = "needs mosquitto"]

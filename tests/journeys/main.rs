@@ -35,6 +35,7 @@ mod models;
 mod names;
 mod pages;
 mod plant;
+mod problems;
 mod records;
 mod rollouts;
 mod security;

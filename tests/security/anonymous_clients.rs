@@ -268,7 +268,7 @@ fn support_bundle_includes_protected_cloud_status_but_not_its_token() {
         command.args(["doctor", "support-bundle", "--config", cloud.process.config(), "--out"]).arg(&out);
         assert!(command.env("TIDEGATE_CLOUD_TOKEN_FILE", &token_file).output().unwrap().status.success());
         let text = String::from_utf8(Command::new("tar").arg("xzOf").arg(&out).output().unwrap().stdout).unwrap();
-        for words in ["\"lanes\":[", "tidegate_cloud_stored_total", "not ready: lane telemetry"] {
+        for words in ["\"lanes\":[", "tidegate_cloud_stored_total", "is not storing events: lane telemetry"] {
             assert!(text.contains(words), "{words}: {text}");
         }
         assert!(!more.is_empty() || !text.contains(&cloud.process.token()));

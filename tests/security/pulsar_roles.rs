@@ -226,7 +226,7 @@ async fn cloud_reports_who_locks_a_lane_and_gateway_resumes_after_the_revocation
     let mut cloud = Tidegate::start(binary, "cloud", dir.path(), &config);
     let problems = |cloud: &Tidegate| cloud.get("/v1/status").unwrap_or_default()["problems"].to_string();
     cloud.wait_for("to name the address", WITHIN, |cloud| problems(cloud).contains("the client at /127.0.0.1:"));
-    assert!(!problems(&cloud).contains("press-7") && cloud.metric("tidegate_cloud_locked_topics") == 1.0);
+    assert!(!problems(&cloud).contains("press-7") && cloud.metrics().contains("problem=\"topic-locked\""));
     post(&edge);
     edge.wait_for("to report the lock", WITHIN, |edge| edge.log().contains("another client has locked this topic"));
 

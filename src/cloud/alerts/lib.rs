@@ -2,8 +2,8 @@
 //! docs/reference/alerts.md describes the behavior.
 //!
 //! ```text
-//! lane `episodes` ─► intake ─────┬─► engine ─► sender ─► message ─► receiver, email
-//! reports, sinks ──► conditions ─┘      └────► alerts.json
+//! lane `episodes` ───► intake ────┬─► engine ─► sender ─► message ─► receiver, email
+//! reports, problems ─► conditions ┘      └────► alerts.json
 //! ```
 //! The state lives in memory, and the file is only a copy. A full disk can therefore still be reported.
 
@@ -20,9 +20,10 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 pub use self::audience::{Audience, console_url};
-pub use self::conditions::Conditions;
+pub use self::conditions::{Conditions, ProblemList};
 use self::conditions::{IntakeState, Situation};
-use self::destination::{Outcome, Outcomes, destinations_of, error_of, receiver_name};
+pub use self::destination::Outcome;
+use self::destination::{Outcomes, destinations_of, error_of, receiver_name};
 pub use self::engine::GatewayAlerts;
 use self::engine::{Check, Courses, Engine, Gateways, Now, SavedState, TooManySilencesError};
 pub use self::episode_list::{EpisodeIds, EpisodeQuery};
@@ -147,16 +148,15 @@ impl Alerts {
     }
 
     /// Reads episodes, checks the conditions, sends notifications and saves. Completes only if one of these panics.
-    pub async fn run(self: Arc<Self>, mut conditions: Conditions, history: Option<Arc<History>>) {
+    pub async fn run(self: Arc<Self>, conditions: Conditions, history: Option<Arc<History>>) {
         let control = conditions.control.clone();
         self.engine().wording.audience = conditions.audience();
-        let charts = history.clone();
         let paced = |interval| move |took: Duration| (took * PAUSE_PER_WORK).clamp(interval, PAUSE_MAX);
         tokio::select! {
             () = self.repeat(|_| POLL_INTERVAL, move |alerts| alerts.read_episodes(&control)) => {}
-            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.check(&mut conditions, history.as_deref())) => {}
+            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.check(&conditions)) => {}
             () = self.repeat(paced(POLL_INTERVAL), Self::save_if_due) => {}
-            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.read_courses(charts.as_deref())) => {}
+            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.read_courses(history.as_deref())) => {}
             () = self.run_senders() => {}
         }
     }
@@ -224,6 +224,18 @@ impl Alerts {
             return Some("the stored episodes cannot be read".to_owned());
         }
         None
+    }
+
+    /// Returns why the last attempt to read the stored episodes has failed.
+    pub fn intake_error(&self) -> Option<String> {
+        match &self.health().intake {
+            IntakeState::Failing(error) => Some(error.clone()),
+            IntakeState::Starting | IntakeState::CaughtUp(_) => None,
+        }
+    }
+
+    pub fn receiver_formats(&self) -> Vec<NotifyFormat> {
+        self.engine().receivers().iter().map(|receiver| receiver.format).collect()
     }
 
     /// Returns up to `limit` alerts that fire for a device, the most severe first.
@@ -365,21 +377,15 @@ impl Alerts {
         health.intake = intake;
     }
 
-    /// Blocks on disk I/O.
-    fn check(&self, conditions: &mut Conditions, history: Option<&History>) {
+    /// Does no I/O, so that it can tell of a disk that hangs.
+    fn check(&self, conditions: &Conditions) {
         let now = self.now();
         let gateways = conditions.control.views.conditions();
         let has_rules = self.configure(&conditions.control.descriptions);
         let rules = self.engine().rules().to_vec();
         let intake = self.health().intake.clone();
-        let outcomes = self.outcomes();
-        let situation = Situation {
-            gateways: gateways.as_ref(),
-            history,
-            intake: &intake,
-            outcomes: &outcomes,
-            now_ms: now.unix_ms,
-        };
+        let server = (conditions.list_problems)();
+        let situation = Situation { gateways: gateways.as_ref(), server: &server };
         let results: Vec<_> =
             rules.iter().filter_map(|rule| Some((rule, conditions.check(rule, &situation)?))).collect();
         let is_storing = conditions.is_storing_episodes();
@@ -407,7 +413,8 @@ impl Alerts {
         }
     }
 
-    fn outcomes(&self) -> Vec<(String, Option<Outcome>)> {
+    /// Returns the name of each destination, with its last outcome.
+    pub fn outcomes(&self) -> Vec<(String, Option<Outcome>)> {
         let engine = self.engine();
         let health = self.health();
         let names = engine.destinations().iter().map(|destination| &destination.name);

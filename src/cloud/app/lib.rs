@@ -5,7 +5,7 @@
 //! api                                  all HTTP handlers
 //! stream  export  replay  migrate      live events, exports, replays, the move to another cluster
 //! record                               spreadsheets, also for `tidegate export`
-//! monitoring  scrub                    runs history and alerts, finds and heals damage
+//! monitoring  scrub  problems          runs history and alerts, heals damage, lists all that is wrong
 //! ```
 //! A module imports only modules in the rows below it, or to its left. `tests/architecture.rs` checks
 //! this.
@@ -14,6 +14,7 @@ pub mod api;
 mod export;
 pub mod migrate;
 mod monitoring;
+pub mod problems;
 pub mod record;
 mod replay;
 pub mod run;

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api;
 use crate::export::Exports;
 use crate::monitoring::Monitoring;
+use crate::problems::{ServerProblems, WatchedParts};
 use crate::replay::Replays;
 use crate::scrub::{RunningParts, Scrubber};
 use crate::stream::LiveStream;
@@ -39,7 +40,7 @@ use tidegate_store::senders::Senders;
 use tidegate_store::sinks::bucket::Uploader;
 use tidegate_store::sinks::{self, LaneLock};
 use tidegate_store::{compaction, lane, retention, standby};
-use tidegate_topics::{Cluster, TopicError, lock_watch};
+use tidegate_topics::{Cluster, TopicError};
 
 /// Time limit at shutdown for committing and acknowledging the events in memory.
 const STOP_CLOUD_MAX: Duration = Duration::from_secs(15);
@@ -175,8 +176,17 @@ pub fn start(
     let live = start_live_stream(tasks, config, erasures, metrics);
     let backup = BackupMonitor::start(tasks, config, &clock);
     let clusters = ClusterMonitor::start(tasks, config, &control, &monitors, &clock)?;
-    let conditions = Conditions::new(config, control.clone(), monitors.clone(), backup.clone(), clusters.clone());
-    let monitoring = Monitoring::start(tasks, config, &control, &monitors, conditions, &clock);
+    let monitoring = Monitoring::open(config, &control, &clock);
+    let parts = WatchedParts {
+        lanes: monitors.clone(),
+        control: control.clone(),
+        backup: backup.clone(),
+        clusters: clusters.clone(),
+        scrubber: scrubber.clone(),
+        alerts: monitoring.running_alerts(config),
+        history: monitoring.history(),
+    };
+    let problems = start_monitoring(tasks, config, &monitoring, parts, &clock, metrics);
     backup.set_history(monitoring.history_source());
     if let Some(scrubber) = &scrubber {
         scrubber.start(tasks, RunningParts { history: monitoring.history(), backup: backup.clone() });
@@ -192,40 +202,49 @@ pub fn start(
         erasures,
         live: &live,
     };
-    for sink in &config.sinks {
-        sinks.start(sink)?;
-    }
+    config.sinks.iter().try_for_each(|sink| sinks.start(sink))?;
     let shared_config = Arc::new(config.clone());
-    api::serve(
-        listener,
-        api::ApiContext {
-            monitors: monitors.clone(),
-            live,
-            record_turn: Arc::default(),
-            exports: Exports::new(
-                shared_config.clone(),
-                erasures.clone(),
-                monitoring.history(),
-                tasks.stopping().clone(),
-            ),
-            config: shared_config,
-            clock: clock.clone(),
-            monitoring,
-            backup,
-            scrubber: scrubber.clone(),
-            clusters: clusters.clone(),
-            metrics: metrics.clone(),
-            tasks: tasks.clone(),
-            control: control.clone(),
-            replays,
-            bodies: Default::default(),
-            access: api::AccessControl::new(config, control.operators.clone(), clock.clone()),
-            tls,
-            operator_log,
-            problems: lock_watch::start(tasks, config, clock, metrics),
-        },
-    );
+    let exports = Exports::new(shared_config.clone(), erasures.clone(), monitoring.history(), tasks.stopping().clone());
+    let context = api::ApiContext {
+        monitors: monitors.clone(),
+        live,
+        record_turn: Arc::default(),
+        exports,
+        config: shared_config,
+        monitoring,
+        backup,
+        scrubber: scrubber.clone(),
+        clusters: clusters.clone(),
+        metrics: metrics.clone(),
+        tasks: tasks.clone(),
+        control: control.clone(),
+        replays,
+        bodies: Default::default(),
+        access: api::AccessControl::new(config, control.operators.clone(), clock.clone()),
+        clock,
+        tls,
+        operator_log,
+        problems,
+    };
+    api::serve(listener, context);
     Ok(CloudParts { monitors, control, scrubber, clusters })
+}
+
+/// Starts the list of problems, and then history and the alerts, which show it.
+fn start_monitoring(
+    tasks: &Tasks,
+    config: &CloudConfig,
+    monitoring: &Monitoring,
+    parts: WatchedParts,
+    clock: &Clock,
+    metrics: &Metrics,
+) -> Arc<ServerProblems> {
+    let control = parts.control.clone();
+    let lanes = parts.lanes.clone();
+    let problems = ServerProblems::start(tasks, config, parts, clock, metrics);
+    let source = problems.clone();
+    monitoring.start(tasks, config, &lanes, Conditions::new(config, control, lanes.clone(), move || source.list()));
+    problems
 }
 
 fn start_live_stream(tasks: &Tasks, config: &CloudConfig, erasures: &Erasures, metrics: &Metrics) -> LiveStream {

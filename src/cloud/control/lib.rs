@@ -157,7 +157,6 @@ impl Control {
             tasks.spawn_contained("control tag secrets", tag_secrets::run(topics.keys.clone(), stop.clone()));
             let gauges = FleetGauges::register(topics.replica.clone(), metrics);
             tasks.spawn_contained("control metrics", gauges.run(stop.clone()));
-            tasks.spawn_contained("control problems", views.clone().watch_problems(stop.clone()));
             tasks.spawn_contained("control restores", unheard.clone().run(stop.clone()));
         }
         let models = Models::start(tasks, config, &topics, metrics);

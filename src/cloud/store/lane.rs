@@ -34,6 +34,8 @@ pub const CHUNKS: usize = 8;
 
 /// The name under which a lane's status has the problem that its topic cannot be found.
 pub const TOPIC_PART: &str = "topic";
+/// The same for one partition, whose number follows.
+pub const PARTITION_PART: &str = "partition";
 
 /// Interval between queries of the topic's partition count, which can grow. Events in a new partition wait this long.
 const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -295,7 +297,7 @@ pub async fn run_consumers(
                 let wait = match answer {
                     // The broker was restored from a backup with fewer partitions, so the lane starts again.
                     Ok(partitions) if partitions < known && lane.purpose != Purpose::LiveStream => {
-                        (partitions..known).for_each(|index| lane.monitor.clear_problem(&format!("partition {index}")));
+                        (partitions..known).for_each(|index| lane.monitor.clear_problem(&format!("{PARTITION_PART} {index}")));
                         store_failed.cancel();
                         PARTITION_POLL_INTERVAL
                     }

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::Position;
 use super::commit_limit::CommitLimit;
+use super::lane::{PARTITION_PART, TOPIC_PART};
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
 use super::{compaction, retention};
@@ -134,6 +135,12 @@ impl ReportQueue {
 /// Returns the first problem that keeps the lane from storing events.
 pub fn blocking_problem(lane: &LaneStatus) -> Option<&Failure> {
     lane.problems.iter().find(|(part, _)| is_blocking(part)).map(|(_, problem)| problem)
+}
+
+/// Returns the first such problem that is not about the way to the broker.
+pub fn sink_fault(lane: &LaneStatus) -> Option<&Failure> {
+    let is_of_broker = |part: &str| part == TOPIC_PART || part.starts_with(PARTITION_PART);
+    lane.problems.iter().find(|(part, _)| is_blocking(part) && !is_of_broker(part)).map(|(_, problem)| problem)
 }
 
 /// Returns whether a problem of the component `part` keeps events from being stored.

@@ -30,6 +30,7 @@ use super::contiguity::ContiguityTracker;
 use super::dead_letters::DeadLetters;
 use super::erasure::{Erasures, UnknownErasuresError};
 use super::gap_reader::{self, GapReader};
+use super::lane::PARTITION_PART;
 use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{Acks, MessageChunk, ReceivedMessage};
 use super::metrics::LaneMetrics;
@@ -134,7 +135,7 @@ pub async fn consume_partition(
     chunks: mpsc::Sender<MessageChunk>,
 ) {
     let mut reader = PartitionConsumer::new(lane, index, through, chunks);
-    let part = format!("partition {index}");
+    let part = format!("{PARTITION_PART} {index}");
     let mut backoff = Backoff::default();
     let writer_failed = reader.lane.writer_failed.clone();
     loop {
@@ -242,7 +243,7 @@ impl PartitionConsumer {
             () = stopping.cancelled() => return Ok(()),
         };
         self.lane.monitor.set_connected(self.index, true);
-        self.lane.monitor.clear_problem(&format!("partition {}", self.index));
+        self.lane.monitor.clear_problem(&format!("{PARTITION_PART} {}", self.index));
         let topic = self.topic.clone();
         let work = async {
             // Nothing may be acknowledged before this check, not even at shutdown.

@@ -3,15 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
-use tidegate_api::status::Failure;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::observe::log_throttle::LogThrottle;
-use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::blocking::spawn_blocking;
-use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_pulsar::admin_error::ErrorClass;
 use tidegate_pulsar::locked;
@@ -21,23 +17,24 @@ const CHECK_EVERY: Duration = Duration::from_secs(30);
 /// The interval while a topic is locked. It is shorter, so that the operator soon sees whether the remedy has worked.
 const RECHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Starts the checks, and returns the current problems with their remedies.
-pub fn start(tasks: &Tasks, config: &CloudConfig, clock: Clock, metrics: &Metrics) -> watch::Receiver<Vec<Failure>> {
-    let (problems, current) = watch::channel(Vec::new());
-    let count = Gauge::default();
-    let help = "Topics and partitions that a client has locked with an exclusive producer";
-    metrics.register(|r| r.register("cloud_locked_topics", help, count.clone()));
-    if !config.cloud.is_worker() && !config.is_embedded && config.pulsar.has_admin() {
-        let stopping = tasks.stopping().clone();
-        let work = run(Arc::new(config.clone()), problems, count, clock);
-        tasks.spawn_contained("locked topics", async move {
-            stopping.run_until_cancelled(work).await;
-        });
+/// A sentence with the remedy for each locked topic. `None` until the first check has succeeded.
+pub type LockedTopics = Option<Vec<String>>;
+
+pub fn start(tasks: &Tasks, config: &CloudConfig) -> watch::Receiver<LockedTopics> {
+    if config.cloud.is_worker() || config.is_embedded || !config.pulsar.has_admin() {
+        return watch::channel(Some(Vec::new())).1;
     }
+    let (topics, current) = watch::channel(None);
+    let stopping = tasks.stopping().clone();
+    let work = run(Arc::new(config.clone()), topics);
+    tasks.spawn_contained("locked topics", async move {
+        stopping.run_until_cancelled(work).await;
+    });
     current
 }
 
-async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Failure>>, count: Gauge, clock: Clock) {
+async fn run(config: Arc<CloudConfig>, topics: watch::Sender<LockedTopics>) {
+    let mut interval = CHECK_EVERY;
     let log = LogThrottle::default();
     loop {
         let config = config.clone();
@@ -48,15 +45,14 @@ async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Failure>>, co
         match checking.await {
             Ok(Ok(locked)) => {
                 let found: Vec<String> = locked.iter().map(ToString::to_string).collect();
-                let found = Failure::with_times(found, &problems.borrow(), clock.unix_ms());
-                let before = problems.send_replace(found.clone());
+                let before = topics.send_replace(Some(found.clone())).unwrap_or_default();
                 for new_problem in found.iter().filter(|problem| !before.contains(problem)) {
-                    tracing::error!("{}", new_problem.text);
+                    tracing::error!("{new_problem}");
                 }
                 if found.is_empty() && !before.is_empty() {
                     tracing::info!("no topic is locked any more");
                 }
-                count.set(found.len() as i64);
+                interval = if found.is_empty() { CHECK_EVERY } else { RECHECK_EVERY };
             }
             // The lanes report an outage.
             Ok(Err(e)) if e.class() != ErrorClass::Retry && log.should_log(&e.to_string()) => {
@@ -64,6 +60,6 @@ async fn run(config: Arc<CloudConfig>, problems: watch::Sender<Vec<Failure>>, co
             }
             _ => {}
         }
-        tokio::time::sleep(if count.get() > 0 { RECHECK_EVERY } else { CHECK_EVERY }).await;
+        tokio::time::sleep(interval).await;
     }
 }

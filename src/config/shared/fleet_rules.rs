@@ -20,16 +20,14 @@ pub const SWITCH_KEYS: [&str; 3] = ["topic", "payload_on", "payload_off"];
 pub const NO_SWITCH: &str =
     "cannot be set in a rule of the fleet; only a rule in edge.toml or in a signed document can switch something";
 
-/// The default rule about failing receivers. It ignores their labels, so that any working one can tell of it.
-pub const NOT_NOTIFYING_RULE: &str = "not-notifying";
+/// The default rule about problems. Its alert about a failing receiver ignores the receivers' labels, so that any
+/// working one can tell of it.
+pub const UNHEALTHY_RULE: &str = "unhealthy";
 
-const DEFAULT_RULES: [(&str, When, Severity); 6] = [
+const DEFAULT_RULES: [(&str, When, Severity); 3] = [
     ("gateway-offline", When::Offline, Severity::Critical),
-    ("gateway-unhealthy", When::Unhealthy, Severity::Warning),
+    (UNHEALTHY_RULE, When::Unhealthy, Severity::Warning),
     ("audit-gap", When::Gap, Severity::Critical),
-    ("server-disk", When::DiskFull, Severity::Warning),
-    ("not-storing", When::NotStoring, Severity::Critical),
-    (NOT_NOTIFYING_RULE, When::NotNotifying, Severity::Critical),
 ];
 
 section! {

@@ -3,7 +3,7 @@
 // A page is a function (view, parts, query) that builds the static layout and returns {look, stop, everyMs}. `look` is
 // called periodically with the cloud's status to fetch and render data; `stop` is called when the user leaves the page.
 
-import { $, Freshness, ask, groups, h, localTimes, moment, repeat, show, showTimeZone, state } from "./common.js";
+import { $, Freshness, ask, duration, h, localTimes, repeat, show, showTimeZone, state } from "./common.js";
 import { loadNames } from "./actions.js";
 import { alerts } from "./alerts.js";
 import { compare } from "./compare.js";
@@ -12,7 +12,7 @@ import { device } from "./devices.js";
 import { fleet, forecast } from "./fleet.js";
 import { gateway } from "./gateway.js";
 import { models } from "./models.js";
-import { overview } from "./overview.js";
+import { MARKS, overview } from "./overview.js";
 import { record } from "./record.js";
 import { rollout, rollouts } from "./rollouts.js";
 import { rules } from "./rules.js";
@@ -53,37 +53,24 @@ const PAGES = {
 };
 
 /**
- * Shows the problems of this process on every page, grouped by cause.
+ * Shows the problems of this process on every page.
  * @param {Status} status
  * @param {Error} [error]
  */
 function troubles(status, error) {
-  const lanes = status.lanes.flatMap(({ lane, problems }) =>
-    Object.entries(problems).map(([part, problem]) => ({ ...problem, where: `lane ${lane}`, part })),
+  const found = status.problems.map(({ code, severity, summary, detail, lasted_s }) =>
+    h(
+      "li",
+      severity === "warning" ? { class: "warn" } : {},
+      state(MARKS[severity], code),
+      ` for ${duration(lasted_s)}: ${summary}`,
+      detail && `: ${localTimes(detail)}`,
+    ),
   );
-  const locked = status.problems.map((problem) => ({ ...problem, where: "the broker" }));
-  const control = status.control.problems.map((problem) => ({ ...problem, where: "rollouts and gateways" }));
-  /** @type {(Api["LaneProblem"] & { where: string, part?: string })[]} */
-  const problems = [...lanes, ...locked, ...control];
-  const causes = groups(problems, (problem) => problem.text);
-  const found = [...causes].map(([text, all]) => {
-    const since = Math.min(...all.map((problem) => problem.since_ms));
-    const parts = [...new Set(all.map((problem) => problem.part).filter(Boolean))].join(", ");
-    const where = `${[...new Set(all.map((problem) => problem.where))].join(", ")}${parts && ` (${parts})`}`;
-    return h("li", {}, state("bad", `Problem with ${where}`), `: ${localTimes(text)} – since `, moment(since));
-  });
-  for (const all of groups(status.damage, (damage) => String(damage.is_healed)).values()) {
-    const [{ file, text, remedy, is_healed }] = all;
-    const others = all.length > 1 ? ` and ${all.length - 1} more, which “tidegate doctor” lists` : "";
-    const word = is_healed ? state("warn", "Healed damage") : state("bad", "Damage");
-    found.push(h("li", is_healed ? { class: "warn" } : {}, word, ` in ${file}${others}: ${text}; ${remedy}`));
+  if (status.control.reading && !found.length) {
+    const text = ": this process has just started and is still loading gateways and rollouts.";
+    found.push(h("li", { class: "warn" }, state("busy", "Loading"), text));
   }
-  const connecting = status.lanes.filter((lane) => !lane.ready && !Object.keys(lane.problems).length);
-  /** @type {(word: string, text: string) => number} */
-  const busy = (word, text) => found.push(h("li", { class: "warn" }, state("busy", word), `: ${text}`));
-  if (connecting.length) busy("Connecting", `lane ${[...new Set(connecting.map((lane) => lane.lane))].join(", ")}`);
-  if (status.control.reading && !control.length)
-    busy("Loading", "this process has just started and is still loading gateways and rollouts.");
   if (error) found.push(noData(error));
   showTroubles(found);
 }

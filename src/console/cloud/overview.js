@@ -1,6 +1,6 @@
 // The start page: is anything wrong, and where? It shows the sites, worst first, and then the server.
 
-import { ago, ask, count, facts, h, hint, localTimes, number, serverNow, show, state } from "./common.js";
+import { ago, ask, count, facts, h, hint, localTimes, number, show, state } from "./common.js";
 import { FOR_ADMINS, again, button, link, notes, onAction } from "./actions.js";
 import { EXAMPLE } from "./device-list.js";
 import { addGateway } from "./fleet.js";
@@ -8,12 +8,10 @@ import { addGateway } from "./fleet.js";
 /** The number of sites that are listed at first, and the most that the API returns. */
 const SITES_AT_FIRST = 50;
 const SITES_MAX = 1000;
-/** The server copies new events every ten minutes. */
-const BACKUP_LATE_MS = 30 * 60e3;
 const COVERAGE_EVERY_MS = 60e3;
 
 /** The mark of each state of a site, and of each severity. */
-const MARKS = { critical: "bad", warning: "warn", unknown: "off", info: "info", unwatched: "off", ok: "ok" };
+export const MARKS = { critical: "bad", error: "bad", warning: "warn", unknown: "off", info: "info", unwatched: "off", ok: "ok" };
 
 /** @type {Record<string, string>} */
 const STANDINGS = {
@@ -52,23 +50,22 @@ export function overview(view) {
         .then((coverage) => (flaws = coverage.flaws))
         .then(again, () => {});
     }
-    const checks = {
-      Storage: storage(status),
-      Backup: backup(status.backup),
-      Receivers: receivers(status.alerts, flaws),
-    };
     const isEmpty = !sites.items.length && !sites.unknown;
     const step = nextStep(sites, status);
     show(
       page,
-      !isEmpty && sitesSection(sites, serverVerdict(Object.values(checks), sites.server_alerts)),
+      !isEmpty && sitesSection(sites, serverState(status, sites)),
       step && h("section", { id: "next", "data-key": "next" }, step),
       h(
         "section",
         { id: "server", "data-key": "server" },
         h("h2", {}, "Server"),
-        h("ul", { class: "findings" }, sites.server_alerts.map(serverAlert)),
-        facts(...Object.entries(checks).map(([name, { mark, word, text }]) => [name, [state(mark, word), " ", text]])),
+        h("ul", { class: "findings" }, sites.server_alerts.map(serverAlert), status.advice.map(advice)),
+        facts(
+          ["Storage", h("a", { href: "#/forecast" }, "How long does the disk last?")],
+          ["Backup", backup(status.backup)],
+          ["Receivers", receivers(status.alerts, flaws)],
+        ),
       ),
     );
   };
@@ -208,41 +205,26 @@ function nextStep({ items, unknown }, { alerts, control }) {
 // --- the server ---
 
 /**
- * Sums the server up for the top of the page, because its section may be far down.
- * @param {ServerCheck[]} checks
- * @param {Api["OpenAlert"][]} alerts
+ * Names the server's worst problem for the top of the page, because its section may be far down.
+ * @param {Status} status
+ * @param {Api["Sites"]} sites
  */
-function serverVerdict(checks, alerts) {
-  const all = [...checks, ...alerts.map(({ severity, rule }) => ({ mark: MARKS[severity], word: `alert ${rule}` }))];
-  for (const mark of ["bad", "warn", "off", "info"]) {
-    const worst = all.find((check) => check.mark === mark);
-    if (worst) return state(mark, `Server: ${worst.word}`);
-  }
-  return state("ok", "Server: ok");
+function serverState({ problems, advice, ready }, { unknown }) {
+  if (!problems.length && (!ready || unknown)) return state("off", "Server: unknown");
+  const [worst] = [...problems, ...advice];
+  return worst ? state(MARKS[worst.severity], `Server: ${worst.code.replaceAll("-", " ")}`) : state("ok", "Server: ok");
 }
 
-/**
- * @param {Status} status
- * @returns {ServerCheck}
- */
-function storage({ ready, damage, lanes, problems, control, scrub }) {
-  const text = "The top of the page has the details.";
-  if (!ready) return { mark: "bad", word: "not storing", text };
-  if (damage.some((file) => !file.is_healed)) return { mark: "bad", word: "damaged files", text };
-  if (damage.length) return { mark: "warn", word: "healed damage", text };
-  if (problems.length || control.problems.length || lanes.some((lane) => Object.keys(lane.problems).length))
-    return { mark: "warn", word: "storing, with problems", text };
-  if (scrub?.problem) return { mark: "warn", word: "files not checked", text: localTimes(scrub.problem) };
-  return { mark: "ok", word: "storing", text: h("a", { href: "#/forecast" }, "How long does the disk last?") };
-}
+/** @param {Api["HealthProblem"]} _ */
+const advice = ({ severity, summary, detail }) => h("li", { class: severity }, `${summary}: ${detail}`);
 
 /**
  * @param {Api["BackupStatus"] | null} status
- * @returns {ServerCheck}
+ * @returns {Child}
  */
 function backup(status) {
-  if (!status) {
-    const text = h(
+  if (!status)
+    return h(
       "details",
       {},
       h("summary", {}, "Set one up"),
@@ -251,33 +233,22 @@ function backup(status) {
       h("pre", {}, BACKUP_COMMANDS),
       hint("A server that “tidegate init” has not set up also needs “tidegate backup key”."),
     );
-    return { mark: "warn", word: "no backup", text };
-  }
-  const { problem, place, complete_ms: completeMs } = status;
-  if (problem) return { mark: "bad", word: "backup fails", text: localTimes(problem) };
-  if (completeMs === null) return { mark: "off", word: "backup unknown", text: "None has ended since the start." };
-  const text = [ago(completeMs), ", in ", h("code", {}, place)];
-  if (Math.abs(serverNow - completeMs) > BACKUP_LATE_MS) return { mark: "warn", word: "backup is old", text };
-  return { mark: "ok", word: "complete", text };
+  if (status.complete_ms === null) return "None has ended since the start.";
+  return ["Complete ", ago(status.complete_ms), ", in ", h("code", {}, status.place)];
 }
 
 /**
  * @param {Status["alerts"]} alerts
  * @param {Api["Flaw"][]} flaws
- * @returns {ServerCheck}
+ * @returns {Child}
  */
 function receivers(alerts, flaws) {
-  if (alerts instanceof Error) return { mark: "off", word: "receivers unknown", text: alerts.message };
+  if (alerts instanceof Error) return alerts.message;
   /** @param {string} text */
   const toRules = (text) => h("a", { href: "#/rules" }, text);
-  /** @param {Api["ReceiverState"][]} some */
-  const names = (some) => toRules(some.map(({ name }) => name).join(", "));
-  const all = alerts.receivers;
-  if (!all.length) return { mark: "warn", word: "nobody is notified", text: toRules("Set up a receiver") };
-  const failing = all.filter(({ error }) => error);
-  if (failing.length)
-    return { mark: "bad", word: count(failing.length, "receiver fails", "receivers fail"), text: names(failing) };
-  if (flaws.length)
-    return { mark: "warn", word: `${count(flaws.length, "flaw")} in the coverage`, text: toRules(flaws[0].text) };
-  return { mark: "ok", word: "no errors", text: names(all) };
+  if (!alerts.receivers.length) return toRules("Set up a receiver");
+  return [
+    toRules(alerts.receivers.map(({ name }) => name).join(", ")),
+    flaws.length > 0 && ["; ", state("warn", `${count(flaws.length, "flaw")} in the coverage`), " ", flaws[0].text],
+  ];
 }

@@ -32,11 +32,8 @@ const CONDITIONS = {
   silent: "is silent",
   alarm: "model alarm",
   offline: "gateway offline",
-  unhealthy: "gateway unhealthy",
+  unhealthy: "server or gateway unhealthy",
   gap: "events missing",
-  "disk-full": "disk full",
-  "not-storing": "not storing",
-  "not-notifying": "receiver fails",
 };
 const SEVERITIES = { warning: "warning", critical: "critical", info: "info" };
 
@@ -45,8 +42,9 @@ const ON_GATEWAYS = "Gateways get the change when they are online.";
 
 /** @param {string} when */
 export const isAboutReadings = (when) => ["value", "silent", "alarm"].includes(when);
-/** @param {string} when */
-export const isAboutServer = (when) => ["disk-full", "not-storing", "not-notifying"].includes(when);
+/** @param {Api["Rule"]} _ */
+export const selectsServer = ({ when, gateway, group, labels }) =>
+  when === "unhealthy" && gateway === "*" && !group && !labels;
 /** @param {string} condition */
 const whenOf = (condition) =>
   /** @type {Api["When"]} */ (LIMITS.some((key) => key === condition) ? "value" : condition);
@@ -156,7 +154,7 @@ function openForm(title, fields, old) {
 
 /** @param {Api["RuleStatus"]} _ */
 export function watchedText({ rule, watched }) {
-  if (!isAboutReadings(rule.when)) return count(watched.count, "gateway");
+  if (!isAboutReadings(rule.when)) return count(watched.count, "gateway") + (selectsServer(rule) ? " and the server" : "");
   return rule.when === "silent" && !rule.series ? count(watched.count, "device") : `${number(watched.count)} series`;
 }
 
@@ -217,9 +215,6 @@ function adaptToCondition(fields) {
     hysteresis: isValue,
     series: isValue || when === "silent",
     device: isAboutReadings(when),
-    gateway: !isAboutServer(when),
-    group: !isAboutServer(when),
-    labels: !isAboutServer(when),
   });
   fields.querySelector("details").hidden = !fields.querySelector("details label:not([hidden])");
   inputOf(fields, "series").required = isValue;

@@ -19,10 +19,10 @@ import {
   addRule,
   changeRule,
   isAboutReadings,
-  isAboutServer,
   listRules,
   removeRule,
   tryRule,
+  selectsServer,
   watchedText,
 } from "./rule.js";
 
@@ -101,9 +101,8 @@ const gatewayList = ({ count, names }) =>
 function watches(status) {
   const { rule, watched } = status;
   if (!rule.enabled) return state("off", "turned off");
-  if (isAboutServer(rule.when)) return "the server";
   if (!watched) return state("off", "unknown");
-  if (!watched.count) return state("warn", "nothing");
+  if (!watched.count && !selectsServer(rule)) return state("warn", "nothing");
   return h("span", { class: "name" }, watched.is_partial && "at least ", watchedText(status));
 }
 
@@ -152,8 +151,7 @@ function settingsCells({ receiver: { url, to, format, severity, labels, repeat_m
 function receiverTable(states, settings, allRules) {
   const rows = states.map(({ name, error, waiting, dropped }) => {
     const saved = settings?.find(({ receiver }) => receiver.name === name);
-    // The rule about failing receivers tells all of them, whatever their labels.
-    const isTold = allRules.some(({ rule, receivers }) => rule.when !== "not-notifying" && receivers.includes(name));
+    const isTold = allRules.some(({ receivers }) => receivers.includes(name));
     const buttons = [
       rowButton("change-receiver", "Change…", name, FOR_ADMINS),
       rowButton("test-receiver", "Send a sample…", name),

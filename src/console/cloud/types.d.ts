@@ -38,9 +38,6 @@ interface Page {
 }
 type OpenPage = (view: HTMLElement, parts: string[], query: URLSearchParams) => Page;
 
-/** The state of one part of the server, on the start page. */
-type ServerCheck = { mark: string; word: string; text: Child };
-
 /** The values of a form, by the names of its fields. */
 type Values = Record<string, string>;
 

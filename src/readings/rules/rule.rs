@@ -32,9 +32,6 @@ pub enum When {
     Offline,
     Unhealthy,
     Gap,
-    DiskFull,
-    NotStoring,
-    NotNotifying,
 }
 
 /// How urgent an alert is. A greater one is more urgent.
@@ -116,16 +113,13 @@ pub enum RuleError {
 
 impl When {
     /// Each condition with its name in files and commands.
-    pub const NAMES: [(&'static str, Self); 9] = [
+    pub const NAMES: [(&'static str, Self); 6] = [
         ("value", Self::Value),
         ("silent", Self::Silent),
         ("alarm", Self::Alarm),
         ("offline", Self::Offline),
         ("unhealthy", Self::Unhealthy),
         ("gap", Self::Gap),
-        ("disk-full", Self::DiskFull),
-        ("not-storing", Self::NotStoring),
-        ("not-notifying", Self::NotNotifying),
     ];
 
     pub fn name(self) -> &'static str {
@@ -185,6 +179,16 @@ impl Rule {
     pub fn selects_gateway(&self, gateway: &str, groups: &[String]) -> bool {
         let is_in_group = |pattern: &String| groups.iter().any(|group| matches(pattern, group));
         matches(&self.gateway, gateway) && self.group.as_ref().is_none_or(is_in_group)
+    }
+
+    /// Returns whether the rule watches the server's own problems.
+    pub fn selects_server(&self) -> bool {
+        self.when == When::Unhealthy && self.gateway == "*" && self.group.is_none() && self.labels.is_empty()
+    }
+
+    /// Returns the highest severity that its alerts can have. A critical problem always raises a critical alert.
+    pub fn severity_max(&self) -> Severity {
+        if self.when == When::Unhealthy { Severity::Critical } else { self.severity }
     }
 
     /// `labels` are those of the device, and then those of its gateway.
@@ -254,7 +258,6 @@ impl Rule {
     }
 
     fn check_unused_keys(&self) -> Result<(), RuleError> {
-        let is_about_server = matches!(self.when, When::DiskFull | When::NotStoring | When::NotNotifying);
         let keys = [
             ("above", self.above.is_some()),
             ("below", self.below.is_some()),
@@ -262,9 +265,6 @@ impl Rule {
             ("hysteresis", self.hysteresis.is_some()),
             ("series", self.series.is_some() && self.when != When::Silent),
             ("device", self.device != "*" && !self.when.is_about_readings()),
-            ("gateway", self.gateway != "*" && is_about_server),
-            ("group", self.group.is_some() && is_about_server),
-            ("labels", !self.labels.is_empty() && is_about_server),
         ];
         match keys.into_iter().find(|(_, is_unused)| *is_unused) {
             Some((key, _)) => Err(RuleError::Unused { key, when: self.when.name() }),
@@ -275,7 +275,7 @@ impl Rule {
     /// Describes the rule, as in "pressure above 3 for 2min, gateway press-*".
     pub fn describe(&self) -> String {
         let mut text = self.describe_condition();
-        if !matches!(self.when, When::Alarm | When::DiskFull) && self.duration_ms() > 0 {
+        if self.when != When::Alarm && self.duration_ms() > 0 {
             text += &format!(" for {}", self.describe_duration());
         }
         if let Some(hysteresis) = self.hysteresis {
@@ -314,11 +314,9 @@ impl Rule {
             (When::Silent, None) => "a device is silent".to_owned(),
             (When::Alarm, _) => "a model raises an alarm".to_owned(),
             (When::Offline, _) => "a gateway is offline".to_owned(),
+            (When::Unhealthy, _) if self.selects_server() => "the server or a gateway has a problem".to_owned(),
             (When::Unhealthy, _) => "a gateway reports a problem".to_owned(),
             (When::Gap, _) => "events are missing".to_owned(),
-            (When::DiskFull, _) => "the disk will soon be full, had damage, or old events cannot be deleted".to_owned(),
-            (When::NotStoring, _) => "events are not being stored".to_owned(),
-            (When::NotNotifying, _) => "a receiver fails".to_owned(),
         }
     }
 }

@@ -437,7 +437,7 @@ fn invalid_rule_names_its_key() {
         (json!({"below": -16, "hysteresis": 1}), "hysteresis"),
         (json!({"when": "silent"}), "above"),
         (json!({"when": "silent", "above": null, "for_ms": 0}), "for"),
-        (json!({"when": "disk-full", "above": null, "series": null, "group": "north"}), "group"),
+        (json!({"when": "unhealthy", "above": null, "series": null, "device": "oven"}), "device"),
     ] {
         let rule: Rule = serde_json::from_str(&warm(&keys)[0].to_string()).unwrap();
         assert_eq!(rule.check().map_err(|error| error.key()), Err(key), "{keys}");

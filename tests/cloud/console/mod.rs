@@ -202,7 +202,7 @@ fn check_outages(mut site: Site, browser: &Browser) {
     browser.wait("#fresh", |text| text.contains("stale: last updated") && text.contains("no response"));
     browser.assert_accessible("the stale page of a gateway");
     browser.open(&site.clouds[0].url());
-    browser.wait("#troubles", |text| text.contains("Problem with lane telemetry"));
+    browser.wait("#troubles", |text| text.contains("is not storing events: lane "));
     browser.wait("#view", |text| text.contains("Alerts may be missing") && text.contains("not storing"));
     assert_eq!(browser.run("return document.querySelectorAll('#sites .ok, #verdict .ok').length"), 0);
 }

@@ -35,7 +35,7 @@ fn rules_and_receivers_change_only_as_previewed() {
     let desk = Desk { browser: Browser::start(REBOUND), server, phone, office };
     desk.command("gateways set store-12 --group north --label place=Berlin,Mitte");
     desk.command(RULE);
-    desk.command(&format!("alerts receivers set office --url {} --label alertname=server-disk", desk.office.url));
+    desk.command(&format!("alerts receivers set office --url {} --label alertname=unhealthy", desk.office.url));
 
     desk.browser.open(&desk.server.url());
     desk.sign_in(&desk.server.token(), "admin");

@@ -10,7 +10,7 @@ use crate::five_years::world::World;
 
 const WARM: &str = "warm";
 const OFFLINE: &str = "gateway-offline";
-const UNHEALTHY: &str = "gateway-unhealthy";
+const UNHEALTHY: &str = "unhealthy";
 /// A report from just before a fault may still end an alert within this time.
 const IN_FLIGHT_MS_MAX: i64 = 2 * MINUTE_MS;
 
@@ -56,7 +56,8 @@ impl OpenAlerts {
 
 pub fn check_full_server(world: &World) -> Verdict {
     let alerts = OpenAlerts::read(world)?;
-    let is_raised = alerts.0.iter().any(|alert| alert.key.rule == "not-storing" && alert.state == State::Firing);
+    let is_raised =
+        alerts.0.iter().any(|alert| alert.key.series.starts_with("not-storing") && alert.state == State::Firing);
     require(is_raised, || format!("false ok: the server's disk is full, but it has only {alerts:?}"))
 }
 
@@ -71,7 +72,7 @@ pub fn check_open_alerts(world: &World, truth: &Truth, begun_ms: i64) -> Result<
             WARM | "audit-gap" => true,
             _ => false,
         });
-        let is_clock_warning = alert.key.series == "_clock" && !truth.plant.clock_warning_left.is_zero();
+        let is_clock_warning = alert.key.series == "clock-jumped" && !truth.plant.clock_warning_left.is_zero();
         require(may_be_open || is_clock_warning, || format!("an alert has no cause: {alert:?}"))?;
     }
     for machine in truth.plant.members() {

@@ -230,11 +230,11 @@ fn describe_watched(RuleStatus { rule, watched, .. }: &RuleStatus) -> String {
     if !rule.enabled {
         return "disabled".to_owned();
     }
-    if matches!(rule.when, When::DiskFull | When::NotStoring | When::NotNotifying) {
-        return "the server".to_owned();
-    }
     let Some(watched) = watched else { return "unknown".to_owned() };
     let count = usize::try_from(watched.count).unwrap_or(usize::MAX);
+    if rule.selects_server() {
+        return format!("the server and {}", pluralize(count, "gateway"));
+    }
     if !rule.when.is_about_readings() {
         return pluralize(count, "gateway");
     }

@@ -1,13 +1,12 @@
 //! The checks that `tidegate doctor` runs for a cloud process.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::check::Check;
 use super::disk::{self, DiskTarget};
-use super::finding::Finding;
+use super::finding::{Finding, Level};
 use super::link::{LaneTarget, PulsarEndpoint};
 use super::permissions::{self, ConfiguredFile};
 use super::{Report, certificates, clock, clusters, damage, gateway, limits, server_keys};
@@ -16,14 +15,15 @@ use crate::client::local_process::LocalCloud;
 use crate::installation::embedded;
 use crate::installation::target::Target;
 use crate::terminal::text::rough_duration;
-use tidegate_api::alerts::{AlertsView, ReceiverView};
 use tidegate_api::history::DevicePage;
 use tidegate_api::routes::Operation;
 use tidegate_api::rules::CoverageView;
 use tidegate_api::status::{BackupStatus, Health, HealthStatus, Prediction, PredictionSubject, Status};
 use tidegate_api::{List, ProblemDocument};
+use tidegate_cloud::problems::no_backup;
 use tidegate_cloud_config::{CloudConfig, MqttSink, PostgresSink, Sink};
 use tidegate_common::sys::clock::Clock;
+use tidegate_fleet::problem::{Problem, ProblemCode, Severity};
 use tidegate_provision::desired::ClusterEndpoint;
 use tidegate_provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::admin_error::AdminError;
@@ -54,6 +54,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     let process_api = api.clone();
     let has_standby = config.clusters.len() > 1;
     checks.push(Check::blocking("process", move || process_findings(listen, &process_api, &dir, has_standby)));
+    let topics_api = api.clone();
     let settings = config.clone();
     let file = target.file.clone();
     checks.push(Check::blocking("keys", move || server_keys::check(&settings, file.as_deref())));
@@ -80,14 +81,14 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         checks.push(Check::blocking("disk", move || disk::quarantined(&dir)));
     }
     if config.backup.place().is_none() && !config.cloud.is_worker() {
-        checks.push(Check::blocking("backup", || vec![no_backup()]));
+        checks.push(Check::blocking("backup", || vec![problem_finding(&no_backup())]));
     }
     checks.push(file_permissions(&config));
     checks.extend(config.file.clone().map(|file| Check::blocking("damage", move || damage::config_files(&file))));
     checks.push(pulsar(&config, &clock));
     if !config.is_embedded {
         let config = config.clone();
-        checks.push(Check::blocking("topics", move || locked_topics(&config)));
+        checks.push(Check::blocking("topics", move || locked_topics(&config, &topics_api)));
     }
     checks.extend(clusters::checks(&config));
     let name = target.name();
@@ -115,7 +116,12 @@ fn clock_check(config: &CloudConfig, target: &Target, clock: Clock) -> Check {
 fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standby: bool) -> Vec<Finding> {
     let page = api.token.as_ref().and_then(|_| api.get(Operation::GetStatus).ok());
     let status: Option<Status> = page.as_ref().and_then(|page| serde_json::from_str(page).ok());
-    let mut findings = vec![process(listen, api)];
+    let mut findings = vec![match &status {
+        Some(status) if has_problem(status, &ProblemCode::NotStoring) => {
+            Finding::ok("process", format!("running at {listen}"))
+        }
+        _ => process(listen, api),
+    }];
     if status.is_none()
         && api.get(Operation::CheckLiveness).is_ok_and(|health| serde_json::from_str::<Health>(&health).is_ok())
     {
@@ -123,6 +129,9 @@ fn process_findings(listen: SocketAddr, api: &LocalCloud, dir: &Path, has_standb
     }
     if let Some(status) = &status {
         findings.extend(status_findings(status, api));
+        // The configuration has told whether there is a backup.
+        let advice = status.advice.iter().filter(|advice| advice.code != ProblemCode::NoBackup);
+        findings.extend(advice.map(problem_finding));
         if has_standby && status.clusters.is_none() {
             let what = "the running server does not know the second cluster";
             let why = "it copies no change there, and cannot fail over";
@@ -150,19 +159,16 @@ pub fn examine_through_api(endpoint: CloudEndpoint) -> Report {
 
 fn remote_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
     let running = format!("running version {}", status.version);
-    let mut findings = vec![if status.ready {
+    let mut findings = vec![if status.ready || has_problem(status, &ProblemCode::NotStoring) {
         Finding::ok("process", running)
     } else {
         let reason = unavailable_reason(&api.get(Operation::CheckReadiness).unwrap_or_default());
         not_ready(&running, reason.as_deref().unwrap_or("not every lane is being stored"))
     }];
-    for problem in &status.problems {
-        findings.push(Finding::error("broker", &problem.text, "events or changes may wait", ""));
-    }
     findings.extend(status_findings(status, api));
-    // A worker neither scrubs nor makes a backup, and has no forecast.
+    findings.extend(status.advice.iter().map(problem_finding));
+    // A worker does not scrub, and has no forecast.
     if status.scrub.is_some() {
-        findings.extend(status.backup.is_none().then(no_backup));
         match predictions(api) {
             Some(predictions) => findings.extend(predictions.into_iter().map(prediction_finding)),
             None => findings.push(Finding::warning("disk", "the server gave no forecast", "its disk may fill up", "")),
@@ -173,29 +179,42 @@ fn remote_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
 }
 
 fn status_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
-    let mut findings = sink_problems(status);
-    findings.extend(fleet_problems(status));
-    findings.extend(damage::findings(status));
-    findings.extend(status.backup.as_ref().map(backup));
+    let mut findings = Vec::new();
+    for problem in &status.problems {
+        let mut finding = problem_finding(problem);
+        finding.what += &damage::further_files(problem, &status.damage);
+        findings.push(finding);
+    }
+    findings.extend(status.scrub.as_ref().and_then(damage::last_pass));
+    findings.extend(status.backup.as_ref().and_then(backup));
     findings.extend(status.backup.as_ref().and_then(other_repositories));
     if status.ready {
-        findings.extend(history_problems(api));
-        findings.extend(receiver_problems(api));
+        findings.extend(history_cuts(api));
         findings.extend(coverage_flaws(api));
     }
     findings
+}
+
+fn problem_finding(problem: &Problem) -> Finding {
+    let level = if problem.severity == Severity::Warning { Level::Warning } else { Level::Error };
+    let check = problem.code.to_string().into();
+    Finding { check, level, what: problem.text(), why: String::new(), remedy: String::new() }.lasting(problem.lasted_s)
+}
+
+fn has_problem(status: &Status, code: &ProblemCode) -> bool {
+    status.problems.iter().any(|problem| problem.code == *code)
+}
+
+/// Returns whether a running server lists this problem, so that no other check needs to name it.
+fn is_listed(api: &LocalCloud, code: &ProblemCode) -> bool {
+    let page = api.token.as_ref().and_then(|_| api.get(Operation::GetStatus).ok());
+    page.and_then(|page| serde_json::from_str::<Status>(&page).ok()).is_some_and(|status| has_problem(&status, code))
 }
 
 fn not_ready(running: &str, reason: &str) -> Finding {
     let why = "events stay in the broker until the server can store them";
     let remedy = "sudo journalctl -u tidegate-cloud -n 50";
     Finding::error("process", format!("{running}, but not ready: {reason}"), why, remedy)
-}
-
-fn no_backup() -> Finding {
-    let why = "a lost or damaged disk costs the fleet's keys, rules, events and history";
-    let remedy = "set dir or bucket in [backup] of cloud.toml; see docs/how-to/disasters.md";
-    Finding::warning("backup", "this server makes no backup", why, remedy)
 }
 
 /// Warns that the status of a running process cannot be read. `page` is its response, if it gave one.
@@ -207,14 +226,18 @@ fn unchecked(page: Option<&str>) -> Finding {
     Finding::warning("process", what, "their faults are not shown here", remedy)
 }
 
-fn backup(BackupStatus { place, complete_ms, problem, .. }: &BackupStatus) -> Finding {
-    let age_s = complete_ms.map(|at_ms| Clock::system().unix_ms().saturating_sub(at_ms).max(0).unsigned_abs() / 1000);
-    let why = "a restore would lose all changes since the last backup";
-    match (problem, age_s) {
-        (Some(problem), _) => Finding::from_error("backup", problem, why, "tidegate backup verify").lasting(age_s),
-        (None, None) => Finding::warning("backup", format!("{place} is not complete yet"), why, "let the server run"),
-        (None, Some(age_s)) => Finding::ok("backup", format!("{place} was complete {} ago", rough_duration(age_s))),
+/// Says how recent a backup is that works.
+fn backup(status: &BackupStatus) -> Option<Finding> {
+    if status.problem.is_some() {
+        return None;
     }
+    let place = &status.place;
+    let Some(complete_ms) = status.complete_ms else {
+        let why = "a restore would lose all changes since the last backup";
+        return Some(Finding::warning("backup", format!("{place} is not complete yet"), why, "let the server run"));
+    };
+    let age_s = Clock::system().unix_ms().saturating_sub(complete_ms).max(0).unsigned_abs() / 1000;
+    Some(Finding::ok("backup", format!("{place} was complete {} ago", rough_duration(age_s))))
 }
 
 /// Names the repositories that this server does not write, such as the one from which it was restored.
@@ -248,50 +271,11 @@ fn process(listen: SocketAddr, api: &LocalCloud) -> Finding {
         .unwrap_or_else(|| Finding::ok("process", format!("not running; its address {listen} is free")))
 }
 
-/// Reports the problems of the sinks that store events nevertheless.
-fn sink_problems(status: &Status) -> Vec<Finding> {
-    // All lanes of a sink have the same problem.
-    let mut since_by_text = BTreeMap::new();
-    for problem in status.lanes.iter().filter(|lane| lane.ready).flat_map(|lane| lane.problems.values()) {
-        since_by_text.entry(&problem.text).or_insert(problem.since_ms);
-    }
-    let now_ms = Clock::system().unix_ms();
-    let finding = |(text, since_ms): (&String, i64)| {
-        let why = "events are still stored, but their disk fills up";
-        let finding = Finding::from_error("sink", text, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade();
-        finding.lasting(u64::try_from(now_ms.saturating_sub(since_ms) / 1000).ok())
-    };
-    since_by_text.into_iter().map(finding).collect()
-}
-
-/// Reports the problems of the control plane, such as gateways that are ahead after a restore.
-fn fleet_problems(status: &Status) -> impl Iterator<Item = Finding> {
-    let why = "changes may not reach the gateways";
-    let problems = status.control.problems.iter();
-    problems.map(move |problem| Finding::warning("fleet", &problem.text, why, "tidegate gateways list"))
-}
-
-/// Reports why history does not answer, or what its size limit has cut.
-fn history_problems(api: &LocalCloud) -> Vec<Finding> {
+/// Reports what the size limit has cut from history.
+fn history_cuts(api: &LocalCloud) -> Vec<Finding> {
     let page = api.get(Operation::ListDevices).unwrap_or_default();
-    if let Some(reason) = unavailable_reason(&page) {
-        let why = "charts and exports do not work";
-        return vec![
-            Finding::from_error("history", &reason, why, "sudo journalctl -u tidegate-cloud -n 50").downgrade(),
-        ];
-    }
     let cuts = serde_json::from_str::<DevicePage>(&page).map(|page| page.progress.cuts).unwrap_or_default();
     cuts.iter().map(|cut| Finding::from_error("history", cut, "charts lack these values", "").downgrade()).collect()
-}
-
-/// Reports each receiver of alerts that is failing.
-fn receiver_problems(api: &LocalCloud) -> Vec<Finding> {
-    let alerts = api.get(Operation::ListAlerts).ok().and_then(|page| serde_json::from_str::<AlertsView>(&page).ok());
-    let finding = |receiver: ReceiverView| {
-        let what = format!("the receiver {} is failing: {}", receiver.name, receiver.error?);
-        Some(Finding::warning("alerts", what, "it gets no notifications", "tidegate alerts test"))
-    };
-    alerts.into_iter().flat_map(|alerts| alerts.receivers).filter_map(finding).collect()
 }
 
 /// Reports the rules that cannot fire or tell nobody, and the receivers that get nothing.
@@ -302,7 +286,9 @@ fn coverage_flaws(api: &LocalCloud) -> Vec<Finding> {
     };
     // A worker has no coverage, and other checks say why the fleet is not known.
     let Ok(coverage) = serde_json::from_str::<CoverageView>(&page) else { return Vec::new() };
-    let mut findings: Vec<Finding> = coverage.flaws.iter().map(|flaw| warning(&flaw.text)).collect();
+    // The advice in the status says that there is no receiver at all.
+    let flaws = coverage.flaws.iter().filter(|flaw| flaw.rule.is_some() || flaw.receiver.is_some());
+    let mut findings: Vec<Finding> = flaws.map(|flaw| warning(&flaw.text)).collect();
     findings.extend(coverage.unknown.into_iter().map(|unknown| Finding::ok("coverage", unknown)));
     findings
 }
@@ -316,7 +302,12 @@ fn forecast(config: &CloudConfig, api: &LocalCloud, now_ms: i64) -> Vec<Finding>
 
 fn predictions(api: &LocalCloud) -> Option<Vec<Prediction>> {
     let list: List<Prediction> = serde_json::from_str(&api.get(Operation::GetForecast).ok()?).ok()?;
-    Some(list.items)
+    let is_full_disk = |item: &Prediction| item.subject == PredictionSubject::Disk && item.remedy.is_some();
+    let mut predictions = list.items;
+    if predictions.iter().any(is_full_disk) && is_listed(api, &ProblemCode::DiskFull) {
+        predictions.retain(|item| !is_full_disk(item));
+    }
+    Some(predictions)
 }
 
 fn prediction_finding(Prediction { subject, text, remedy }: Prediction) -> Finding {
@@ -431,10 +422,13 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
 }
 
 /// Reports the topics that a client has locked. If the admin API fails, [`provisioned`] reports why.
-fn locked_topics(config: &CloudConfig) -> Vec<Finding> {
+fn locked_topics(config: &CloudConfig, api: &LocalCloud) -> Vec<Finding> {
     let pulsar = &config.pulsar;
     let admin = pulsar.admin_client();
     let locked = admin.and_then(|admin| locked::find(&admin, &pulsar.tenant, &config.lane_names())).unwrap_or_default();
+    if !locked.is_empty() && is_listed(api, &ProblemCode::TopicLocked) {
+        return Vec::new();
+    }
     let why = "no gateway does this, so the token was probably stolen. Events wait on the gateways";
     locked.iter().map(|topic| Finding::from_diagnosis("topics", topic.diagnosis(), why, "")).collect()
 }
@@ -505,6 +499,19 @@ impl Progress for PlanCollector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn doctor_draws_no_conclusion_of_its_own_from_any_problem() {
+        let levels =
+            [(Severity::Critical, Level::Error), (Severity::Error, Level::Error), (Severity::Warning, Level::Warning)];
+        for code in ProblemCode::all() {
+            for (severity, level) in levels {
+                let finding = problem_finding(&Problem::new(severity, code.clone(), "it fails", "fix it"));
+                assert_eq!(finding.check, code.to_string());
+                assert_eq!((finding.level, finding.what.as_str()), (level, "it fails: fix it"));
+            }
+        }
+    }
 
     #[test]
     fn doctor_checks_server_certificate_key_as_a_secret() {

@@ -5,14 +5,17 @@ use std::path::Path;
 use super::finding::Finding;
 use crate::terminal::text::ago;
 use tidegate_api::damage::{Damage, REPAIR, ScrubStatus};
-use tidegate_api::status::Status;
+use tidegate_cloud::problems::damage_problem;
 use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault, FaultyFile};
 use tidegate_common::event::Timestamp;
+use tidegate_fleet::problem::Problem;
 
 const CHECK: &str = "damage";
 
-pub fn findings(status: &Status) -> Vec<Finding> {
-    status.damage.iter().map(of_file).chain(status.scrub.as_ref().map(of_scrubber)).collect()
+/// Returns a line for each file of a problem with damage, except the first one, which the problem names itself.
+pub fn further_files(problem: &Problem, files: &[Damage]) -> String {
+    let files = files.iter().map(damage_problem).filter(|file| file.code == problem.code);
+    files.skip(1).flat_map(|file| ["\n".to_owned(), file.text()]).collect()
 }
 
 /// Compares the configuration with its second copy. With such damage, the server may be unable to answer.
@@ -32,24 +35,14 @@ pub fn config_files(config_file: &Path) -> Vec<Finding> {
         .collect()
 }
 
-fn of_file(Damage { file, text, remedy, is_healed }: &Damage) -> Finding {
-    if *is_healed {
-        Finding::warning(CHECK, format!("healed {file}: {text}"), "more damage may follow", remedy)
-    } else {
-        Finding::error(CHECK, format!("{file}: {text}"), "the server works without the damaged part", remedy)
+/// Says when all files were last read, unless that has failed.
+pub fn last_pass(scrub: &ScrubStatus) -> Option<Finding> {
+    if scrub.problem.is_some() {
+        return None;
     }
-}
-
-fn of_scrubber(scrub: &ScrubStatus) -> Finding {
-    match (&scrub.problem, scrub.complete_ms) {
-        (Some(problem), _) => {
-            let what = format!("not every file could be read: {problem}");
-            Finding::warning(CHECK, what, "damage may go unnoticed", format!("fix that, and {REPAIR}"))
-        }
-        (None, Some(at_ms)) => {
-            let time = Timestamp::from_unix_ms(at_ms).to_string();
-            Finding::ok(CHECK, format!("all files were last read {}", ago(Some(&time))))
-        }
-        (None, None) => Finding::ok(CHECK, "the first monthly read of all files begins a day after the first start"),
-    }
+    let Some(at_ms) = scrub.complete_ms else {
+        return Some(Finding::ok(CHECK, "the first monthly read of all files begins a day after the first start"));
+    };
+    let time = Timestamp::from_unix_ms(at_ms).to_string();
+    Some(Finding::ok(CHECK, format!("all files were last read {}", ago(Some(&time)))))
 }

@@ -105,7 +105,7 @@ pub struct Sequence {
     length: usize,
 }
 
-/// Returns whether the tests break the limit of `rule`. They leave out most default rules, such as `server-disk`.
+/// Returns whether the tests break the limit of `rule`. They leave out most default rules, such as `unhealthy`.
 pub fn is_judged(rule: &str) -> bool {
     FLEET_RULES.contains(&rule) || LOCAL_RULES.contains(&rule) || rule == "gateway-offline"
 }

@@ -14,6 +14,8 @@ use tidegate_readings::rules::{Rule, Severity, When, has_labels};
 const DROPPED_RULE: &str = "alerts-dropped";
 /// That alert ends after this time without another drop.
 const DROPS_QUIET_MS: i64 = 3_600_000;
+/// A critical problem waits at most this long, whatever its rule's `for` is.
+const CRITICAL_WAIT_MS_MAX: i64 = 30_000;
 
 /// Applies the state of the fleet at one moment to the alerts.
 pub struct Check<'c> {
@@ -27,8 +29,14 @@ pub struct Check<'c> {
 pub struct Findings {
     /// The alerts whose condition holds now, with their summaries.
     pub active: BTreeMap<Key, String>,
-    /// The gateways and sinks whose condition cannot be known now. Their firing alerts stay as they are.
+    /// The gateways whose condition cannot be known now. Their firing alerts stay as they are.
     pub unknown: BTreeSet<String>,
+    /// The same for the server's problems, by the series of their alerts.
+    pub unknown_of_server: BTreeSet<String>,
+    /// Whether no gateway was checked. Their pending alerts then stay too.
+    pub lacks_gateways: bool,
+    /// The active alerts that are critical, whatever the rule's severity is.
+    pub critical: BTreeSet<Key>,
     /// The active alerts that do not wait for the rule's `for`, because their cause does not pass.
     pub immediate: BTreeSet<Key>,
 }
@@ -38,6 +46,7 @@ pub struct Findings {
 pub struct PendingAlert {
     pub alert: Alert,
     since_ms: i64,
+    critical_since_ms: Option<i64>,
 }
 
 impl Findings {
@@ -49,7 +58,11 @@ impl Findings {
     }
 
     fn is_unknown(&self, key: &Key) -> bool {
-        self.unknown.contains(if key.gateway.is_empty() { &key.series } else { &key.gateway })
+        if key.gateway.is_empty() {
+            self.unknown_of_server.contains(&key.series)
+        } else {
+            self.lacks_gateways || self.unknown.contains(&key.gateway)
+        }
     }
 }
 
@@ -68,6 +81,14 @@ impl<'c> Check<'c> {
             if !record.is_firing() || key.rule != rule.name || !matches!(record.cause, Cause::Condition(_)) {
                 continue;
             }
+            // Receivers tell alerts apart by their severity, so that never changes.
+            let has_worsened = findings.critical.contains(key) && record.alert.severity < Severity::Critical;
+            if has_worsened && findings.active.contains_key(key) {
+                findings.immediate.insert(key.clone());
+                record.end_unwatched("it is now a critical alert", now);
+                ended.push(record.alert.clone());
+                continue;
+            }
             if let Some(summary) = findings.active.remove(key) {
                 record.alert.summary = summary;
                 continue;
@@ -83,10 +104,14 @@ impl<'c> Check<'c> {
         for alert in ended {
             self.engine.note_change(alert);
         }
-        self.engine.pending.retain(|key, _| key.rule != rule.name || findings.active.contains_key(key));
+        self.engine.pending.retain(|key, _| {
+            let is_unchecked = findings.lacks_gateways && !key.gateway.is_empty();
+            key.rule != rule.name || is_unchecked || findings.active.contains_key(key)
+        });
         for (key, summary) in findings.active {
             let wait_ms = if findings.immediate.contains(&key) { 0 } else { rule.duration_ms() };
-            self.raise(rule, key, summary, wait_ms);
+            let is_critical = findings.critical.contains(&key);
+            self.raise(rule, key, summary, wait_ms, is_critical);
         }
     }
 
@@ -124,17 +149,22 @@ impl<'c> Check<'c> {
     }
 
     /// Notes that the condition of `key` holds. The alert fires once it has been pending for `wait_ms`.
-    fn raise(&mut self, rule: &Rule, key: Key, summary: String, wait_ms: i64) {
+    fn raise(&mut self, rule: &Rule, key: Key, summary: String, wait_ms: i64, is_critical: bool) {
         let Self { gateways, now, .. } = *self;
-        let since_ms = self.engine.pending.remove(&key).map_or(now.elapsed_ms, |pending| pending.since_ms);
+        let pending = self.engine.pending.remove(&key);
+        let since_ms = pending.as_ref().map_or(now.elapsed_ms, |pending| pending.since_ms);
+        let critical_since_ms =
+            is_critical.then(|| pending.and_then(|pending| pending.critical_since_ms).unwrap_or(now.elapsed_ms));
+        let is_overdue = critical_since_ms.is_some_and(|since_ms| now.elapsed_ms - since_ms >= CRITICAL_WAIT_MS_MAX);
         let pending_ms = now.elapsed_ms - since_ms;
-        let alert =
-            self.engine.new_alert(key.clone(), rule.severity, gateways.get(&key.gateway), now.unix_ms - pending_ms);
+        let severity = if is_critical { Severity::Critical } else { rule.severity };
+        let alert = self.engine.new_alert(key.clone(), severity, gateways.get(&key.gateway), now.unix_ms - pending_ms);
         let alert = Alert { summary, ..alert };
-        if pending_ms >= wait_ms {
+        if pending_ms >= wait_ms || is_overdue {
             self.engine.fire(alert, Cause::Condition(rule.when), 0, now);
         } else {
-            self.engine.pending.insert(key, PendingAlert { alert: Alert { state: State::Pending, ..alert }, since_ms });
+            let alert = Alert { state: State::Pending, ..alert };
+            self.engine.pending.insert(key, PendingAlert { alert, since_ms, critical_since_ms });
         }
     }
 
@@ -183,11 +213,14 @@ fn selects(rule: &Rule, name: &str, gateway: Option<&GatewayCondition>) -> bool 
 
 /// Returns whether `rule`, as it is now, checks the condition that has raised `record`.
 fn is_checked(rule: &Rule, record: &Record, gateway: Option<&GatewayCondition>) -> bool {
-    let needs_gateway = matches!(rule.when, When::Offline | When::Unhealthy);
+    let is_selected = match (rule.when, gateway) {
+        (When::Unhealthy, None) => record.alert.key.gateway.is_empty() && rule.selects_server(),
+        (When::Offline, None) => false,
+        _ => selects(rule, &record.alert.key.gateway, gateway),
+    };
     rule.name == record.alert.key.rule
         && matches!(record.cause, Cause::Condition(when) if when == rule.when)
-        && (gateway.is_some() || !needs_gateway)
-        && selects(rule, &record.alert.key.gateway, gateway)
+        && is_selected
 }
 
 /// After a restart of the cloud, a gateway can seem online by a report from before it went away.
@@ -206,14 +239,17 @@ fn reason_to_unwatch(
     const NO_RULE: &str = "its rule was removed or changed";
     let Alert { key, severity, .. } = &record.alert;
     match (&record.cause, gateway) {
-        (Cause::Episode(_) | Cause::Condition(When::Offline | When::Unhealthy), None) => Some(NO_GATEWAY),
+        (Cause::Episode(_) | Cause::Condition(When::Offline | When::Unhealthy), None) if !key.gateway.is_empty() => {
+            Some(NO_GATEWAY)
+        }
         (Cause::Episode(source), Some(gateway)) if !source.is_local && !is_watched(rules, key, gateway) => {
             // After a restore, an episode can arrive before the report that tells which rules the gateway has.
             let awaits_report = gateway.is_unheard && now.elapsed_ms - record.changed_ms < CLOSE_AFTER_MS;
             if awaits_report { None } else { Some(NO_RULE) }
         }
         (Cause::Condition(_), _) => {
-            let is_kept = rules.iter().any(|rule| is_checked(rule, record, gateway) && rule.severity == *severity);
+            let has_severity = |rule: &Rule| [rule.severity, rule.severity_max()].contains(severity);
+            let is_kept = rules.iter().any(|rule| is_checked(rule, record, gateway) && has_severity(rule));
             if is_kept { None } else { Some(NO_RULE) }
         }
         _ => None,

@@ -29,7 +29,7 @@ use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_config::receivers::Receiver;
 use tidegate_control::state::descriptions::Descriptions;
 use tidegate_control::views::problems::GatewayCondition;
-use tidegate_readings::rules::{Rule, Severity, When};
+use tidegate_readings::rules::{Rule, Severity};
 use tidegate_store::stored::follow::Bookmark;
 
 mod episode_ids;
@@ -359,8 +359,8 @@ impl Engine {
             destinations.iter().filter(|new| !former.iter().any(|old| has_same_address(old, new))).collect();
         let mut closed = Vec::new();
         for record in tables.values_mut().flat_map(GatewayTable::records_mut) {
-            let is_about_destination = matches!(record.cause, Cause::Condition(When::NotNotifying));
-            if record.is_firing() && is_about_destination && !is_known(&record.alert.key.series) {
+            let failing = record.alert.key.failing_destination();
+            if record.is_firing() && failing.is_some_and(|name| !is_known(&name.to_owned())) {
                 record.end_unwatched("that receiver or recipient was removed", now);
                 closed.push(record.alert.clone());
             }

@@ -6,12 +6,12 @@ use super::episodes::{CLOSE_AFTER_MS, GROUP_WAIT_MS, OPEN_AFTER_MS};
 use super::record::FLAP_WINDOW_MS;
 use super::table::{PER_DEVICE_MAX, PER_GATEWAY_MAX};
 use super::*;
-use crate::conditions::{offline_gateways, unhealthy_gateways};
+use crate::conditions::{self, ProblemList, Situation, offline_gateways};
 use tidegate_common::event::Timestamp;
 use tidegate_config::receivers::NotifyFormat;
 use tidegate_control::state::reports::ReportedAlerts;
 use tidegate_fleet::alerts::AlertStatus;
-use tidegate_fleet::problem::{Problem, ProblemCode};
+use tidegate_fleet::problem::{self, Problem, ProblemCode};
 use tidegate_readings::rules::{Episode, EpisodeState, When};
 
 use State::{Firing, Resolved, Unwatched};
@@ -25,6 +25,7 @@ struct Rig {
     engine: Engine,
     descriptions: Descriptions,
     gateways: Gateways,
+    server: ProblemList,
     now: Now,
     last_seq: u64,
 }
@@ -42,7 +43,14 @@ impl Rig {
         };
         let gateways = ["g", "h"].map(|name| (name.to_owned(), gateway.clone())).into();
         let now = Now { unix_ms: START_MS, elapsed_ms: 0 };
-        let mut rig = Self { engine: Engine::restore(SavedState::default()), descriptions, gateways, now, last_seq: 0 };
+        let mut rig = Self {
+            engine: Engine::restore(SavedState::default()),
+            descriptions,
+            gateways,
+            server: ProblemList::default(),
+            now,
+            last_seq: 0,
+        };
         rig.pass(0);
         rig
     }
@@ -63,14 +71,14 @@ impl Rig {
     /// Lets time pass, and checks everything once.
     fn pass(&mut self, ms: i64) {
         self.now = Now { unix_ms: self.now.unix_ms + ms, elapsed_ms: self.now.elapsed_ms + ms };
-        let Self { engine, gateways, now, .. } = self;
+        let Self { engine, gateways, server, now, .. } = self;
         engine.configure(&self.descriptions, *now);
         Check::new(engine, gateways, *now).close_unwatched();
         engine.heal(gateways, true, *now);
         for rule in engine.rules().to_vec() {
             let findings = match rule.when {
                 When::Offline => offline_gateways(&rule, gateways),
-                When::Unhealthy => unhealthy_gateways(&rule, gateways),
+                When::Unhealthy => conditions::problems(&rule, &Situation { gateways: Some(gateways), server }),
                 _ => continue,
             };
             Check::new(engine, gateways, *now).reconcile(&rule, findings);
@@ -426,6 +434,54 @@ fn offline_alert_needs_a_report_and_other_alerts_stay_as_old_knowledge() {
     assert_eq!(rig.states(), []);
     rig.gateway().last_seen_ms = Some(rig.now.unix_ms);
     assert_eq!(rig.states(), [Resolved]);
+}
+
+#[test]
+fn every_critical_problem_reaches_a_receiver_of_critical_alerts_within_half_a_minute() {
+    for code in ProblemCode::all() {
+        let mut rig = Rig::new();
+        rig.receiver().severity = Severity::Critical;
+        let problem = Problem::new(problem::Severity::Critical, code, "it fails", "fix it").about("part");
+        rig.gateway().problems = vec![problem.clone()];
+        rig.server.problems = vec![problem.clone()];
+        rig.pass(0);
+        let told = rig.deliver(30_000, 10);
+        let summaries: BTreeSet<&str> = told.iter().map(|alert| alert.summary.as_str()).collect();
+        assert_eq!(summaries, ["g: it fails: fix it", "it fails: fix it"].into(), "{problem:?}");
+        assert!(told.iter().all(|alert| alert.key.series == problem.id()), "{told:?}");
+        assert_eq!(rig.states_after(MINUTE_MS), []);
+    }
+}
+
+#[test]
+fn half_a_minute_counts_from_when_a_problem_is_critical() {
+    let mut rig = Rig::new();
+    rig.server.problems = vec![Problem::error(ProblemCode::NotStoring, "it stores nothing", "")];
+    rig.pass(0);
+    rig.server.problems[0].severity = problem::Severity::Critical;
+    assert_eq!(rig.states_after(MINUTE_MS), []);
+    assert_eq!(rig.states_after(29_000), []);
+    assert_eq!(rig.states_after(1000), [Firing]);
+}
+
+#[test]
+fn warning_gives_way_to_a_critical_alert_that_stays_until_its_problem_is_seen_to_end() {
+    let mut rig = Rig::new();
+    let problem = Problem::error(ProblemCode::BackupStopped, "it has stopped", "");
+    rig.server.problems = vec![problem.clone()];
+    rig.pass(0);
+    assert_eq!(rig.deliver(5 * MINUTE_MS, 10)[0].severity, Severity::Warning);
+    rig.server.problems[0].severity = problem::Severity::Critical;
+    let told: Vec<_> = rig.deliver(0, 10).iter().map(|alert| (alert.severity, alert.state)).collect();
+    assert_eq!(told, [(Severity::Warning, Unwatched), (Severity::Critical, Firing)]);
+
+    rig.restart();
+    rig.server = ProblemList { problems: Vec::new(), unknown: [problem.id()].into() };
+    assert_eq!(rig.states_after(MINUTE_MS), []);
+    rig.server = ProblemList { problems: vec![problem], unknown: BTreeSet::new() };
+    assert_eq!(rig.states_after(MINUTE_MS), []);
+    rig.server.problems.clear();
+    assert_eq!(rig.states_after(0), [Resolved]);
 }
 
 #[test]

@@ -131,11 +131,13 @@ impl Wording {
 pub fn resolution(Record { alert, cause, .. }: &Record) -> String {
     let summary = &alert.summary;
     let gateway = &alert.key.gateway;
+    if let Some(name) = alert.key.failing_destination() {
+        return format!("the receiver {name} works again");
+    }
     match (cause, summary.split_once(": ").filter(|_| !alert.key.gateway.is_empty())) {
         (Cause::Episode(_), _) => summary.clone(),
         (Cause::Condition(When::Offline), _) => format!("{gateway} is online again"),
         (Cause::Condition(When::Gap), _) => format!("{gateway}: its audit has no open gap any more"),
-        (Cause::Condition(When::NotNotifying), _) => format!("the receiver {} works again", escape(&alert.key.series)),
         (_, Some((subject, problem))) => format!("{subject}: this problem is over: \"{problem}\""),
         (_, None) => format!("this problem is over: \"{summary}\""),
     }

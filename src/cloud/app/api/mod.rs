@@ -35,6 +35,7 @@ use self::response::{ApiError, Query, json, typed};
 use self::stream::{ConnectionSlot, run_until_shutdown};
 use crate::export::Exports;
 use crate::monitoring::Monitoring;
+use crate::problems::ServerProblems;
 use crate::replay::Replays;
 use crate::scrub::Scrubber;
 use crate::stream::LiveStream;
@@ -130,7 +131,7 @@ pub(super) struct ApiContext {
     pub access: AccessControl,
     pub tls: Option<ServerTls>,
     pub operator_log: OperatorLog,
-    pub problems: tokio::sync::watch::Receiver<Vec<tidegate_api::status::ApiError>>,
+    pub problems: Arc<ServerProblems>,
 }
 
 /// The sources of the API's connections.
@@ -523,8 +524,9 @@ fn status(shared: &ApiContext) -> Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         listeners: shared.live.listeners(),
         lanes,
-        control: shared.control.views.status(),
-        problems: [shared.problems.borrow().clone(), shared.clusters.problems()].concat(),
+        control: shared.problems.check_control(),
+        problems: shared.problems.list().problems,
+        advice: shared.problems.advice(),
         refused: refusals::summaries(),
         backup: shared.backup.status(),
         damage: tidegate_api::damage::list(),

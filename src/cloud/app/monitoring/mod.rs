@@ -73,15 +73,8 @@ pub enum QueryError {
 }
 
 impl Monitoring {
-    /// Loads the state of alerts, which blocks on disk I/O. History and alerts then run until `tasks` stops.
-    pub fn start(
-        tasks: &Tasks,
-        config: &CloudConfig,
-        control: &Control,
-        monitors: &[LaneMonitor],
-        conditions: Conditions,
-        clock: &Clock,
-    ) -> Self {
+    /// Loads the state of alerts, which blocks on disk I/O.
+    pub fn open(config: &CloudConfig, control: &Control, clock: &Clock) -> Self {
         let topic = control.descriptions.clone();
         let query_permits = Arc::new(Semaphore::new(QUERIES_MAX));
         let Some((dir, sink)) = config.history_dir().zip(config.local_files()) else {
@@ -95,14 +88,22 @@ impl Monitoring {
             let history = history.with_erasures(control.erasures.erasures.clone());
             DescribedHistory::new(Arc::new(history), topic.clone(), alerts.clone(), clock.clone())
         });
-        let monitoring = Self { alerts: Some(alerts), described, topic, query_permits, coverage_turn: Arc::default() };
+        Self { alerts: Some(alerts), described, topic, query_permits, coverage_turn: Arc::default() }
+    }
+
+    /// Runs history and alerts until `tasks` stops.
+    pub fn start(&self, tasks: &Tasks, config: &CloudConfig, monitors: &[LaneMonitor], conditions: Conditions) {
+        let Some(sink) = config.local_files().filter(|_| self.alerts.is_some()) else { return };
         if let Some(lane) = monitors.iter().find(|monitor| monitor.sink() == sink.name) {
-            // The API of a rehearsal shows the rules and receivers, but nothing checks or sends.
-            let alerts = monitoring.alerts.clone().filter(|_| !config.is_rehearsal);
-            let work = Self { alerts, ..monitoring.clone() }.run(lane.clone(), conditions, tasks.stopping().clone());
-            tasks.spawn_contained("history and alerts", work);
+            let running = Self { alerts: self.running_alerts(config), ..self.clone() };
+            tasks
+                .spawn_contained("history and alerts", running.run(lane.clone(), conditions, tasks.stopping().clone()));
         }
-        monitoring
+    }
+
+    /// The API of a rehearsal shows the rules and receivers, but nothing checks or sends.
+    pub fn running_alerts(&self, config: &CloudConfig) -> Option<Arc<Alerts>> {
+        self.alerts.clone().filter(|_| !config.is_rehearsal)
     }
 
     pub fn history(&self) -> Option<Arc<History>> {

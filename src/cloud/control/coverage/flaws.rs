@@ -133,15 +133,13 @@ impl Coverage {
             return true;
         }
         let may_tell = |covered: &RuleCoverage| {
-            let Rule { name, when, enabled, severity, .. } = &covered.rule;
+            let Rule { name, when, enabled, .. } = &covered.rule;
             // The series of a model's alarm, and of the cloud's own alerts, is not known before they fire.
             let is_unforeseen =
                 *when == When::Alarm || (!when.is_about_readings() && receiver.labels.contains_key("series"));
             let is_named = receiver.labels.get("alertname").is_some_and(|pattern| matches(pattern, name));
-            // Every receiver hears of those that fail, which does not show that its labels are right.
-            let is_chosen = *when != When::NotNotifying || is_named;
-            let is_told = is_chosen && !covered.watches.is_empty() && covered.receivers.contains(&receiver.name);
-            is_told || (*enabled && is_unforeseen && is_named && *severity >= receiver.severity)
+            let is_told = !covered.watches.is_empty() && covered.receivers.contains(&receiver.name);
+            is_told || (*enabled && is_unforeseen && is_named && covered.rule.severity_max() >= receiver.severity)
         };
         self.unknown.is_none() && !self.rules.iter().any(may_tell)
     }

@@ -145,8 +145,7 @@ impl Coverage {
         let receivers: Vec<Receiver> = inputs.descriptions.receivers.iter().map(for_any_subject).collect();
         for covered in rules.iter_mut().filter(|covered| covered.rule.enabled && covered.watches.is_empty()) {
             let alert = Alert::firing(Subject::default().key(&covered.rule), covered.rule.severity, 0);
-            let told = receivers.iter().filter(|receiver| alert.is_routed_to(receiver));
-            covered.receivers = told.map(|receiver| receiver.name.clone()).collect();
+            covered.receivers = told_of(alert, &covered.rule, &receivers).into_iter().map(str::to_owned).collect();
         }
         Self { rules, unknown: inputs.unknown.clone().or(outcome.err().map(|error| error.to_string())) }
     }
@@ -187,9 +186,8 @@ impl Survey<'_> {
             if !rule.enabled || rule.when.is_about_readings() {
                 continue;
             }
-            if matches!(rule.when, When::DiskFull | When::NotStoring | When::NotNotifying) {
+            if rule.selects_server() {
                 self.add_watch(index, Subject::default());
-                continue;
             }
             for (id, CoveredGateway { profile, .. }) in &inputs.gateways {
                 self.spend(1)?;
@@ -294,10 +292,7 @@ impl Survey<'_> {
         }
         alert.labels.extend(labels::of_device(&descriptions.labels, &alert.key.gateway, &alert.key.device).clone());
 
-        let told = descriptions.receivers.iter().filter(|receiver| alert.is_routed_to(receiver));
-        let mut names: Vec<&str> = told.map(|receiver| receiver.name.as_str()).collect();
-        names.sort_unstable();
-        let audience = self.audiences.entry(names);
+        let audience = self.audiences.entry(told_of(alert, &covered.rule, &descriptions.receivers));
         let receivers = audience.or_insert_with_key(|names| names.iter().map(ToString::to_string).collect()).clone();
         if covered.watches.last().is_none_or(|last| last.receivers != receivers) {
             covered.receivers.extend(receivers.iter().cloned());
@@ -311,6 +306,21 @@ impl Survey<'_> {
         self.steps += steps;
         if self.steps > STEPS_MAX || self.watches >= WATCHES_MAX { Err(TooLargeError) } else { Ok(()) }
     }
+}
+
+/// Returns the sorted names of the receivers that get `alert`, with any severity that `rule` can give it.
+fn told_of<'r>(mut alert: Alert, rule: &Rule, receivers: &'r [Receiver]) -> Vec<&'r str> {
+    let mut severities = vec![rule.severity, rule.severity_max()];
+    severities.dedup();
+    let mut names = Vec::new();
+    for severity in severities {
+        alert.severity = severity;
+        let told = receivers.iter().filter(|receiver| alert.is_routed_to(receiver));
+        names.extend(told.map(|receiver| receiver.name.as_str()));
+    }
+    names.sort_unstable();
+    names.dedup();
+    names
 }
 
 /// Returns `receiver` without the labels that depend on an alert's subject.

@@ -84,3 +84,18 @@ fn incomplete_history_gives_only_the_certain_flaws() {
     let unknowns = coverage.unknowns(&inputs).concat();
     assert!(unknowns.contains("history is off") && unknowns.contains("local rules of store"), "{unknowns}");
 }
+
+#[test]
+fn rule_about_problems_covers_the_server_and_reaches_receivers_of_critical_alerts() {
+    let mut phone = receiver("phone", &json!({}));
+    phone["severity"] = "critical".into();
+    let rule = json!({ "name": "of-group", "when": "unhealthy", "group": "cold" });
+    let coverage = Coverage::of(&store("closed", json!({ "rules": [rule], "receivers": [phone] })));
+    let watches = |name: &str| -> Vec<String> {
+        let covered = coverage.rules.iter().find(|covered| covered.rule.name == name).unwrap();
+        let describe = |watch: &Watch| format!("{}: {}", watch.subject.describe(&Names::default()), watch.receivers[0]);
+        covered.watches.iter().map(describe).collect()
+    };
+    assert_eq!(watches("unhealthy"), ["the server: phone", "store: phone"]);
+    assert_eq!(watches("of-group"), ["store: phone"]);
+}

@@ -14,10 +14,8 @@ mod sites;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
 
 use self::gateway::gateway_view;
 use self::gateway_filter::GatewayFilter;
@@ -49,9 +47,6 @@ const GATEWAY_BASE_BYTES: usize = 1024;
 /// Estimated size of a machine's view, in bytes.
 const MACHINE_BYTES: usize = 256;
 
-/// Longest time until a problem of the control plane is noticed, and so gets its time.
-const PROBLEMS_INTERVAL: Duration = Duration::from_secs(60);
-
 /// The service that answers questions about the fleet.
 pub struct Views {
     replica: Arc<Replica>,
@@ -77,13 +72,6 @@ impl Views {
             permissions,
             secrets,
             problems: Mutex::default(),
-        }
-    }
-
-    /// Looks for problems until `stop` is canceled, so that their times are right although nobody asks for the status.
-    pub(super) async fn watch_problems(self: Arc<Self>, stop: CancellationToken) {
-        while stop.run_until_cancelled(tokio::time::sleep(PROBLEMS_INTERVAL)).await.is_some() {
-            self.status();
         }
     }
 

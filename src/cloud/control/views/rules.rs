@@ -132,7 +132,7 @@ fn add_coverage(status: &mut RuleStatus, covered: &RuleCoverage, coverage: &Cove
         return;
     }
     let watched = status.watched.get_or_insert_default();
-    watched.count += covered.watches.len() as u64;
+    watched.count += covered.watches.iter().filter(|watch| !watch.subject.gateway.is_empty()).count() as u64;
     watched.unreachable += covered.unreachable;
     watched.is_partial = is_partial;
 }

@@ -15,11 +15,11 @@ use crate::support::server::{SecuredPulsar, Server};
 use tidegate_storage::testing::Mount;
 
 impl Site {
-    /// Sends the alert `not-storing` to a new receiver, without the usual delay.
+    /// Sends the alerts of the rule `unhealthy` to a new receiver, without the usual delay.
     pub(super) fn watch_storing(&mut self) -> Receiver {
         let receiver = Receiver::start();
         self.ok(&format!("alerts receivers set phone --url {} --format text", receiver.url));
-        self.ok("alerts set not-storing --for 0s");
+        self.ok("alerts set unhealthy --for 0s");
         self.server.wait_until("/v1/alerts", |alerts| alerts["receivers"][0].is_object());
         receiver
     }
@@ -158,7 +158,7 @@ fn backup_to_a_disk_that_is_gone_is_an_alert_until_it_returns() {
     plant.site.server.wait_until("/v1/status", is_named);
     assert!(plant.site.run("doctor").1.contains("no longer holds this server's backup"));
     fs::rename(&unmounted, plant.backup()).unwrap();
-    receiver.wait_line("RESOLVED not-storing");
+    receiver.wait_line("RESOLVED unhealthy: this problem is over: \"the backup has stopped");
     plant.site.wait_backup();
 }
 
@@ -235,7 +235,7 @@ fn full_disk_of_the_server_is_an_alert_and_fails_the_audit() {
 
     super::post_next(&site.gateways[0].url()).unwrap();
     fs::remove_file(filler).unwrap();
-    receiver.wait_line("RESOLVED not-storing");
+    receiver.wait_line("RESOLVED unhealthy: this problem is over: \"the sink");
     site.server.wait_delivered(1);
 }
 
