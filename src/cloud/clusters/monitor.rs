@@ -65,7 +65,7 @@ struct State {
     survey: Survey,
     /// The clusters whose terms have neither been read yet, nor have failed.
     unread: BTreeSet<String>,
-    failures: BTreeMap<(String, Subject), Failure>,
+    failures: BTreeMap<(String, Subject), SubjectFailure>,
 }
 
 /// The part of a cluster that can fail.
@@ -78,7 +78,7 @@ enum Subject {
     Outbound,
 }
 
-struct Failure {
+struct SubjectFailure {
     problem: Failure,
     reported_from: Instant,
 }
@@ -453,7 +453,7 @@ impl Monitored {
 
     fn fail(&self, cluster: &str, subject: Subject, text: String, grace: Duration) {
         let mut state = self.state();
-        let failure = state.failures.entry((cluster.to_owned(), subject)).or_insert_with(|| Failure {
+        let failure = state.failures.entry((cluster.to_owned(), subject)).or_insert_with(|| SubjectFailure {
             problem: Failure { text: String::new(), since_ms: self.clock.unix_ms() },
             reported_from: Instant::now() + grace,
         });

@@ -5,7 +5,7 @@ use serde_json::Value;
 use tidegate_api::gateways::GatewayView;
 use tidegate_fleet::problem::ProblemCode;
 
-use super::{ProblemCode::ClockWrong, Verdict, require};
+use super::{Verdict, require};
 use crate::five_years::truth::{GatewayState, MINUTE_MS, ServerState, Truth, max_batch_of, name_of, version_of};
 use crate::five_years::world::World;
 

@@ -215,7 +215,7 @@ fn require_loaded(control: &Control, topic: Topic) -> Result<(), ApiError> {
             let text = "this process has just started and is still reading its control topics; try again in a moment";
             Err(ApiError::unavailable(text))
         }
-        TopicState::ApiError(why) => Err(ApiError::unavailable(why)),
+        TopicState::Problem(why) => Err(ApiError::unavailable(why)),
     }
 }
 

@@ -130,7 +130,7 @@ pub(super) struct ApiContext {
     pub access: AccessControl,
     pub tls: Option<ServerTls>,
     pub operator_log: OperatorLog,
-    pub problems: tokio::sync::watch::Receiver<Vec<tidegate_api::status::ApiError>>,
+    pub problems: tokio::sync::watch::Receiver<Vec<tidegate_api::status::Failure>>,
 }
 
 /// The sources of the API's connections.

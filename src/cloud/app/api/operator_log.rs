@@ -142,7 +142,7 @@ impl OperatorLog {
                 damage::report(format!("the operator log {place}"), LOSS_TEXT, LOSS_REMEDY);
             }
             TopicEvent::Rewound => *cache = EntryCache::default(),
-            TopicEvent::ApiError(reason) => cache.problem = Some(reason),
+            TopicEvent::Problem(reason) => cache.problem = Some(reason),
         }
     }
 
