@@ -91,16 +91,22 @@ groups:
         annotations:
           summary: "No cloud process is running{{ with $labels.service }} behind {{ . }}{{ end }}"
           description: Events wait in the broker until its retention period ends. On Kubernetes, run kubectl get pods and kubectl describe to see why no pod starts.
-      # A process that cannot reach Pulsar receives no events, so it reports no sink failures. The sum is needed because only one of
-      # several processes stores a lane. This rule and those below drop the labels that change when Kubernetes replaces or upgrades
-      # a pod: if Prometheus copies pod labels, they include the ReplicaSet and the version.
-      - alert: TidegateCloudNotStoring
-        expr: sum without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_storing) == 0
-        for: 10m
+      # The server lists its own problems. These rules and those below drop the labels that change when Kubernetes replaces or
+      # upgrades a pod: if Prometheus copies pod labels, they include the ReplicaSet and the version.
+      - alert: TidegateCloudFailing
+        expr: max by (namespace, cluster, problem, subject) (tidegate_cloud_problem{severity!="warning"}) > 0
+        for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "No cloud process is storing lane {{ $labels.lane }} in {{ $labels.sink }}"
-          description: The broker is unreachable or rejects the server's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
+          summary: "The server has the problem {{ $labels.problem }}{{ with $labels.subject }} ({{ . }}){{ end }}"
+          description: Run tidegate doctor on the server for the cause and the remedy.
+      - alert: TidegateCloudNeedsAttention
+        expr: max by (namespace, cluster, problem, subject) (tidegate_cloud_problem{severity="warning"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The server has the problem {{ $labels.problem }}{{ with $labels.subject }} ({{ . }}){{ end }}"
+          description: Run tidegate doctor on the server for the cause and the remedy.
       # Compares with a day ago, because events that Pulsar deleted before a sink was added stay missing forever. Uses a six-hour
       # window in case the server was down at that time, and a sum because a replacement pod is a new instance.
       - alert: TidegateCloudMissing
@@ -113,12 +119,6 @@ groups:
         annotations:
           summary: "More events of lane {{ $labels.lane }} are missing from {{ $labels.sink }} than a day ago"
           description: GET /v1/audit shows the affected gateways. A new sink also triggers this alert.
-      - alert: TidegateCloudSinkFailing
-        expr: increase(tidegate_cloud_sink_failures_total[10m]) > 0
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} cannot store events of lane {{ $labels.lane }} in {{ $labels.sink }}"
-          description: See /v1/status for the cause. The broker keeps the events in the meantime, and other sinks are not affected.
       - alert: TidegateCloudRefused
         expr: increase(tidegate_cloud_refused_total[1h]) > 0
         labels: {severity: warning}
@@ -145,12 +145,6 @@ groups:
           summary: "{{ $labels.instance }} dead-lettered events of lane {{ $labels.lane }} that failed the check of their sender"
           description: A gateway may be stolen, or a sender has not joined. "tidegate audit" lists the names and reasons.
       # The metrics below are aggregated, so that an alert stays the same when its pod is replaced.
-      - alert: TidegateTopicLocked
-        expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (tidegate_cloud_locked_topics) > 0
-        labels: {severity: critical}
-        annotations:
-          summary: "A client has locked gateways out of {{ $value }} topics or partitions"
-          description: A gateway's token was probably stolen. Run tidegate doctor on the server, and revoke that gateway.
       - alert: TidegateReportsForged
         expr: max without (instance, pod, node, pod_template_hash, app_kubernetes_io_version) (increase(tidegate_cloud_reports_dropped_total{reason=~"forged|stranger"}[1h])) > 0
         labels: {severity: warning}

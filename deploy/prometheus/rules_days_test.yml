@@ -2,22 +2,6 @@
 rule_files: [rules.yml]
 evaluation_interval: 5m
 tests:
-  - name: two processes that cannot reach the broker for a day, and two of which one stores
-    interval: 1m
-    input_series:
-      - {series: 'tidegate_cloud_storing{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", lane="telemetry", sink="files"}', values: "1x10 0x1500"}
-      - {series: 'tidegate_cloud_storing{instance="b", pod_template_hash="2", app_kubernetes_io_version="2", lane="telemetry", sink="files"}', values: "0x1510"}
-      - {series: 'tidegate_cloud_storing{instance="a", pod_template_hash="1", app_kubernetes_io_version="1", lane="alarms", sink="files"}', values: "1x10 0x1500"}
-      - {series: 'tidegate_cloud_storing{instance="b", pod_template_hash="2", app_kubernetes_io_version="2", lane="alarms", sink="files"}', values: "0x15 1x1495"}
-    alert_rule_test:
-      - {alertname: TidegateCloudNotStoring, eval_time: 15m, exp_alerts: []}
-      - alertname: TidegateCloudNotStoring
-        eval_time: 24h
-        exp_alerts:
-          - exp_labels: {severity: critical, lane: telemetry, sink: files}
-            exp_annotations:
-              summary: No cloud process is storing lane telemetry in files
-              description: The broker is unreachable or rejects the server's credentials, or the sink is failing. See /v1/status for the cause. Events wait in the broker.
   - name: a sink that was added to an old installation, whose pod moves after an hour's outage two days later, and then a real loss
     interval: 1m
     input_series:

@@ -126,20 +126,30 @@ tests:
             exp_annotations:
               summary: "b: the consumers of lane telemetry keep restarting"
               description: The broker keeps disconnecting or rejecting them. See /v1/status for the cause.
-  - name: a sink that fails once, and one that does not
+  - name: a sink that two processes cannot store in, a restart, and healed damage
     interval: 1m
     input_series:
-      - {series: 'tidegate_cloud_sink_failures_total{instance="cloud", lane="telemetry", sink="files"}', values: "0x10 1x60"}
-      - {series: 'tidegate_cloud_sink_failures_total{instance="cloud", lane="alarms", sink="files"}', values: "3x70"}
+      - {series: 'tidegate_cloud_problem{instance="a", problem="not-storing", subject="files", severity="error"}', values: "1 stale"}
+      - {series: 'tidegate_cloud_problem{instance="a", problem="not-storing", subject="files", severity="critical"}', values: "_ 1x20 stale"}
+      - {series: 'tidegate_cloud_problem{instance="b", problem="not-storing", subject="files", severity="critical"}', values: "_ 1x20 stale"}
+      - {series: 'tidegate_cloud_problem{instance="a", problem="alerts-blind", severity="error"}', values: "_ _ 1 stale"}
+      - {series: 'tidegate_cloud_problem{instance="a", problem="damage-healed", severity="warning"}', values: "1x40"}
     alert_rule_test:
-      - alertname: TidegateCloudSinkFailing
-        eval_time: 15m
+      - alertname: TidegateCloudFailing
+        eval_time: 2m
         exp_alerts:
-          - exp_labels: {severity: critical, instance: cloud, lane: telemetry, sink: files}
+          - exp_labels: {severity: critical, problem: not-storing, subject: files}
             exp_annotations:
-              summary: cloud cannot store events of lane telemetry in files
-              description: See /v1/status for the cause. The broker keeps the events in the meantime, and other sinks are not affected.
-      - {alertname: TidegateCloudSinkFailing, eval_time: 40m, exp_alerts: []}
+              summary: The server has the problem not-storing (files)
+              description: Run tidegate doctor on the server for the cause and the remedy.
+      - {alertname: TidegateCloudFailing, eval_time: 30m, exp_alerts: []}
+      - alertname: TidegateCloudNeedsAttention
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, problem: damage-healed}
+            exp_annotations:
+              summary: The server has the problem damage-healed
+              description: Run tidegate doctor on the server for the cause and the remedy.
   - name: one event that a database rejects, one undecodable message and one forged event
     interval: 1m
     input_series:
@@ -170,19 +180,6 @@ tests:
               summary: cloud skipped undecodable messages in lane telemetry
               description: Another producer is writing to the topic, or the messages come from an incompatible version.
       - {alertname: TidegateCloudUndecodable, eval_time: 90m, exp_alerts: []}
-  - name: a locked topic
-    interval: 1m
-    input_series:
-      - {series: 'tidegate_cloud_locked_topics{instance="cloud"}', values: "0x10 2x10 0x10"}
-    alert_rule_test:
-      - alertname: TidegateTopicLocked
-        eval_time: 15m
-        exp_alerts:
-          - exp_labels: {severity: critical}
-            exp_annotations:
-              summary: A client has locked gateways out of 2 topics or partitions
-              description: A gateway's token was probably stolen. Run tidegate doctor on the server, and revoke that gateway.
-      - {alertname: TidegateTopicLocked, eval_time: 30m, exp_alerts: []}
   - name: gateway metrics from two instances
     interval: 1m
     input_series:

@@ -74,7 +74,9 @@ for line in open(sys.argv[1]):
 source = subprocess.check_output(["cat", *glob.glob("src/**/*.rs", recursive=True)], text=True)
 # They are registered by a call, or by a line of the `metrics!` macro: field: Type = "name", "help".
 registered = set(re.findall(r'(?:register\(|: [\w<>, ]+ =)\s*"(\w+)",', source))
-registered |= set(re.findall(r'"(cloud_gateway_\w+)",', source))
+registered |= set(re.findall(r'"(cloud_gateway_\w+|cloud_problem)",', source))
+# Its label values depend on the problems of the moment.
+shown.pop("tidegate_cloud_problem", None)
 PROMETHEUS = {"instance", "job", "le"}
 texts = {}
 for path in glob.glob("deploy/grafana/*.json"):
