@@ -89,7 +89,7 @@ async fn full_table_is_reported_and_readings_cause_no_write() {
     hubs.save().await;
     receive_all();
     assert!(!hubs.table.lock().is_unsaved);
-    assert_eq!(rig.forwarder.hub_problems()[0].code, "hubs-limited");
+    assert_eq!(rig.forwarder.hub_problems()[0].code, tidegate_fleet::problem::ProblemCode::HubsLimited);
 }
 
 #[test]
