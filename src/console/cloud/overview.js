@@ -11,7 +11,15 @@ const SITES_MAX = 1000;
 const COVERAGE_EVERY_MS = 60e3;
 
 /** The mark of each state of a site, and of each severity. */
-export const MARKS = { critical: "bad", error: "bad", warning: "warn", unknown: "off", info: "info", unwatched: "off", ok: "ok" };
+export const MARKS = {
+  critical: "bad",
+  error: "bad",
+  warning: "warn",
+  unknown: "off",
+  info: "info",
+  unwatched: "off",
+  ok: "ok",
+};
 
 /** @type {Record<string, string>} */
 const STANDINGS = {

@@ -154,7 +154,8 @@ function openForm(title, fields, old) {
 
 /** @param {Api["RuleStatus"]} _ */
 export function watchedText({ rule, watched }) {
-  if (!isAboutReadings(rule.when)) return count(watched.count, "gateway") + (selectsServer(rule) ? " and the server" : "");
+  if (!isAboutReadings(rule.when))
+    return count(watched.count, "gateway") + (selectsServer(rule) ? " and the server" : "");
   return rule.when === "silent" && !rule.series ? count(watched.count, "device") : `${number(watched.count)} series`;
 }
 
