@@ -205,6 +205,28 @@ fn episode_takes_the_room_of_old_telemetry_in_a_full_outbox() {
     gateway.wait_status("to store all episodes", |status| last_seq(status) == Some(2000));
 }
 
+#[test]
+fn rejected_readings_are_judged_and_their_retries_are_not() {
+    let mut gateway = with_rules(&format!("[outbox]\nmax_bytes = \"16MiB\"\n{WARM}")).start();
+    let url = format!("{}/v1/events", gateway.url());
+    let start_ms = Clock::system().unix_ms() - 60_000;
+    let is_stored = |device: &str, number: i64, temp: i32| {
+        let time = Timestamp::from_unix_ms(start_ms + number).to_string();
+        let event = json!({
+            "specversion": "1.0", "id": number.to_string(), "source": "/store", "type": "reading", "subject": device,
+            "time": time, "data": {"temp": temp, "picture": "x".repeat(500_000)},
+        });
+        web::post(&url).content_type("application/cloudevents+json").send(event.to_string()).is_ok()
+    };
+    assert!((0..100).any(|number| !is_stored("camera", number, -20)));
+    for (device, number, temp) in [("freezer", 1, 5), ("freezer", 2, -20), ("freezer", 1, 5), ("chest", 1, 5)] {
+        assert!(!is_stored(device, number, temp));
+    }
+    gateway.wait_status("to judge the chest", |status| status["alerts"]["open"][0]["device"] == "chest");
+    let alerts = gateway.status()["alerts"].take();
+    assert_eq!((&alerts["firing"], alerts["ended"].as_array().unwrap().len()), (&json!(1), 1), "{alerts:#}");
+}
+
 /// Replacing a file wears the flash as much as ten events do.
 #[tokio::test]
 async fn busy_door_does_not_replace_the_state_file_and_survives_a_kill() {

@@ -164,7 +164,7 @@ fn doctor_queries_running_gateway_without_disturbing_it() {
         assert_eq!(refused.as_deref(), Some("503"), "{address}");
     }
     let found = examined(dir.path(), "same", &text);
-    found.has("outbox", "error", "devices get 503 responses");
+    found.has("events-refused", "error", "devices get 503 responses");
     assert_eq!((found.code, edge.exited()), (1, None));
     assert_eq!(edge.terminate(Duration::from_secs(30)), Some(0));
 }

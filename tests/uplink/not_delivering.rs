@@ -49,7 +49,7 @@ fn link_that_loses_large_writes_is_one_problem_until_a_receipt() {
         });
     }
     let (code, findings, _) = gateway.cli(&["doctor"]);
-    let is_about_lane = |line: &str| line.starts_with("ERROR") && line.contains("lane telemetry: ");
+    let is_about_lane = |line: &str| line.starts_with("ERROR") && line.contains("Lane telemetry is not delivering");
     assert!(code == 1 && findings.lines().any(is_about_lane), "{findings}");
 
     proxy.lose_writes_above(None);

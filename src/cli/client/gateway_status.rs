@@ -25,7 +25,6 @@ pub struct GatewayStatus {
     pub wear: Option<Wear>,
     pub membership: Membership,
     pub refused: Option<Vec<RefusalSummary>>,
-    pub warnings: Vec<String>,
     pub problems: Vec<Problem>,
     pub summaries: Option<Summaries>,
 }
@@ -89,8 +88,6 @@ pub struct DeviceDiskUsage {
 pub struct Link {
     pub state: LinkState,
     pub last_error: Option<String>,
-    pub paused_by: String,
-    pub warning: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, strum::IntoStaticStr)]

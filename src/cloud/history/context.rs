@@ -24,6 +24,8 @@ pub struct FleetContext {
 pub struct GatewayContext {
     pub profile: Profile,
     pub is_offline: bool,
+    /// Whether it reports a critical problem, so that newer readings may be missing.
+    pub has_failed: bool,
     /// The severity of the worst alert that fires, by the device's name as alerts spell it.
     pub severities: BTreeMap<String, Severity>,
     /// The series with an alert that fires, by device. Both names are as alerts spell them.
@@ -35,6 +37,7 @@ impl FleetContext {
         static UNKNOWN: GatewayContext = GatewayContext {
             profile: Profile { groups: Vec::new(), labels: Labels::new(), is_metered: false },
             is_offline: false,
+            has_failed: false,
             severities: BTreeMap::new(),
             firing: BTreeMap::new(),
         };

@@ -69,7 +69,8 @@ pub fn condition(
     now_ms: i64,
 ) -> Result<Condition> {
     let is_removed = device.may_be_removed && database.deaths(device.id).is_removed(device.reading_ms, now_ms)?;
-    let is_stale = !is_removed && (gateway.is_offline || is_overdue(database, tables, device, now_ms)?);
+    let is_stale =
+        !is_removed && (gateway.is_offline || gateway.has_failed || is_overdue(database, tables, device, now_ms)?);
     let state = match DeviceState::of(gateway.worst_alert(device.name), is_stale) {
         DeviceState::Ok if is_removed => DeviceState::Removed,
         state => state,

@@ -113,7 +113,10 @@ pub(super) fn export(gauges: &ExpiryGauges, expiries: &[Expiry]) {
 
 /// Exports the expiry times of the client certificates that this process presents to Pulsar and other servers.
 #[derive(Debug)]
-pub struct ClientCertificateMonitor(watch::Sender<Vec<PathBuf>>);
+pub struct ClientCertificateMonitor {
+    files: watch::Sender<Vec<PathBuf>>,
+    expiries: watch::Receiver<Vec<Expiry>>,
+}
 
 impl ClientCertificateMonitor {
     /// Spawns the monitoring task with an empty file list. The task runs until `tasks` stops.
@@ -122,29 +125,33 @@ impl ClientCertificateMonitor {
         let help = "Unix time at which a client certificate for the uplink or a bridge expires";
         metrics.register(|r| r.register("client_certificate_expiry_timestamp_seconds", help, gauges.clone()));
         let (files, receiver) = watch::channel(Vec::new());
+        let (found, expiries) = watch::channel(Vec::new());
         let stopping = tasks.stopping().clone();
         tasks.spawn_contained("client certificates", async move {
-            stopping.run_until_cancelled(monitor(gauges, receiver)).await;
+            stopping.run_until_cancelled(monitor(gauges, receiver, found)).await;
         });
-        Self(files)
+        Self { files, expiries }
     }
 
     pub fn set(&self, files: Vec<PathBuf>) {
-        self.0.send_replace(files);
+        self.files.send_replace(files);
+    }
+
+    pub fn expiries(&self) -> watch::Receiver<Vec<Expiry>> {
+        self.expiries.clone()
     }
 }
 
 /// Rereads the certificate files periodically and when the list changes, and updates the expiry gauges.
-async fn monitor(gauges: ExpiryGauges, mut paths: watch::Receiver<Vec<PathBuf>>) {
-    let mut exported = Vec::new();
+async fn monitor(gauges: ExpiryGauges, mut paths: watch::Receiver<Vec<PathBuf>>, exported: watch::Sender<Vec<Expiry>>) {
     loop {
         let files = paths.borrow_and_update().clone();
         let expiry = |file: &PathBuf| Expiry::of(file, &read(file).ok()?);
         let found = spawn_blocking(move || files.iter().filter_map(expiry).collect::<Vec<_>>()).await;
         let found = found.unwrap_or_default();
-        if found != exported {
+        if found != *exported.borrow() {
             export(&gauges, &found);
-            exported = found;
+            exported.send_replace(found);
         }
         let changed = tokio::time::timeout(READ_EVERY, paths.changed()).await;
         if matches!(changed, Ok(Err(_))) {

@@ -21,7 +21,6 @@ pub mod mqtt;
 pub mod port;
 pub mod retained;
 pub mod router;
-mod samples;
 mod trace;
 
 pub use router::{Router, RouterError};

@@ -48,6 +48,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
 use tidegate_common::net::{self, ByteCounter, RetrySchedule};
@@ -283,6 +284,11 @@ impl Uplink {
     /// Returns the counter for the connections of `user`, with the data limit that applies to it.
     pub fn counter(&self, user: LinkUser) -> ByteCounter {
         self.schedule.counter(user)
+    }
+
+    /// Returns the gauge with the expiry of the broker token in Unix seconds. It is 0 if there is none.
+    pub fn token_expiry(&self) -> Gauge {
+        self.metrics.token_end.clone()
     }
 
     pub fn links(&self) -> &Links {

@@ -16,7 +16,7 @@ pub(super) fn is_sign_of_life<'s>(
     event: &EventView<'_>,
     mut samples: impl ExactSizeIterator<Item = (&'s str, &'s Sample)>,
 ) -> bool {
-    if is_modbus_poll(event) {
+    if event.is_modbus_poll() {
         return samples.any(|(_, sample)| sample.value(&Definition::default()) != Value::Missing);
     }
     let ty = event.ty.to_ascii_lowercase();
@@ -24,11 +24,6 @@ pub(super) fn is_sign_of_life<'s>(
         return false;
     }
     samples.len() == 0 || !samples.all(|(series, sample)| says_gone(series, sample))
-}
-
-/// The gateway writes these events itself, also if the device does not answer.
-fn is_modbus_poll(event: &EventView<'_>) -> bool {
-    event.source.strip_prefix("/gateways/").is_some_and(|rest| rest.split('/').nth(1) == Some("modbus"))
 }
 
 fn says_gone(series: &str, sample: &Sample) -> bool {

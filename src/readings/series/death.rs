@@ -41,6 +41,7 @@ impl Death {
             Some("NDEATH") => (String::new(), None),
             Some("DDEATH") => (sparkplug_device_prefix(event)?, None),
             _ if DISCONNECT_TYPES.contains(&event.ty) => (String::new(), None),
+            _ if data == "{}" && event.is_modbus_poll() => (String::new(), None),
             _ if may_be_notice(event, data) => (String::new(), Some(notice_series(event)?)),
             _ => return None,
         };

@@ -113,6 +113,11 @@ impl EventView<'_> {
         self.extensions.tgmodel.is_some() && origin == Some("models")
     }
 
+    /// Returns whether the gateway has written this event for a poll. It does so also if the device does not answer.
+    pub(crate) fn is_modbus_poll(&self) -> bool {
+        self.source.strip_prefix("/gateways/").is_some_and(|rest| rest.split('/').nth(1) == Some("modbus"))
+    }
+
     /// Returns whether the event comes from a file of old readings. Charts and exports have those, but they say nothing
     /// about the present. Rules, models and summaries skip them.
     pub fn is_imported(&self) -> bool {

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::annotator::{Annotations, NewEvents};
 use super::block::{self, Group};
@@ -18,6 +18,9 @@ use super::{AppendError, AppendReceipt, Seq, raw};
 use crate::gather::Gather;
 use tidegate_common::event::record;
 use tidegate_common::sys::watchdog::WatchedWork;
+
+/// Duration from which a commit hints at a worn card.
+const SLOW_COMMIT: Duration = Duration::from_millis(1600);
 
 /// Releases all waiting senders when the committer exits, even after a panic.
 struct ExitGuard<'a>(&'a Queue);
@@ -44,11 +47,13 @@ pub fn run(lane: &Arc<OutboxLane>, window: LaneWindow) {
         let appends = group.len();
         let senders = group.iter().filter(|append| !append.is_deferred).count();
         let start = Instant::now();
+        lane.begin_commit(&group);
         let replies = catch_unwind(AssertUnwindSafe(|| committer.commit(group))).unwrap_or_else(|panic| {
             committer.segments.abandon_commit(panic.as_ref());
             lane.settings.annotator.get().inspect(|annotator| annotator.commit_failed());
             Vec::new()
         });
+        lane.end_commit();
         // Include the senders that arrived during the commit, or two halves would take turns forever. Count before
         // replying, or a fast sender would count twice.
         gather = Gather::after(senders + lane.queue.waiting(), start.elapsed());
@@ -129,7 +134,11 @@ impl Committer {
                 self.charge(first, &planned, &new);
                 self.lane.metrics.committed_events.inc_by(len.into());
                 self.lane.committed_bytes.inc_by(blocks.iter().map(|b| b.payload.len() as u64).sum());
-                self.lane.metrics.commit_seconds.observe(start.elapsed().as_secs_f64());
+                let took = start.elapsed();
+                self.lane.metrics.commit_seconds.observe(took.as_secs_f64());
+                if took > SLOW_COMMIT {
+                    self.lane.slow_commits.inc();
+                }
                 planned
             }
             Err(error) => {
@@ -178,6 +187,11 @@ impl Committer {
 
     fn send_rejection(&self, append: AppendRequest, error: AppendError) {
         self.lane.metrics.refused.inc_by(append.fingerprints.len() as u64);
+        // An append that only follows a rejected one is `Busy`, whatever the cause.
+        if !matches!(error, AppendError::Busy { .. }) || self.lane.state().refusing.is_some() {
+            self.lane.pass_on_unstored(&append.records);
+            self.lane.pass_on_unstored(append.split.raw_records());
+        }
         if let Some(position) = &append.position {
             position.refuse();
         }

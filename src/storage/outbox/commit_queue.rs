@@ -109,6 +109,8 @@ pub struct Queue {
 struct QueueState {
     waiting: VecDeque<AppendRequest>,
     bytes: usize,
+    /// Number of the first waiting appends that [`Queue::visit_new_appends`] has shown.
+    visited: usize,
     closed: bool,
     /// Number of appends and of bytes at which the commit thread is woken. Waking it for every append would cost more
     /// than the append itself.
@@ -250,6 +252,7 @@ impl Queue {
             group.push(append);
         }
         state.bytes -= bytes;
+        state.visited = state.visited.saturating_sub(group.len());
         state.flush_requested &= !state.waiting.is_empty();
         state.is_awaited &= !state.waiting.is_empty();
         if group.iter().any(|append| append.is_deferred) {
@@ -274,6 +277,13 @@ impl Queue {
     /// Sleeps until an append is queued or the queue is closed.
     pub(super) fn wait_for_append(&self) {
         drop(self.wait(self.lock(), (1, GROUP_BYTES_MAX), Duration::MAX));
+    }
+
+    /// Shows each queued append to `visit`, unless an earlier call has.
+    pub(super) fn visit_new_appends(&self, visit: impl FnMut(&AppendRequest)) {
+        let mut state = self.lock();
+        state.waiting.iter().skip(state.visited).for_each(visit);
+        state.visited = state.waiting.len();
     }
 
     /// Returns the number of queued appends.

@@ -15,6 +15,7 @@ use super::block_index::{self, BlockIndex};
 use super::clock_periods::Acceptance;
 use super::lane::{OutboxLane, ReadSource};
 use super::packing::SegmentGuard;
+use super::unstored::{UnstoredQueue, UnstoredQueues};
 use super::{Outbox, ReadError, Seq, StoredEvent, inspect};
 use tidegate_common::sys::blocking::spawn_blocking;
 
@@ -29,6 +30,7 @@ pub type Positions = BTreeMap<String, Seq>;
 pub struct Followers {
     commits: watch::Sender<()>,
     holds: Mutex<Vec<Weak<Mutex<Positions>>>>,
+    pub(super) unstored: UnstoredQueues,
 }
 
 /// Keeps the delivered events after some positions on disk, until it is dropped. Cheap to clone.
@@ -38,7 +40,10 @@ pub struct HoldGuard(Arc<Mutex<Positions>>);
 #[derive(Clone, Debug)]
 pub struct FollowedEvent {
     pub lane: Arc<str>,
+    /// For an unstored event, that of the last stored one before it.
     pub seq: Seq,
+    /// `false` only after [`OutboxFollower::with_unstored`].
+    pub is_stored: bool,
     pub acceptance: Acceptance,
     /// The encoded event as it was accepted, without any correction of its time.
     pub record: Bytes,
@@ -52,6 +57,7 @@ pub struct OutboxFollower {
     lanes: Vec<FollowedLane>,
     commits: watch::Receiver<()>,
     hold: HoldGuard,
+    unstored: Option<Arc<Mutex<UnstoredQueue>>>,
     has_missed_events: bool,
 }
 
@@ -104,8 +110,15 @@ impl OutboxFollower {
             lanes: Vec::new(),
             commits: followers.commits.subscribe(),
             hold: followers.hold(hold),
+            unstored: None,
             has_missed_events: false,
         }
+    }
+
+    /// Also follows the events that the disk does not take from now on. Each of them can come again.
+    #[must_use]
+    pub fn with_unstored(self) -> Self {
+        Self { unstored: Some(self.outbox.0.context.followers.unstored.add(self.except)), ..self }
     }
 
     /// Returns `known`, moved forward so that about `bytes` of each lane are left at most. Performs blocking I/O.
@@ -159,6 +172,11 @@ impl OutboxFollower {
                 *known = position;
             }
         }
+        if let Some(unstored) = &self.unstored {
+            let mut unstored = lock(unstored);
+            self.has_missed_events |= std::mem::take(&mut unstored.has_overflowed);
+            events = unstored.merge_into(events, &self.positions);
+        }
         Ok(events)
     }
 
@@ -186,7 +204,7 @@ impl OutboxFollower {
         self.outbox.0.context.maintenance.schedule();
     }
 
-    /// Returns whether events have left the disk before they were read, since the last call.
+    /// Returns whether events have left the disk or the memory before they were read, since the last call.
     pub fn take_has_missed_events(&mut self) -> bool {
         std::mem::take(&mut self.has_missed_events)
     }
@@ -242,7 +260,8 @@ impl FollowedLane {
             self.next = next;
             for StoredEvent { seq, accepted_ms, record } in events {
                 let acceptance = self.lane.lane_clock.acceptance(seq, accepted_ms);
-                self.ahead.push_back(FollowedEvent { lane: self.name.clone(), seq, acceptance, record });
+                let lane = self.name.clone();
+                self.ahead.push_back(FollowedEvent { lane, seq, is_stored: true, acceptance, record });
             }
         }
         Ok(is_any_missing)

@@ -33,6 +33,7 @@ use super::raw::RawRoute;
 use super::redelivery::RedeliveryWindow;
 use super::runs::Runs;
 use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
+use super::unstored::CommitInFlight;
 use super::usage::{self, LaneUsage, SegmentUsage};
 use super::{LaneStatus, Seq};
 use crate::bad_sectors;
@@ -110,6 +111,9 @@ pub struct OutboxLane {
     pub metrics: LaneMetrics,
     /// Bytes of the events that this process has written, from which the wear of the disk is computed.
     pub committed_bytes: Counter,
+    pub slow_commits: Counter,
+    /// Locked before `queue` and `state`.
+    pub commit_in_flight: Mutex<CommitInFlight>,
     /// Suppresses repeated log lines about the same disk error.
     pub log_throttle: LogThrottle,
     /// Wakes waiting readers after every commit.
@@ -230,6 +234,8 @@ impl OutboxLane {
             usage: LaneUsage::default(),
             metrics,
             committed_bytes: Counter::default(),
+            slow_commits: Counter::default(),
+            commit_in_flight: Mutex::default(),
             log_throttle: LogThrottle::default(),
             changed: Notify::new(),
             spare: Mutex::default(),

@@ -17,7 +17,7 @@
 //! group) → [`segment_writer`] → [`segment`] (sled). It is read back through [`reader`] → [`block_index`], which reads
 //! segment files without sled. [`codec`] optionally compresses and encrypts. A [`follower`] reads all lanes
 //! beside the uplink. The [`raw`] lane has the events that summaries stand for, and [`range_scan`] reads them again.
-//! An [`annotator`] adds scores to the events of a commit.
+//! An [`annotator`] adds scores to the events of a commit. Followers can also get the [`unstored`] events.
 //!
 //! At startup, [`lane_scan`] and [`recovery`] rebuild each lane. [`maintenance`] runs in the background, and
 //! [`delivered`] decides how long confirmed events stay. When the disk budget is exhausted, [`eviction`] removes the
@@ -92,6 +92,7 @@ mod segment_writer;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod unstored;
 mod usage;
 mod wear;
 mod writer;
@@ -512,6 +513,11 @@ impl Outbox {
 
     pub fn room(&self) -> Room {
         Room::measure(&self.0.context.budget, &self.0.lanes())
+    }
+
+    /// Returns the number of commits that have taken well over a second.
+    pub fn slow_commits(&self) -> u64 {
+        self.0.lanes().iter().map(|lane| lane.slow_commits.get()).sum()
     }
 
     /// Returns how much was written to disk since the outbox was opened.

@@ -208,6 +208,16 @@ impl std::fmt::Debug for RawRoute {
     }
 }
 
+impl Split {
+    /// Returns the encoded events that were taken out of the append.
+    pub(super) fn raw_records(&self) -> &[u8] {
+        match self {
+            Self::Ordinary(part) => &part.records.bytes,
+            Self::Whole | Self::Raw(_) => &[],
+        }
+    }
+}
+
 impl Records {
     fn push(&mut self, record: &[u8], fingerprint: Option<Fingerprint>) {
         self.bytes.extend_from_slice(record);

@@ -277,7 +277,8 @@ impl SegmentWriter {
 
     fn fail(&mut self, error: &io::Error) -> AppendError {
         let is_full = files::is_full(error);
-        let reason = if is_full { format!("{error}; free up disk space") } else { error.to_string() };
+        let remedy = if is_full { "free up disk space" } else { "check the disk with dmesg, and repair or replace it" };
+        let reason = format!("{error}; {remedy}");
         if self.lane.log_throttle.should_log(&reason) {
             tracing::error!(
                 lane = self.lane.name,

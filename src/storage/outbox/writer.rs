@@ -235,6 +235,9 @@ impl Batch {
                     QueueError::Busy => AppendError::Busy { lane: lane.name.clone() },
                     QueueError::Closed => AppendError::Closed,
                 };
+                if reason == QueueError::Busy && lane.is_hanging() {
+                    lane.pass_on_unstored(&append.records);
+                }
                 self.records = append.records;
                 self.ends = append.ends;
                 self.fingerprints = append.fingerprints;

@@ -67,3 +67,16 @@ fn removed_modbus_unit_leaves_the_chart() {
         assert_eq!(chart["series"][0]["unit"].as_str(), unit, "{chart}");
     }
 }
+
+#[test]
+#[ignore = "needs pymodbus"]
+fn modbus_device_without_power_is_stale_and_has_no_values() {
+    let mut site = Site::start(1, "trial_timeout = \"20s\"");
+    let device = ModbusDevice::with_quirk("tcp", "none");
+    let table = device.table("plc", "interval = \"1s\"\nvalues = [{ name = \"p\", address = 7 }]");
+    site.ok(&site.push_line(&table, "--gateway gw-0"));
+    site.server.wait_until("/v1/devices", |page| page["items"][0]["state"] == "ok");
+    drop(device);
+    site.server.wait_until("/v1/devices", |page| page["items"][0]["state"] == "stale");
+    site.server.wait_until("/v1/series?device=plc&name=p", |chart| chart["series"][0]["text"] == "null");
+}

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::finding::Finding;
+use super::finding::{Finding, Level};
 use super::limits;
 use crate::client::gateway_status::{GatewayStatus, Lane, LinkState};
 use crate::client::local_process::{self, NoResponseError};
@@ -11,7 +11,7 @@ use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Listener;
-use tidegate_fleet::problem::{ProblemCode, Severity};
+use tidegate_fleet::problem::{Problem, Severity};
 use tidegate_fleet::release::Version;
 use tidegate_ingest::http::paths;
 
@@ -105,85 +105,24 @@ fn status_findings(status: &GatewayStatus, pid: Option<u32>) -> Vec<Finding> {
             "sudo systemctl restart tidegate-edge",
         )];
     }
-    for lane in status.lanes.iter().flatten() {
-        add_lane_findings(status, lane, &mut findings);
+    for lane in status.lanes.iter().flatten().filter(|lane| lane.link.state != LinkState::Off) {
+        if status.problems.iter().all(|problem| problem.subject != lane.name) {
+            let Lane { name, link, backlog_events, .. } = lane;
+            let what = format!("lane {name}: {}, {backlog_events} events waiting", link.state.text());
+            findings.push(Finding::ok("lanes", what));
+        }
     }
-    for warning in &status.warnings {
-        let why = "persistent MQTT sessions, retained messages and commands are rejected";
-        let finding = Finding::from_error(NAME, warning, why, "check the disk's free space and dmesg");
-        findings.push(finding.lasting(status.lasted_s(&ProblemCode::JournalFailing, None)));
-    }
-    add_summary_findings(status, &mut findings);
+    findings.extend(status.describe_raw().map(|text| Finding::ok("summaries", text)));
+    findings.extend(status.problems.iter().map(problem_finding));
     findings
 }
 
-fn add_summary_findings(status: &GatewayStatus, findings: &mut Vec<Finding>) {
-    findings.extend(status.describe_raw().map(|text| Finding::ok("summaries", text)));
-    for problem in &status.problems {
-        let why = match problem.code {
-            ProblemCode::SummaryUnused | ProblemCode::SummariesLimited => {
-                "events that should stay on the gateway may cross the link"
-            }
-            ProblemCode::SummariesNotSent => "charts and exports lack the readings until the summaries are made",
-            _ => continue,
-        };
-        let text = format!("{}: {}", problem.summary, problem.detail);
-        let finding = Finding::from_error("summaries", &text, why, "read the gateway's log").lasting(problem.lasted_s);
-        findings.push(if problem.severity <= Severity::Error { finding } else { finding.downgrade() });
-    }
-}
-
-/// The checks of the broker send only small requests, which may well succeed.
-const NOT_DELIVERING_REMEDY: &str = "see the broker findings below. If they are ok, look for a link that drops packets \
-    of 1,280 bytes, or a broker that cannot store";
-
-fn add_lane_findings(status: &GatewayStatus, lane: &Lane, findings: &mut Vec<Finding>) {
-    let lasted_s = |code| status.lasted_s(code, Some(&lane.name));
-    let about = |text: &str| format!("lane {}: {text}", lane.name);
-    if let Some(reason) = &lane.refusing {
-        let why = "devices get 503 responses and must keep their events";
-        let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to the broker so that the \
-             backlog drains";
-        findings.push(
-            Finding::from_error("outbox", &about(reason), why, remedy).lasting(lasted_s(&ProblemCode::EventsRefused)),
-        );
-    }
-    let link = &lane.link;
-    if let Some(warning) = &link.warning {
-        let why = "events are still delivered, but this should be fixed";
-        findings
-            .push(Finding::from_error("lanes", &about(warning), why, "").lasting(lasted_s(&ProblemCode::LaneWarning)));
-    }
-    if lane.dead_letters > 0 {
-        let why = "the broker rejects these events; all others are delivered";
-        let remedy = "see the reasons with `tidegate outbox dead-letters list`, then retry or drop them";
-        findings.push(Finding::warning("lanes", about(&format!("{} dead letters", lane.dead_letters)), why, remedy));
-    }
-    let waiting = lane.backlog_events;
-    match (link.state, &link.last_error, status.problem(&ProblemCode::UplinkDown, Some(&lane.name))) {
-        (LinkState::Down | LinkState::Connecting, Some(error), _) => {
-            let why = format!("nothing is lost: {waiting} events are waiting on disk");
-            let finding = Finding::from_error("lanes", &about(error), &why, NOT_DELIVERING_REMEDY);
-            findings.push(finding.lasting(lasted_s(&ProblemCode::UplinkDown)));
-        }
-        (state, _, Some(problem)) => {
-            let what = about(&format!("{}, but not delivering: {}", state.text(), problem.detail));
-            let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
-            findings.push(Finding::error("lanes", what, &why, NOT_DELIVERING_REMEDY).lasting(problem.lasted_s));
-        }
-        (LinkState::Off, ..) => {}
-        (LinkState::Held, ..) if !link.paused_by.contains("quiet_hours") => {
-            let why = format!("nothing is lost while the outbox has space: {waiting} events are waiting on disk");
-            let remedy = "wait, or raise the limit with a push or a reload";
-            findings.push(
-                Finding::warning("lanes", about(&link.paused_by), &why, remedy)
-                    .lasting(lasted_s(&ProblemCode::LanePaused)),
-            );
-        }
-        (state, ..) => {
-            findings.push(Finding::ok("lanes", about(&format!("{}, {waiting} events waiting", state.text()))));
-        }
-    }
+fn problem_finding(problem: &Problem) -> Finding {
+    let level = if problem.severity <= Severity::Error { Level::Error } else { Level::Warning };
+    let separator = if problem.detail.is_empty() { "" } else { ": " };
+    let what = format!("{}{separator}{}", problem.summary, problem.detail);
+    let check = problem.code.to_string().into();
+    Finding { check, level, what, why: String::new(), remedy: String::new() }.lasting(problem.lasted_s)
 }
 
 /// Checks that the listen addresses are free by binding each one briefly.
@@ -209,44 +148,32 @@ pub fn port(protocol: &'static str, key: &str, address: SocketAddr) -> Option<Fi
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
-    use super::super::finding::Level;
     use super::*;
 
     #[test]
-    fn doctor_reports_gateway_status_per_lane() {
-        let lane = |link: Value, refusing: Value| {
-            json!({
-                "name": "a",
-                "backlog_events": 7,
-                "refusing": refusing,
-                "link": link,
-            })
-        };
-        let said = |lane: Value| {
-            let page = json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane] }).to_string();
-            status_findings(&read(&page).unwrap(), Some(42))
-        };
-        let fine = said(lane(json!({ "state": "up", "last_error": "old; news" }), Value::Null));
-        assert!(fine.iter().all(|f| f.level == Level::Ok) && fine[0].what.contains("process 42"), "{fine:?}");
-        let ill =
-            json!({ "state": "down", "last_error": "no way; check it", "warning": "deduplication is OFF; run it" });
-        let found = said(lane(ill, json!("full; make room")));
-        let outs: Vec<_> = found.iter().skip(1).map(|f| (&*f.check, f.what.as_str())).collect();
-        assert_eq!(
-            outs,
-            [
-                ("outbox", "lane a: full; make room"),
-                ("lanes", "lane a: deduplication is OFF; run it"),
-                ("lanes", "lane a: no way; check it")
-            ]
-        );
-        let mut dead = lane(json!({ "state": "up" }), Value::Null);
-        dead["dead_letters"] = json!(3);
-        let found = said(dead);
-        assert!(found[1].level == Level::Warning && found[1].what == "lane a: 3 dead letters", "{found:?}");
+    fn doctor_judges_no_lane_by_itself() {
+        let link = json!({ "state": "down", "last_error": "no way", "warning": "deduplication is OFF" });
+        let lane = json!({ "name": "a", "backlog_events": 7, "refusing": "full", "dead_letters": 3, "link": link });
+        let page = json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane], "warnings": ["a journal fails"] });
+        let found = status_findings(&read(&page.to_string()).unwrap(), Some(42));
+        assert!(found.iter().all(|f| f.level == Level::Ok) && found[0].what.contains("process 42"), "{found:?}");
+        assert_eq!(found[1].what, "lane a: down, 7 events waiting");
         assert!(read("{}").is_err() && read("<html>").unwrap_err().to_string().contains("not a Tidegate gateway"));
+    }
+
+    #[test]
+    fn doctor_shows_each_problem_once_whatever_its_code() {
+        let problem = |code, severity| json!({ "code": code, "severity": severity, "summary": "A", "detail": "b" });
+        let problems =
+            [problem("disk-hangs", "critical"), problem("bridge-down", "error"), problem("fan-stopped", "warning")];
+        let found = status_findings(&read(&json!({ "lanes": [], "problems": problems }).to_string()).unwrap(), None);
+        let shown: Vec<_> = found[1..].iter().map(|finding| (&*finding.check, finding.level)).collect();
+        assert_eq!(
+            shown,
+            [("disk-hangs", Level::Error), ("bridge-down", Level::Error), ("fan-stopped", Level::Warning)]
+        );
     }
 
     #[test]
@@ -255,7 +182,8 @@ mod tests {
         let problem = json!({ "code": "uplink-down", "subject": "a", "severity": "error", "summary": "Lane a is not delivering" });
         let page = json!({ "lanes": lanes, "problems": [problem] }).to_string();
         let found = status_findings(&read(&page).unwrap(), None);
-        assert_eq!([found[1].level, found[2].level], [Level::Error, Level::Ok], "{found:?}");
+        assert_eq!([found[1].level, found[2].level], [Level::Ok, Level::Error], "{found:?}");
+        assert_eq!(found.len(), 3, "{found:?}");
     }
 
     #[test]

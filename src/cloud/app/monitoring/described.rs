@@ -158,6 +158,9 @@ impl DescribedHistory {
         for name in self.topic.offline_gateways() {
             fleet.gateways.entry(name).or_default().is_offline = true;
         }
+        for name in self.topic.failed_gateways() {
+            fleet.gateways.entry(name).or_default().has_failed = true;
+        }
         for (name, severities) in self.alerts.severities() {
             fleet.gateways.entry(name).or_default().severities = severities;
         }

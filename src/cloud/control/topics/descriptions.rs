@@ -22,6 +22,7 @@ use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::gateways::Names;
 use tidegate_common::sys::random;
 use tidegate_fleet::alerts::LocalRules;
+use tidegate_fleet::problem;
 use tidegate_topics::{Entry, OutgoingMessage, ReadBackWriter, Writer};
 
 /// Message property with the name of the operator who made the change.
@@ -122,6 +123,18 @@ impl DescriptionsTopic {
 
     pub fn gateway_names(&self) -> Names {
         self.replica.with(|state| state.members.names())
+    }
+
+    /// Returns the gateways whose last report has a critical problem, such as a disk that stores nothing.
+    pub fn failed_gateways(&self) -> Vec<String> {
+        let has_failed = |reported: &ReportedState| {
+            let mut problems = reported.health.iter().flat_map(|health| &health.problems);
+            problems.any(|problem| problem.severity == problem::Severity::Critical)
+        };
+        self.replica.with(|state| {
+            let failed = state.fleet.after(None).filter(|(_, reported)| has_failed(reported));
+            failed.map(|(name, _)| name.to_string()).collect()
+        })
     }
 
     /// Returns the gateways that have joined or reported, and are not online now. A restored server has no reports, and

@@ -9,10 +9,13 @@
 //!
 //! Architecture invariants:
 //! - Ingest never waits for a watcher, and no event wakes a watcher without rules.
+//! - A watcher also judges the events that the disk does not take. Neither the site nor a heartbeat waits for the disk.
 //! - A transition is in the state file before it is in the lane, unless the file cannot be written. After a crash, the
-//!   watcher reads the events after the saved positions again, and derives the same episodes with the same IDs.
+//!   watcher reads the stored events after the saved positions again, and derives the same episodes with the same
+//!   IDs.
 
 mod patched_file;
+mod retries;
 mod site;
 mod state;
 mod store;
@@ -42,7 +45,7 @@ use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_identity::Authenticator;
 use tidegate_readings::rules::{Episode, RuleSet};
 use tidegate_readings::series::SeriesTables;
-use tidegate_storage::outbox::{LaneStatus, Outbox};
+use tidegate_storage::outbox::Outbox;
 
 /// Time for which a start waits until the events from before a crash are judged.
 const START_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -215,6 +218,11 @@ impl Alerts {
         self.fleet.removals.try_send(device).is_ok()
     }
 
+    /// Causes an [`AlertsChange::Status`], because the disk has failed.
+    pub fn request_report(&self) {
+        self.context.status_changed.notify_one();
+    }
+
     /// Waits for the next change. Cancel-safe.
     pub async fn changed(&self) -> AlertsChange {
         tokio::select! {
@@ -270,15 +278,6 @@ impl Alerts {
                     problems.push(problem);
                 }
             }
-        }
-        let has_rules = |watcher: &WatcherHandle| !lock(&watcher.shared).state.evaluator.rules().is_empty();
-        let is_refusing = |lane: &LaneStatus| lane.refusing.is_some() && lane.lane != EPISODES_LANE;
-        if self.watchers().into_iter().any(has_rules) && self.context.parts.outbox.status().iter().any(is_refusing) {
-            let detail = "they see only stored events; give the full lane on_full = \"drop-oldest\" or \"thin\"";
-            problems.push(
-                Problem::error(ProblemCode::AlertsLimited, "Alert rules do not see rejected events", detail)
-                    .about("rejected events"),
-            );
         }
         problems
     }

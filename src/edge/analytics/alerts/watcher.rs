@@ -18,6 +18,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::retries::Retries;
 use super::site::Site;
 use super::state::State;
 use super::store::{Store, StoreOutcome};
@@ -41,6 +42,8 @@ const STORE_PAUSE_MIN: Duration = Duration::from_millis(200);
 const FILE_BYTES_PER_PAUSE_MS: usize = 100;
 /// Time after which a failed write or append is tried again.
 const STORE_RETRY: Duration = Duration::from_secs(5);
+/// Time after which a heartbeat carries the transitions that still wait for the disk.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// Time after which a failed read is tried again.
 const READ_RETRY: Duration = Duration::from_millis(100);
 /// Time for which the watcher may keep a thread of the runtime from ingest.
@@ -75,6 +78,7 @@ pub struct Watcher {
     store: Store,
     /// `None` while there are no rules.
     follower: Option<OutboxFollower>,
+    retries: Retries,
     /// When the next survey is due, if there are no rules then.
     survey_at: Instant,
     /// The running time at which this process started, until the events from before then have been read.
@@ -95,8 +99,8 @@ struct Schedule {
     idle_until: Instant,
     file_bytes: usize,
     read_bytes: usize,
-    /// Whether the cloud has not been pointed to the latest transitions, in case they cannot be appended.
-    has_unreported_transitions: bool,
+    /// When to point the cloud to the latest transitions, unless they are appended by then.
+    report_at: Option<Instant>,
 }
 
 /// A write of the file and an append, in the background.
@@ -135,14 +139,10 @@ impl Watcher {
             site.restore(&episode);
         }
         let has_rules = !state.evaluator.rules().is_empty();
-        let follower = has_rules.then(|| OutboxFollower::new(outbox, EPISODES_LANE, state.positions.clone()));
-        let schedule = Schedule {
-            save_at: None,
-            idle_until: Instant::now(),
-            file_bytes: 0,
-            read_bytes: 0,
-            has_unreported_transitions: false,
-        };
+        let follower =
+            has_rules.then(|| OutboxFollower::new(outbox, EPISODES_LANE, state.positions.clone()).with_unstored());
+        let schedule =
+            Schedule { save_at: None, idle_until: Instant::now(), file_bytes: 0, read_bytes: 0, report_at: None };
         Self {
             shared: Arc::new(Mutex::new(Shared { state, ..Shared::default() })),
             started_ms: Some(context.parts.clock.running_ms()),
@@ -150,6 +150,7 @@ impl Watcher {
             site,
             store,
             follower,
+            retries: Retries::default(),
             survey_at: Instant::now() + FIRST_SURVEY_AFTER,
             are_switches_stale: true,
             schedule,
@@ -169,6 +170,9 @@ impl Watcher {
         while !inputs.stopping.is_cancelled() {
             let progress = self.judge_new_events().await;
             self.update_switches();
+            if self.schedule.report_at.take_if(|at| *at <= Instant::now()).is_some() {
+                self.context.status_changed.notify_one();
+            }
             if job.is_none() && self.next_store_at().is_some_and(|at| at <= Instant::now()) {
                 job = Some(self.begin_store());
             }
@@ -209,7 +213,7 @@ impl Watcher {
             Progress::Behind => None,
             Progress::Failed => Some(Instant::now() + READ_RETRY),
         };
-        let wake_at = [store_at, rule_at].into_iter().flatten().min();
+        let wake_at = [store_at, rule_at, self.schedule.report_at].into_iter().flatten().min();
         tokio::select! {
             biased;
             () = inputs.stopping.cancelled() => {}
@@ -267,7 +271,7 @@ impl Watcher {
         }
         let has_deadline = lock(&self.shared).state.evaluator.wake_ms().is_some();
         if has_deadline || !events.is_empty() {
-            self.schedule.count_read(events.iter().map(|event| event.record.len()).sum());
+            self.schedule.count_read(events.iter().filter(|it| it.is_stored).map(|it| it.record.len()).sum());
         }
         if is_caught_up { Progress::CaughtUp } else { Progress::Behind }
     }
@@ -291,6 +295,9 @@ impl Watcher {
     fn judge(&mut self, event: &FollowedEvent) {
         let Acceptance { running_ms, is_this_boot, unix_ms } = event.acceptance;
         let now_ms = self.context.parts.clock.running_ms();
+        if self.retries.is_repeated(event, now_ms) {
+            return;
+        }
         let running_ms = running_ms.map(|ms| if is_this_boot { ms.min(now_ms) } else { ms });
         if let Some(running_ms) = running_ms.filter(|_| is_this_boot) {
             if self.started_ms.is_some_and(|started_ms| running_ms >= started_ms) {
@@ -348,7 +355,7 @@ impl Watcher {
         let Some(Wanted { rules, stamp, switches }) = wanted else { return };
         if self.follower.is_none() && !rules.is_empty() {
             let Some(follower) = stopping.run_until_cancelled(self.survey()).await else { return };
-            self.follower = Some(follower);
+            self.follower = Some(follower.with_unstored());
             lock(&self.shared).state.evaluator.restart_silences();
         }
         let mut shared = lock(&self.shared);
@@ -482,7 +489,7 @@ impl Watcher {
                 limit = Some(format!("over {UNSENT_MAX} transitions wait, so the oldest are lost; check the disk"));
             }
             self.are_switches_stale = true;
-            self.schedule.has_unreported_transitions = true;
+            self.schedule.report_at.get_or_insert_with(|| Instant::now() + REPORT_AFTER);
             self.schedule.save_by(Instant::now());
         }
         drop(shared);
@@ -570,13 +577,14 @@ impl Watcher {
         self.schedule.idle_until = now + STORE_PAUSE_MIN + Duration::from_millis(pause_ms as u64);
         let Some(error) = lane_error else {
             shared.lane_error = None;
+            self.schedule.report_at = (!shared.state.unsent.is_empty()).then(|| now + REPORT_AFTER);
             return;
         };
         if shared.lane_error.replace(error.to_string()).is_none() {
             tracing::warn!(%error, "cannot store the episodes of alerts; retrying");
         }
         self.schedule.idle_until = now + STORE_RETRY;
-        if std::mem::take(&mut self.schedule.has_unreported_transitions) {
+        if self.schedule.report_at.take().is_some() {
             self.context.status_changed.notify_one();
         }
     }
@@ -602,7 +610,11 @@ fn observe(evaluator: &mut Evaluator, followed: &FollowedEvent, elapsed_ms: i64,
         Some((_, TimeOrigin::Gateway)) => false,
         Some((_, TimeOrigin::Settled)) | None => return,
     };
-    // The upper half tells the lanes apart. The sum keeps the numbers of one lane similar, so that they compress well.
-    let number = (u64::from(crc32fast::hash(followed.lane.as_bytes())) << 32).wrapping_add(followed.seq);
+    let number = if followed.is_stored {
+        // The upper half tells the lanes apart. The sum keeps the numbers of a lane similar, so that they compress well.
+        (u64::from(crc32fast::hash(followed.lane.as_bytes())) << 32).wrapping_add(followed.seq)
+    } else {
+        random::bits()
+    };
     with_view(&event, |view| evaluator.observe(view, Arrival { event: number, elapsed_ms, unix_ms, has_sender_time }));
 }

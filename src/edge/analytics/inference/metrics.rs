@@ -50,17 +50,28 @@ tidegate_common::metrics! {
 pub struct InferenceMetrics {
     roles: RoleMetricsFamily,
     models: ModelMetricsFamily,
+    /// The lost alarms of all models, also of those that were removed.
+    pub all_alarms_lost: Counter,
 }
 
 impl InferenceMetrics {
     pub fn new(metrics: &Metrics) -> Self {
-        Self { roles: RoleMetricsFamily::new(metrics), models: ModelMetricsFamily::new(metrics) }
+        Self {
+            roles: RoleMetricsFamily::new(metrics),
+            models: ModelMetricsFamily::new(metrics),
+            all_alarms_lost: Counter::default(),
+        }
     }
 
     pub fn of(&self, model: &str) -> ScorerMetrics {
         let role = |role| self.roles.of(RoleLabels { model: model.to_owned(), role });
         let both = self.models.of(ModelLabels { model: model.to_owned() });
-        ScorerMetrics { active: role("active"), shadow: role("shadow"), both }
+        ScorerMetrics {
+            active: role("active"),
+            shadow: role("shadow"),
+            both,
+            all_alarms_lost: self.all_alarms_lost.clone(),
+        }
     }
 }
 
@@ -69,6 +80,7 @@ pub struct ScorerMetrics {
     pub active: RoleMetrics,
     pub shadow: RoleMetrics,
     pub both: ModelMetrics,
+    pub all_alarms_lost: Counter,
 }
 
 impl RoleMetrics {

@@ -124,6 +124,10 @@ impl Inference {
         }))
     }
 
+    pub fn lost_alarms(&self) -> u64 {
+        self.0.metrics.all_alarms_lost.get()
+    }
+
     /// Makes the models score the events of `outbox`. Call it once, on the runtime, before [`Inference::configure`].
     /// `lane_for` returns the lane for an alarm's type.
     pub fn attach(&self, outbox: &Outbox, lane_for: impl Fn(&str) -> OutboxWriter + Send + Sync + 'static) {

@@ -50,6 +50,7 @@ impl Alarm {
     /// Logs and counts an alarm that could not be stored.
     pub fn record_lost(&self, reason: &str) {
         self.scorer.metrics.both.alarms_lost.inc();
+        self.scorer.metrics.all_alarms_lost.inc();
         tracing::debug!(model = self.scorer.config.model, reason, "cannot store an alarm event in the outbox");
     }
 }

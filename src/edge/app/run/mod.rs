@@ -39,11 +39,11 @@ use tidegate_downlink::agent::Status;
 use tidegate_downlink::link::{self, Link};
 use tidegate_identity::Authenticator;
 use tidegate_ingest::bridge::BridgeManager;
-use tidegate_ingest::http::health::{self, Vitals};
+use tidegate_ingest::http::health::{self, CredentialExpiries, Vitals};
 use tidegate_ingest::http::{HttpContext, HttpServer};
 use tidegate_ingest::http_settings::Settings;
 use tidegate_ingest::listeners::{Listeners, LocalSockets, Servers};
-use tidegate_ingest::losses::Losses;
+use tidegate_ingest::losses::{LossSources, Losses};
 use tidegate_ingest::modbus::ModbusDevices;
 use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
 use tidegate_ingest::mqtt::local_publisher::LocalPublisher;
@@ -201,7 +201,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
     let components = Components::open(&config, &clock, &metrics, &ingest, &authenticator)?;
     let Components { outbox, router, commands, state_store, broker, forwarder, local, inference, .. } = components;
-    let Components { bridges, modbus, alerts, .. } = components;
+    let Components { bridges, modbus, alerts, journals, .. } = components;
     refusals::start(&ingest, Side::Edge, &config.gateway.data_dir, &metrics);
     let links = Links::default();
     let uplink = Tasks::new();
@@ -234,7 +234,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let mqtt_context = mqtt_context(&config, &edge, &commands, tls.clone());
     edge.start().await.map_err(setup)?;
     log_started(&config, http);
-    let http_context = http_context(&edge, &commands, &state_store, local, tls, &metrics);
+    let http_context = http_context(&edge, &commands, &state_store, local, tls, journals, &metrics);
     let losses = http_context.vitals.losses().clone();
     let serve = edge.listeners.starter();
     // The config agent starts before the listeners, so that a ready gateway shows its committed configuration.
@@ -282,6 +282,7 @@ fn http_context(
     state_store: &StateStore,
     local: LocalPublisher,
     tls: Option<ServerTls>,
+    journals: JournalMetricsFamily,
     metrics: &Metrics,
 ) -> HttpContext {
     HttpContext {
@@ -305,15 +306,24 @@ fn http_context(
         summaries: Some(edge.summaries.clone()),
         ready: Arc::new(AtomicBool::new(true)),
         downlink: Status::default(),
-        vitals: vitals(edge, metrics),
+        vitals: vitals(edge, journals),
     }
 }
 
-fn vitals(edge: &RunningEdge, metrics: &Metrics) -> Vitals {
+fn vitals(edge: &RunningEdge, journals: JournalMetricsFamily) -> Vitals {
     let data_dir = &edge.config.gateway.data_dir;
     let fallback = Programs::of(data_dir).fallback();
-    let losses = Losses::start(&edge.tasks, data_dir, metrics);
-    Vitals::start(data_dir, edge.inference.clone(), fallback, edge.listeners.faults().clone(), losses)
+    let sources = LossSources {
+        journals,
+        inference: edge.inference.clone(),
+        forwarder: edge.forwarder.clone(),
+        authenticator: edge.authenticator.clone(),
+        broker: edge.broker.clone(),
+    };
+    let losses = Losses::start(&edge.tasks, data_dir, sources);
+    let credentials =
+        CredentialExpiries { certificates: Some(edge.certificates.expiries()), token_s: edge.uplink.token_expiry() };
+    Vitals::start(data_dir, edge.inference.clone(), fallback, edge.listeners.faults().clone(), losses, credentials)
 }
 
 /// Tells the launcher that this start has worked, after a while or at a clean stop.
@@ -407,6 +417,7 @@ struct Components {
     modbus: ModbusDevices,
     inference: Inference,
     alerts: Alerts,
+    journals: JournalMetricsFamily,
 }
 
 impl Components {
@@ -454,7 +465,20 @@ impl Components {
             clock: clock.clone(),
         };
         let alerts = Alerts::start(tasks, config, parts);
-        Ok(Self { outbox, router, commands, state_store, broker, forwarder, local, bridges, modbus, inference, alerts })
+        Ok(Self {
+            outbox,
+            router,
+            commands,
+            state_store,
+            broker,
+            forwarder,
+            local,
+            bridges,
+            modbus,
+            inference,
+            alerts,
+            journals,
+        })
     }
 }
 

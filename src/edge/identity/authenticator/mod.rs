@@ -358,6 +358,10 @@ impl Authenticator {
         self.0.denials.lock().clone()
     }
 
+    pub fn lost_audit_lines(&self) -> u64 {
+        self.0.counters.audit_lost.get()
+    }
+
     /// Counts an action that an authenticated client was denied, and writes it to the audit log.
     pub fn record_denied_action(&self, identity: &Identity, what: &DeniedAction<'_>) {
         let quota;

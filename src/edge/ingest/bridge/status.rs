@@ -10,7 +10,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use serde::Serialize;
 
 use super::error::BridgeError;
-use crate::losses;
+use crate::losses::{self, LossKind};
 use tidegate_common::sys::clock::Clock;
 
 /// Status of one bridge, as shown on the status page.
@@ -163,7 +163,7 @@ impl BridgeReporter {
     /// Records that a message on `topic` was permanently rejected. The message is acknowledged and dropped.
     pub fn rejected(&self, topic: &str, why: &str) {
         self.metrics.refused.inc();
-        losses::save_soon();
+        losses::record(LossKind::BridgeRefused, &self.name, 1);
         self.bridges.update(&self.name, |b| b.refused += 1);
         if self.error(&format!("rejected a bridged message: {why}")) {
             tracing::warn!(bridge = self.name, topic, "rejected a bridged message: {why}");
@@ -172,15 +172,13 @@ impl BridgeReporter {
 
     /// Counts QoS 0 messages that the outbox could not store.
     pub fn dropped(&self, messages: u64) {
-        if messages > 0 {
-            self.metrics.dropped.inc_by(messages);
-            losses::save_soon();
-        }
+        self.metrics.dropped.inc_by(messages);
+        losses::record(LossKind::BridgeDropped, &self.name, messages);
     }
 
     pub fn session_lost(&self, url: &str) {
         self.metrics.sessions_lost.inc();
-        losses::save_soon();
+        losses::record(LossKind::BridgeSessionsLost, &self.name, 1);
         tracing::warn!(
             bridge = self.name,
             "the MQTT broker {url} lost the bridge's session, so messages published in the meantime were missed; \
@@ -191,7 +189,7 @@ impl BridgeReporter {
     /// Counts and logs messages that the remote broker dropped because its queue overflowed.
     pub fn remote_dropped(&self, messages: u32) {
         self.metrics.remote_dropped.inc_by(u64::from(messages));
-        losses::save_soon();
+        losses::record(LossKind::BridgeRemoteDropped, &self.name, u64::from(messages));
         let text = "the remote broker dropped messages because a slow or interrupted network overflowed its queue \
              (mosquitto: max_queued_messages); see tidegate_bridge_remote_dropped_total";
         if self.error(text) {

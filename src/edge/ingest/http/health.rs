@@ -10,19 +10,22 @@ use super::{HttpContext, admin};
 use crate::listeners::ListenerFaults;
 use crate::losses::Losses;
 use crate::modbus::ModbusDevices;
-use crate::samples::Samples;
 use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
 use tidegate_analytics::alerts::Alerts;
 use tidegate_analytics::inference::{Inference, VersionView};
 use tidegate_analytics::summaries::Summaries;
 use tidegate_common::observe::status::{LinkState, LinkStatus};
+use tidegate_common::security::certificates::Expiry;
 use tidegate_common::sys::clock::{Clock, ClockFault, DRIFT_MS_MAX, describe_offset};
 use tidegate_common::sys::machine::FileSystem;
 use tidegate_common::sys::state_file::StateFormat;
-use tidegate_common::sys::{files, quarantine};
+use tidegate_common::sys::{files, quarantine, watchdog};
+use tidegate_config::{EPISODES_LANE, RAW_LANE};
 use tidegate_fleet::health::Health;
-use tidegate_fleet::problem::{Problem, ProblemCode};
+use tidegate_fleet::problem::{Problem, ProblemCode, Severity};
 use tidegate_storage::outbox::LaneStatus;
+use tokio::sync::watch;
 
 /// The file in the data directory that counts the starts.
 const STARTS: &str = "starts";
@@ -37,8 +40,10 @@ const BACKLOG_AGE_MS_MAX: i64 = 6 * 3_600_000;
 const COMMANDS_DOWN_MAX: Duration = Duration::from_secs(60);
 /// Share of the outbox's capacity that must be left for new events.
 const ROOM_MIN: f64 = 0.2;
-/// Time for which a write may wait for the disk, in seconds.
-const DISK_WAIT_S_MAX: f64 = 30.0;
+/// Time for which a write may wait for the disk.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Minimum time between two heartbeats that a failed disk causes. An outbox at its limit may fail and recover often.
+const URGENT_REPORT_PAUSE: Duration = Duration::from_secs(60);
 
 /// Longest time between two checks. While the control link is up, its heartbeats cause them more often.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(90);
@@ -61,6 +66,36 @@ pub struct Vitals {
     onsets: Arc<Mutex<Onsets>>,
     deliveries: Arc<Mutex<BTreeMap<String, DeliveryWatch>>>,
     losses: Losses,
+    credentials: CredentialExpiries,
+}
+
+/// When the credentials expire that the gateway shows to others.
+#[derive(Clone, Default)]
+pub struct CredentialExpiries {
+    pub certificates: Option<watch::Receiver<Vec<Expiry>>>,
+    /// The expiry of the broker token in Unix seconds, or 0.
+    pub token_s: Gauge,
+}
+
+/// Notices a failed disk sooner than the checks of health do.
+#[derive(Default)]
+pub(super) struct DiskWatch {
+    was_failing: bool,
+    reported_at: Option<Instant>,
+}
+
+impl DiskWatch {
+    /// Gives the alert rules the events that hang, and causes a heartbeat when storing stops. Call it every few seconds.
+    pub(super) fn check(&mut self, gateway: &HttpContext) {
+        gateway.outbox.pass_on_hanging_events();
+        let is_refusing = |lane: &LaneStatus| lane.refusing.is_some() && is_for_devices(lane);
+        let is_failing = is_disk_hanging() || gateway.outbox.status().iter().any(is_refusing);
+        let was_failing = std::mem::replace(&mut self.was_failing, is_failing);
+        if is_failing && !was_failing && self.reported_at.is_none_or(|at| at.elapsed() > URGENT_REPORT_PAUSE) {
+            self.reported_at = Some(Instant::now());
+            gateway.alerts.iter().for_each(Alerts::request_report);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -78,6 +113,7 @@ impl Vitals {
         fallback: Option<String>,
         listener_faults: ListenerFaults,
         losses: Losses,
+        credentials: CredentialExpiries,
     ) -> Self {
         let path = data_dir.join(STARTS);
         let restarts: u64 = STARTS_FORMAT.load(&path).unwrap_or(0);
@@ -92,6 +128,7 @@ impl Vitals {
             fallback,
             listener_faults,
             losses,
+            credentials,
             ..Self::default()
         }
     }
@@ -174,7 +211,7 @@ pub fn check(gateway: &HttpContext) -> Health {
     let now_ms = gateway.clock.unix_ms();
     let known_s = gateway.clock.credential_ms() / 1000;
     let links = gateway.links.snapshot();
-    let samples = vitals.losses.update(&gateway.metrics, is_online(gateway));
+    vitals.losses.update(is_online(gateway));
     let free_bytes = vitals.data_dir.as_deref().and_then(|dir| files::free_bytes(dir).ok());
     let lanes = gateway.outbox.status();
     vitals.observe_deliveries(&lanes, &links);
@@ -184,14 +221,14 @@ pub fn check(gateway: &HttpContext) -> Health {
         problems.extend(lane_problems(vitals, &lane, &links.get(&lane.lane).cloned().unwrap_or_default(), now_ms));
     }
     problems.extend(clock_problem(&gateway.clock).or_else(|| disputed_clock_problem(&gateway.clock)));
-    problems.extend(disk_problems(gateway, &samples, free_bytes));
+    problems.extend(disk_problems(gateway, free_bytes));
     problems.extend(listener_problems(&vitals.listener_faults));
     problems.extend(device_problems(gateway));
     problems.extend(vitals.losses.problems());
     problems.extend(gateway.alerts.iter().flat_map(Alerts::problems));
     problems.extend(gateway.summaries.iter().flat_map(Summaries::problems));
     problems.extend(vitals.data_dir.as_deref().and_then(quarantine_problem));
-    let certificates = certificates(gateway, &samples);
+    let certificates = certificates(gateway);
     for (file, expires_s) in &certificates {
         problems.extend(
             match expires_s - known_s {
@@ -207,9 +244,10 @@ pub fn check(gateway: &HttpContext) -> Health {
         );
     }
     // A joined gateway renews its own token.
-    let mut tokens =
-        samples.of("uplink_token_expiry_timestamp_seconds").filter(|_| gateway.links.membership().is_none());
-    if let Some((_, end_s)) = tokens.find(|(_, end_s)| *end_s > 0.0 && *end_s as i64 - known_s < EXPIRY_WARNING_S)
+    let end_s = vitals.credentials.token_s.get();
+    if gateway.links.membership().is_none()
+        && end_s > 0
+        && end_s - known_s < EXPIRY_WARNING_S
         && vitals.unchanged_for("token".into(), end_s as u64) > DAY
     {
         problems.push(Problem::warning(
@@ -335,9 +373,15 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
     let name = &lane.lane;
     let mut found = Vec::new();
     let about = |what: &str| format!("Lane {name} {what}");
-    found.extend(
-        lane.refusing.iter().map(|why| Problem::error(ProblemCode::EventsRefused, about("is rejecting events"), why)),
-    );
+    if let Some(why) = &lane.refusing {
+        let summary = about("is rejecting events");
+        found.push(if is_for_devices(lane) {
+            let detail = format!("devices get 503 responses, and must keep their events: {why}");
+            Problem::new(Severity::Critical, ProblemCode::EventsRefused, summary, detail)
+        } else {
+            Problem::error(ProblemCode::EventsRefused, summary, why)
+        });
+    }
     if vitals.has_grown(format!("lost {name}"), lost_events(lane), DAY) {
         let lost: Vec<_> =
             lane.lost.iter().map(|(why, events)| format!("{} {}", count(*events, "event"), why.code())).collect();
@@ -362,6 +406,15 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
     found.into_iter().map(|problem| problem.about(name)).collect()
 }
 
+/// Returns whether devices depend on `lane`. Heartbeats stand in for episodes, and ordinary lanes for the raw one.
+fn is_for_devices(lane: &LaneStatus) -> bool {
+    lane.lane != EPISODES_LANE && lane.lane != RAW_LANE
+}
+
+fn is_disk_hanging() -> bool {
+    watchdog::oldest().is_some_and(|(_, age)| age > DISK_WAIT_MAX)
+}
+
 fn lost_events(lane: &LaneStatus) -> u64 {
     lane.lost.iter().map(|(_, events)| events).sum()
 }
@@ -377,7 +430,7 @@ fn listener_problems(faults: &ListenerFaults) -> Vec<Problem> {
     found
 }
 
-fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u64>) -> Vec<Problem> {
+fn disk_problems(gateway: &HttpContext, free_bytes: Option<u64>) -> Vec<Problem> {
     let failing = |(what, why)| {
         Problem::error(
             ProblemCode::JournalFailing,
@@ -395,20 +448,15 @@ fn disk_problems(gateway: &HttpContext, samples: &Samples, free_bytes: Option<u6
              directory on a writable disk",
         ));
     }
-    if samples.sum("oldest_work_seconds", "") > DISK_WAIT_S_MAX {
-        found.push(Problem::error(
+    if is_disk_hanging() {
+        found.push(Problem::new(
+            Severity::Critical,
             ProblemCode::DiskHangs,
             "The disk does not respond",
-            "events are not acknowledged; check the card",
+            "events are not acknowledged; check the card with dmesg, because a restart does not help",
         ));
     }
-    let buckets = samples.of("outbox_commit_seconds_bucket").filter_map(|(labels, _)| {
-        let bound = labels.split("le=\"").nth(1)?.split('"').next()?;
-        bound.parse().is_ok_and(|seconds: f64| seconds >= 1.0).then(|| format!("le=\"{bound}\""))
-    });
-    let commits = |bound: &str| samples.sum("outbox_commit_seconds_bucket", bound);
-    let slow = buckets.take(1).map(|second| commits("le=\"+Inf\"") - commits(&second)).sum::<f64>();
-    if gateway.vitals.has_grown("slow commits".into(), slow as u64 / 10, HOUR) {
+    if gateway.vitals.has_grown("slow commits".into(), gateway.outbox.slow_commits() / 10, HOUR) {
         found.push(Problem::warning(
             ProblemCode::DiskSlow,
             "The disk is slow",
@@ -491,15 +539,18 @@ fn device_problems(gateway: &HttpContext) -> Vec<Problem> {
 }
 
 /// Returns the file of each certificate that the gateway shows, and its expiry in Unix seconds.
-fn certificates(gateway: &HttpContext, samples: &Samples) -> Vec<(String, i64)> {
-    let server = gateway.tls.iter().flat_map(|tls| tls.status().certificates);
-    let file = |labels: &str| labels.split('"').nth(1).unwrap_or_default().to_owned();
-    let client =
-        samples.of("client_certificate_expiry_timestamp_seconds").map(|(labels, at)| (file(labels), at as i64));
-    server
-        .map(|certificate| (certificate.file.display().to_string(), certificate.expires_unix_s))
-        .chain(client)
-        .collect()
+fn certificates(gateway: &HttpContext) -> Vec<(String, i64)> {
+    let mut found = Vec::new();
+    for certificate in gateway.tls.iter().flat_map(|tls| tls.status().certificates) {
+        found.push((certificate.file.display().to_string(), certificate.expires_unix_s));
+    }
+    for expiry in gateway.vitals.credentials.certificates.iter().flat_map(|expiries| expiries.borrow().clone()) {
+        let client = (expiry.file.display().to_string(), expiry.not_after_s);
+        if !found.contains(&client) {
+            found.push(client);
+        }
+    }
+    found
 }
 
 fn count(n: u64, what: &str) -> String {

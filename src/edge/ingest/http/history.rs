@@ -81,7 +81,9 @@ impl History {
             gateway.vitals.observe_deliveries(&lanes, &gateway.links.snapshot());
         };
         sample(&gateway);
+        let mut disk = health::DiskWatch::default();
         polls::start(tasks, "status history", Duration::from_secs(RINGS[0].step_s), move || {
+            disk.check(&gateway);
             sample(&gateway);
             health::check_if_due(&gateway);
         });

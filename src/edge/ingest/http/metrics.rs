@@ -7,6 +7,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use strum::VariantArray as _;
 
+use crate::losses::{self, LossKind};
 use tidegate_common::observe::metrics::family;
 use tidegate_common::observe::refusals;
 use tidegate_decode::rejection::{Rejection, RejectionKind};
@@ -55,7 +56,7 @@ impl HttpMetrics {
     pub fn count_if_unfit(&self, rejection: &Rejection) {
         if matches!(rejection.kind.info().status, 400 | 403 | 413 | 415) {
             self.unfit_posts.inc();
-            crate::losses::save_soon();
+            losses::record(LossKind::HttpUnfitPosts, "", 1);
         }
     }
 

@@ -1,14 +1,15 @@
 //! Turns the polls of one device into events, and stores those that have news.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use percent_encoding::utf8_percent_encode;
 use serde::Serializer as _;
 use serde_json::{Map, Value as Json};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::registers::has_changed;
 use super::{Device, PollContext};
@@ -16,10 +17,13 @@ use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, Event, Timestamp};
 use tidegate_common::sys::event_ids;
 use tidegate_decode::payload::error_extension;
 use tidegate_decode::request::SEGMENT;
-use tidegate_storage::outbox::{AppendError, busy_retry};
+use tidegate_storage::outbox::{AppendError, PendingAppend, busy_retry};
 
 /// An event waits until this long after its poll was due, so that it shares a disk write with those of other devices.
 const GATHER_MAX: Duration = Duration::from_millis(100);
+
+/// Time after which polling goes on although the last event is not stored yet. Alert rules need the next values.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The attribute with the units of measure, as a JSON object. History keeps them, so few events need it.
 /// An empty unit takes back an earlier one, and an empty object does so for all values of its event.
@@ -50,6 +54,8 @@ pub(super) struct EventWriter {
     last_stored: Option<StoredPoll>,
     /// When each value's unit was last stored, by the value's index.
     units_stored_at: BTreeMap<usize, Instant>,
+    /// The appends that have outlasted [`DISK_WAIT_MAX`], oldest first. The outbox's queue limits their number.
+    late_appends: VecDeque<PendingAppend>,
 }
 
 struct StoredPoll {
@@ -59,7 +65,20 @@ struct StoredPoll {
 
 impl EventWriter {
     pub fn new(device: Arc<Device>, context: PollContext) -> Self {
-        Self { device, context, last_stored: None, units_stored_at: BTreeMap::new() }
+        Self { device, context, last_stored: None, units_stored_at: BTreeMap::new(), late_appends: VecDeque::new() }
+    }
+
+    /// Returns the number of earlier polls that the outbox has rejected since the last call, after a long wait.
+    pub fn take_late_failures(&mut self) -> u64 {
+        let mut failures = 0;
+        while let Some(result) = self.late_appends.front_mut().and_then(|append| append.now_or_never()) {
+            self.late_appends.pop_front();
+            if result.is_err() {
+                self.last_stored = None;
+                failures += 1;
+            }
+        }
+        failures
     }
 
     /// Stores the `poll` that was `due` at that time, unless it only repeats the last event.
@@ -176,16 +195,21 @@ impl EventWriter {
         self.device.config.values.iter().any(|value| value.unit.is_some())
     }
 
-    /// Waits until `event` is on disk.
-    async fn append(&self, event: Event) -> Result<(), AppendError> {
+    /// Waits until `event` is on disk, or for [`DISK_WAIT_MAX`].
+    async fn append(&mut self, event: Event) -> Result<(), AppendError> {
         let config = &self.device.config;
         let mut batch = self.context.router.table().lane_for(&event.ty).sent_by(&config.name).batch();
         batch.push(&event)?;
-        let receipt = busy_retry::submit(&mut batch, Instant::now() + config.timeout).await?;
+        let mut receipt = busy_retry::submit(&mut batch, Instant::now() + config.timeout).await?;
         // The event is counted before it is stored, so that the trial of a pushed configuration never mistakes it for
         // a client's event.
         self.context.events.fetch_add(1, Ordering::Relaxed);
-        receipt.await?;
-        Ok(())
+        match timeout(DISK_WAIT_MAX, &mut receipt).await {
+            Ok(result) => result.map(drop),
+            Err(_) => {
+                self.late_appends.push_back(receipt);
+                Ok(())
+            }
+        }
     }
 }

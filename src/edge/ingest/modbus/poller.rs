@@ -16,6 +16,7 @@ use super::line::Line;
 use super::registers::{Block, decode, plan};
 use super::surplus::Hold;
 use super::{Device, DeviceMetrics, PollContext};
+use crate::losses::{self, LossKind};
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::random;
 use tidegate_config::modbus::Modbus;
@@ -72,11 +73,13 @@ impl Poller {
         let mut due = Instant::now();
         loop {
             let mut poll = self.poll().await;
+            let mut unstored = self.events.take_late_failures();
             if let Err(error) = self.events.store(&poll, due).await {
                 poll.problems.insert(0, format!("a poll was not stored: {error}"));
-                self.metrics.unstored.inc();
-                crate::losses::save_soon();
+                unstored += 1;
             }
+            self.metrics.unstored.inc_by(unstored);
+            losses::record(LossKind::ModbusUnstoredPolls, "", unstored);
             self.report(&poll);
             let pause = self.pause(poll.wasted);
             due = self.next_due(pause);
@@ -198,6 +201,7 @@ impl Poller {
         self.metrics.polls.inc();
         if !poll.problems.is_empty() {
             self.metrics.incomplete.inc();
+            losses::record(LossKind::ModbusIncompletePolls, "", 1);
         }
         // The status shows a problem as the event's attribute does.
         let problem = poll.problems.first().map(|first| {

@@ -13,6 +13,7 @@ use super::event_forwarder::ForwardErrorKind;
 use super::sys_topics::SysCounters;
 use super::transport::TransportKind;
 use crate::gauge_guard::GaugeGuard;
+use crate::losses::{self, LossKind};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_mqtt::broker::Counts;
 use tidegate_mqtt::packet::{Packet, QoS};
@@ -192,7 +193,7 @@ impl MqttMetrics {
 
     fn count_discarded(&self, n: u64) {
         self.0.registered.discarded.inc_by(n);
-        crate::losses::save_soon();
+        losses::record(LossKind::MqttDiscarded, "", n);
     }
 
     pub fn bytes_in(&self, n: usize) {

@@ -123,6 +123,10 @@ impl Sparkplug {
         });
     }
 
+    pub fn gap_count(&self) -> u64 {
+        self.gaps.get()
+    }
+
     pub fn register(&self, metrics: &Metrics) {
         let help = "Gaps in the sequence numbers of Sparkplug edge nodes";
         metrics.register(|registry| registry.register("sparkplug_gaps", help, self.gaps.clone()));

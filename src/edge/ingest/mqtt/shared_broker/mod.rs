@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use super::event_forwarder::EventForwarder;
 use super::session_store::SessionStore;
 use super::signal::Signal;
+use crate::losses::{self, LossKind};
 use crate::memory_budget::{MemoryBudget, MemoryReservation};
 use tidegate_common::observe::limit::Limit;
 use tidegate_common::observe::refusals;
@@ -372,6 +373,7 @@ impl SharedBroker {
         if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will.clone(), lease)).is_err() {
             self.0.unstored_wills.remove([will]);
             refusals::report(Limit::MqttWills, &will.client_id);
+            losses::record(LossKind::MqttUnstoredWills, "", 1);
             tracing::error!(
                 topic = %will.message.topic,
                 "the queue of MQTT will messages is full; one will message is not forwarded upstream"

@@ -11,7 +11,6 @@ use super::*;
 use crate::mqtt::event_forwarder::EventForwarder;
 use crate::mqtt::metrics::MqttMetrics;
 use crate::router::Router;
-use crate::samples::Samples;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
@@ -209,7 +208,11 @@ async fn full_mqtt_session_journal_retries_compaction_only_after_broker_state_sh
     assert!(hub.journal().failure().is_some());
     let mut progress = hub.journal().progress();
     progress.wait_for(|progress| progress.failing.is_some()).await.unwrap();
-    let syncs = || Samples::take(&metrics).sum("journal_sync_seconds_count", "");
+    let syncs = || {
+        let page = metrics.text().unwrap();
+        let line = page.lines().find(|line| line.starts_with("tidegate_journal_sync_seconds_count")).unwrap();
+        line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()
+    };
     let syncs_before = syncs();
     let tidying = async {
         let Ok(()) = hub.clone().run_compactions().await;
