@@ -243,19 +243,7 @@ pub fn check(gateway: &HttpContext) -> Health {
             .map(|problem| problem.about(file)),
         );
     }
-    // A joined gateway renews its own token.
-    let end_s = vitals.credentials.token_s.get();
-    if gateway.links.membership().is_none()
-        && end_s > 0
-        && end_s - known_s < EXPIRY_WARNING_S
-        && vitals.unchanged_for("token".into(), end_s as u64) > DAY
-    {
-        problems.push(Problem::warning(
-            ProblemCode::TokenExpiry,
-            "The broker token expires soon",
-            "write a new one to uplink.token_file",
-        ));
-    }
+    problems.extend(token_problem(gateway, known_s));
     problems.extend(
         vitals
             .fallback
@@ -287,6 +275,17 @@ pub fn check(gateway: &HttpContext) -> Health {
 fn is_online(gateway: &HttpContext) -> bool {
     let state = gateway.downlink.snapshot().link.state;
     state == LinkState::Up || (state == LinkState::Off && gateway.links.membership().is_none())
+}
+
+fn token_problem(gateway: &HttpContext, known_s: i64) -> Option<Problem> {
+    let end_s = gateway.vitals.credentials.token_s.get();
+    // A joined gateway renews its own token.
+    let ends_soon = gateway.links.membership().is_none() && end_s > 0 && end_s - known_s < EXPIRY_WARNING_S;
+    if !ends_soon || gateway.vitals.unchanged_for("token".into(), end_s as u64) <= DAY {
+        return None;
+    }
+    let remedy = "write a new one to uplink.token_file";
+    Some(Problem::warning(ProblemCode::TokenExpiry, "The broker token expires soon", remedy))
 }
 
 /// Returns a problem if a variable that was set after a push overrides one of its keys.
