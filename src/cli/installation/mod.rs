@@ -5,6 +5,8 @@ pub mod data_dir;
 pub mod effective_config;
 pub mod embedded;
 pub mod endpoint;
+#[cfg(feature = "cloud")]
+pub mod fleet_state;
 pub mod identity_files;
 pub mod installed;
 pub mod outage;

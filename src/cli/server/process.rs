@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::credentials::server_certificate::Renewal;
 use crate::installation::config_file::process_env;
+use crate::installation::fleet_state::{self, LOCK_FILE};
 use crate::terminal::args::ConfigArgs;
 use crate::terminal::error::{CliError, EXIT_USAGE, config_error, provision_exit_code};
 use crate::terminal::output::print_warnings;
@@ -29,11 +30,9 @@ use tidegate_provision::{Progress, ProvisionPlan, Step};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_storage::service_user::{self, UserGuard};
 
-/// A gateway or the broker may have the same directory, and their file is named `lock`.
-const LOCK_FILE: &str = "control.lock";
-
 /// Runs `tidegate cloud` until shutdown is requested. It restarts itself to change to another cluster.
 pub fn run(config: &CloudConfig) -> Result<(), CliError> {
+    fleet_state::ensure_present(config)?;
     lock_data_dir(config);
     super::original_server::ensure_gone(config)?;
     let listener = api::bind(&config.http).map_err(unavailable)?;

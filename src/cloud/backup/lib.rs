@@ -14,7 +14,7 @@
 //! Architecture invariants:
 //! - The server holds the password of its repository, but never the passphrase.
 //! - A file is verified before it is copied. One that is damaged or missing keeps its earlier copy.
-//! - A repository has one writer. A clone, or a server that went back in time, starts another one.
+//! - A repository has one writer. A clone, or a server that went back in time, writes nothing until the operator decides.
 
 mod capture;
 mod draft;
@@ -33,7 +33,7 @@ use std::path::PathBuf;
 
 pub use self::monitor::{BackupMonitor, RepositoryGuard};
 use self::repository::RepositoryError;
-pub use self::writer::own_repository;
+pub use self::writer::{ensure_own_snapshots, own_repository, start_next_repository};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_store::sinks::bucket::BucketError;
 use tidegate_store::stored::FileError;
@@ -59,7 +59,10 @@ pub enum BackupError {
     Emptied { place: String, state: PathBuf },
     #[error("{place} is full, so its oldest daily snapshots are being deleted; make room there")]
     Full { place: String },
-    #[error("the backup has a later state of {what} than this server; let the server start a new repository")]
+    #[error(
+        "this server is behind its backup, which has a later state of {what}; restore the server, or run \"tidegate \
+         backup repair --accept-loss\" to go on in a new repository"
+    )]
     WentBack { what: String },
     #[error("the backup is from another version of Tidegate; use the version that wrote it")]
     Version,

@@ -8,7 +8,6 @@ use tokio::runtime::Handle;
 
 use super::BackupError;
 use super::history_copy::{HistoryCopier, HistorySource};
-use super::repository::Repository;
 use super::round::{Progress, Rounds};
 use tidegate_api::status::BackupStatus;
 use tidegate_cloud_config::CloudConfig;
@@ -46,7 +45,6 @@ struct MonitorState {
     /// When the last round ended that did not wait, or this process started.
     advanced_at: Option<Instant>,
     has_run: bool,
-    must_copy: bool,
     problem: Option<String>,
     repository: Option<String>,
     other_repositories: Vec<String>,
@@ -69,9 +67,6 @@ impl BackupMonitor {
             let mut pause = Duration::ZERO;
             while woken.recv_timeout(pause) != Err(std::sync::mpsc::RecvTimeoutError::Disconnected) {
                 let mut rounds = monitor.rounds.lock();
-                if std::mem::take(&mut monitor.state.lock().must_copy) {
-                    rounds.invalidate();
-                }
                 let started = Instant::now();
                 let result = rounds.run();
                 if stopping.is_cancelled() {
@@ -110,13 +105,6 @@ impl BackupMonitor {
         Some(RepositoryGuard(self.0.as_ref()?.rounds.lock()))
     }
 
-    /// Makes the next round copy whatever the repository lacks, as after a repair.
-    pub fn copy_soon(&self) {
-        if let Some(monitored) = &self.0 {
-            monitored.state.lock().must_copy = true;
-        }
-    }
-
     /// Returns `None` if no backup is configured.
     pub fn status(&self) -> Option<BackupStatus> {
         let monitored = self.0.as_ref()?;
@@ -144,9 +132,26 @@ impl BackupMonitor {
 }
 
 impl RepositoryGuard<'_> {
-    /// Returns the repository, or `None` until a round has opened it.
-    pub fn repository(&self) -> Option<&Repository> {
-        self.0.repository()
+    /// Fails if a round has found that the repository has a later state than this server.
+    pub fn ensure_not_behind(&self) -> Result<(), BackupError> {
+        self.0.ensure_not_behind()
+    }
+
+    /// Makes the next round copy whatever the repository lacks, as after a repair.
+    pub fn copy_soon(&mut self) {
+        self.0.invalidate();
+    }
+
+    /// Copies whatever the repository lacks, on this thread.
+    pub fn copy_now(&mut self) -> Result<(), BackupError> {
+        self.0.invalidate();
+        while self.0.run()? == Progress::Behind {}
+        Ok(())
+    }
+
+    /// Makes the next round look for this server's repository again.
+    pub fn reopen(&mut self) {
+        self.0.reopen();
     }
 }
 

@@ -57,6 +57,8 @@ pub struct Rounds {
     repaired_at: Option<Instant>,
     /// When the place became full, or last lost a snapshot for that reason.
     full_at: Option<Instant>,
+    /// The part of which the repository has a later state. It stays set, because a lane's numbers catch up by themselves.
+    behind_in: Option<String>,
 }
 
 impl Rounds {
@@ -74,6 +76,7 @@ impl Rounds {
             written_at: None,
             repaired_at: None,
             full_at: None,
+            behind_in: None,
         }
     }
 
@@ -92,6 +95,20 @@ impl Rounds {
         self.repaired_at = None;
     }
 
+    /// Makes the next round look for this server's repository again.
+    pub fn reopen(&mut self) {
+        self.writer = None;
+        self.behind_in = None;
+        self.invalidate();
+    }
+
+    pub fn ensure_not_behind(&self) -> Result<(), BackupError> {
+        match &self.behind_in {
+            Some(what) => Err(BackupError::WentBack { what: what.clone() }),
+            None => Ok(()),
+        }
+    }
+
     pub fn run(&mut self) -> Result<Progress, BackupError> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
@@ -106,8 +123,10 @@ impl Rounds {
             Err(BackupError::Repository(error)) if error.is_full() => {
                 result = Err(BackupError::Full { place: self.config.backup.place().unwrap_or_default() });
             }
+            Err(BackupError::WentBack { what }) => self.behind_in = Some(what.clone()),
             // The place may be another one when it returns.
             Err(BackupError::Repository(RepositoryError::Missing { .. } | RepositoryError::Damaged { .. })) => {
+                self.reopen();
                 return result;
             }
             Err(_) => {}
@@ -119,10 +138,6 @@ impl Rounds {
     /// Returns `error` unless another attempt is worthwhile.
     fn remove_cause(&mut self, writer: &mut Writer, error: BackupError) -> Result<(), BackupError> {
         match error {
-            BackupError::WentBack { what } => {
-                tracing::warn!(what, "the backup is ahead of this server; starting a new repository beside it");
-                writer.start_anew()
-            }
             BackupError::Repository(error) if error.is_full() => {
                 writer.ensure_own()?;
                 // The operator gets the alert, and some time, before each snapshot goes.
@@ -149,6 +164,7 @@ impl Rounds {
 
     fn take_parent(&mut self, writer: &mut Writer) -> Result<Parent, BackupError> {
         writer.repository.ensure_present()?;
+        self.ensure_not_behind()?;
         if self.is_due(self.repaired_at, self.config.backup.interval) {
             writer.ensure_own()?;
             writer.repair()?;

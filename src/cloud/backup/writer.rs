@@ -32,7 +32,6 @@ const PRUNE_INTERVAL_MS: u64 = 6 * 3_600_000;
 pub struct Writer {
     pub repository: Repository,
     place: Place,
-    password: Password,
     state: WriterState,
     state_path: PathBuf,
     /// Oldest first.
@@ -58,6 +57,23 @@ pub fn own_repository(config: &CloudConfig) -> Result<Repository, BackupError> {
         None => siblings(&place, &password)?.pop().unwrap_or_else(|| password.repository().to_owned()),
     };
     Ok(Repository::open(&place, &name, &password)?)
+}
+
+/// Fails if a clone, or this server before it was set back, has written the newest snapshot of `repository`.
+pub fn ensure_own_snapshots(config: &CloudConfig, repository: &Repository) -> Result<(), BackupError> {
+    let Some(state) = read_state(config, &read_password(config)?) else { return Ok(()) };
+    state.ensure_own(&repository.snapshots()?.intact)
+}
+
+/// Leaves this server's repository as it is, and creates another one with the same password. No round may be running.
+pub fn start_next_repository(config: &CloudConfig) -> Result<(), BackupError> {
+    let place = Place::open(&config.backup)?;
+    let password = read_password(config)?;
+    let name = next_name(&siblings(&place, &password)?, &password);
+    Repository::create(&place, &name, &password)?;
+    let state = WriterState { place: place.to_string(), ..WriterState::new(name) };
+    let path = config.cloud.data_dir.join(STATE_FILE);
+    Ok(STATE_FORMAT.write(&path, &state).map_err(FileError::at(&path))?)
 }
 
 impl Writer {
@@ -88,16 +104,7 @@ impl Writer {
             }
             repository => repository?,
         };
-        Ok(Self { repository, place, password, state, state_path, snapshots: Vec::new() })
-    }
-
-    /// Leaves the repository as it is, and starts another one with the same password.
-    pub fn start_anew(&mut self) -> Result<(), BackupError> {
-        let name = next_name(&siblings(&self.place, &self.password)?, &self.password);
-        self.repository = Repository::create(&self.place, &name, &self.password)?;
-        self.state = WriterState::new(name);
-        self.snapshots.clear();
-        self.save()
+        Ok(Self { repository, place, state, state_path, snapshots: Vec::new() })
     }
 
     pub fn other_repositories(&self) -> Result<Vec<String>, BackupError> {
@@ -109,12 +116,7 @@ impl Writer {
     /// Lists the snapshots, and fails if this server has not written the newest.
     pub fn ensure_own(&mut self) -> Result<(), BackupError> {
         self.snapshots = self.repository.snapshots()?.intact;
-        match self.snapshots.last() {
-            Some(newest) if newest.number >= self.state.number && newest.note != self.state.note => {
-                Err(BackupError::WentBack { what: "its snapshots".to_owned() })
-            }
-            _ => Ok(()),
-        }
+        self.state.ensure_own(&self.snapshots)
     }
 
     /// Mends the damage that reading has met, or that a listing shows.
@@ -157,7 +159,7 @@ impl Writer {
 
         let kept = kept_indexes(&self.snapshots.iter().map(|snapshot| snapshot.at_ms).collect::<Vec<_>>());
         let dropped = self.snapshots.iter().enumerate().filter(|(index, _)| !kept.contains(index));
-        self.repository.forget(&dropped.map(|(_, snapshot)| snapshot.clone()).collect::<Vec<_>>())?;
+        self.forget(&dropped.map(|(_, snapshot)| snapshot.clone()).collect::<Vec<_>>())?;
         if at_ms.abs_diff(self.state.pruned_ms) >= PRUNE_INTERVAL_MS {
             self.repository.prune()?;
             self.state.pruned_ms = at_ms;
@@ -170,7 +172,15 @@ impl Writer {
     pub fn forget_oldest(&self) -> Result<(), BackupError> {
         if let [oldest, _, ..] = &self.snapshots[..] {
             tracing::warn!(at_ms = oldest.at_ms, "the backup's place is full; deleting its oldest snapshot");
-            self.repository.forget(std::slice::from_ref(oldest))?;
+            self.forget(std::slice::from_ref(oldest))?;
+        }
+        Ok(())
+    }
+
+    fn forget(&self, snapshots: &[Snapshot]) -> Result<(), BackupError> {
+        self.repository.forget(snapshots)?;
+        for snapshot in snapshots {
+            damage::clear(self.repository.path_of(&self.place.to_string(), snapshot));
         }
         Ok(())
     }
@@ -184,6 +194,15 @@ impl Writer {
 impl WriterState {
     fn new(repository: String) -> Self {
         Self { repository, ..Self::default() }
+    }
+
+    fn ensure_own(&self, snapshots: &[Snapshot]) -> Result<(), BackupError> {
+        match snapshots.last() {
+            Some(newest) if newest.number >= self.number && newest.note != self.note => {
+                Err(BackupError::WentBack { what: "its snapshots".to_owned() })
+            }
+            _ => Ok(()),
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use clap::Args;
 
 use crate::client::cloud::CloudArgs;
 use crate::installation::embedded;
+use crate::installation::fleet_state;
 use crate::installation::service::act_as_service;
 use crate::server::process;
 use crate::terminal::error::CliError;
@@ -28,7 +29,7 @@ The server does this by itself once a month, and heals damage as soon as it meet
 if the server does not start. It needs no passphrase. It also undoes a deletion or an invalid edit of cloud.toml.
 
   sudo tidegate backup repair
-  sudo tidegate backup repair --accept-loss     go on without what no copy has
+  sudo tidegate backup repair --accept-loss     go on without what no copy has, or behind the backup
 
 Exit codes: 0 nothing is missing; 1 something is; 64 invalid configuration; 75 not everything could be read.";
 
@@ -65,6 +66,7 @@ pub fn run(args: &RepairArgs) -> Result<(), CliError> {
     if config.cloud.is_worker() {
         return Err(CliError::usage("a worker keeps no data; run this command beside the control process"));
     }
+    fleet_state::ensure_present(&config)?;
     let outcome = match repair_stopped(&config, request)? {
         Some(outcome) => outcome,
         None => repair_running(file, request)?,

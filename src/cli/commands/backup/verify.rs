@@ -7,7 +7,7 @@ use clap::Args;
 use super::SourceArgs;
 use super::report::{ReadProgress, describe_faults, describe_source, describe_time};
 use crate::client::local_process::{LocalCloud, is_cloud_running};
-use crate::installation::embedded;
+use crate::installation::{embedded, fleet_state};
 use crate::terminal::error::CliError;
 use crate::terminal::output::{print, print_error};
 use crate::terminal::text::pluralize;
@@ -75,8 +75,10 @@ pub fn run(args: &VerifyArgs) -> Result<(), CliError> {
         view.bytes().div_ceil(1024),
         describe_time(view.snapshot.at_ms),
     );
+    let damaged = backup.report().damaged_snapshots;
     for snapshot in backup.snapshots().iter().rev() {
-        out += &format!("  snapshot {}: {}\n", short_id(&snapshot.id), describe_time(snapshot.at_ms));
+        let fault = if damaged.contains(&snapshot.id) { ", damaged: it cannot be restored whole" } else { "" };
+        out += &format!("  snapshot {}: {}{fault}\n", short_id(&snapshot.id), describe_time(snapshot.at_ms));
     }
     out += &describe_source(backup);
     out += &match view.description.history_ms {
@@ -143,7 +145,7 @@ impl CheckedBackup {
     pub fn verdict(&self) -> Result<(), CliError> {
         let report = self.backup.report();
         let mut faults = Vec::new();
-        if !report.lost.is_empty() || !report.damage.is_empty() {
+        if !report.lost.is_empty() || !report.damage.is_empty() || !report.damaged_snapshots.is_empty() {
             faults.push("the backup is damaged; run \"tidegate backup repair\" on its server".to_owned());
         }
         if let Some(reason) = &self.stop {
@@ -158,6 +160,9 @@ impl CheckedBackup {
 impl Writer {
     fn of(config: &CloudConfig) -> Self {
         if !is_cloud_running(config) {
+            if let Err(error) = fleet_state::ensure_present(config) {
+                return Self::Stopped(error.to_string());
+            }
             return Self::Stopped("its server does not run; start it".to_owned());
         }
         let page = LocalCloud::of(config).get(Operation::GetStatus).unwrap_or_default();

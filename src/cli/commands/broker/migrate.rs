@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::commands::broker::provision::{self, ProvisionArgs};
 use crate::installation::embedded;
+use crate::installation::fleet_state;
 use crate::installation::service::act_as_service;
 use crate::server::pulsar_args::{PulsarArgs, service_url};
 use crate::terminal::error::CliError;
@@ -121,6 +122,7 @@ fn with_source<T>(
     target: &Pulsar,
     work: impl FnOnce(&Migration) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
+    fleet_state::ensure_present(config)?;
     let mut config = config.clone();
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     config.broker = tidegate_cloud_config::Broker { listen, tls_listen: None, advertise: None, ..config.broker };

@@ -1,5 +1,6 @@
 //! `tidegate broker run`: runs only the embedded broker.
 
+use crate::installation::fleet_state;
 use crate::server::process::load_and_start_logs;
 use crate::terminal::args::ConfigArgs;
 use crate::terminal::error::CliError;
@@ -13,5 +14,9 @@ Every key can also be set as an environment variable, such as TIDEGATE_BROKER_DI
 Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 internal error; 75 temporary failure.";
 
 pub fn run(args: &ConfigArgs) -> Result<(), CliError> {
-    tidegate_broker::run(&load_and_start_logs(args)?).map_err(CliError::from)
+    let config = load_and_start_logs(args)?;
+    if config.is_embedded {
+        fleet_state::ensure_present(&config)?;
+    }
+    tidegate_broker::run(&config).map_err(CliError::from)
 }

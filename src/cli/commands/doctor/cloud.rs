@@ -83,6 +83,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         checks.push(Check::blocking("backup", || vec![no_backup()]));
     }
     checks.push(file_permissions(&config));
+    checks.push(damage::missing_state(config.clone()));
     checks.extend(config.file.clone().map(|file| Check::blocking("damage", move || damage::config_files(&file))));
     checks.push(pulsar(&config, &clock));
     if !config.is_embedded {
@@ -224,7 +225,7 @@ fn other_repositories(backup: &BackupStatus) -> Option<Finding> {
     }
     let what = format!("{} also has the repositories {}", backup.place, backup.other_repositories.join(", "));
     let why = "they take space, and keep data that is erased here";
-    let remedy = "delete these folders once \"tidegate backup rehearse\" succeeds, unless another server writes them";
+    let remedy = "keep each that has what this server lacks; \"tidegate backup rehearse --repository NAME\" shows that";
     Some(Finding::warning("backup", what, why, remedy))
 }
 

@@ -2,17 +2,28 @@
 
 use std::path::Path;
 
+use super::check::Check;
 use super::finding::Finding;
+use crate::installation::fleet_state;
 use crate::terminal::text::ago;
 use tidegate_api::damage::{Damage, REPAIR, ScrubStatus};
 use tidegate_api::status::Status;
 use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault, FaultyFile};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::event::Timestamp;
 
 const CHECK: &str = "damage";
 
 pub fn findings(status: &Status) -> Vec<Finding> {
     status.damage.iter().map(of_file).chain(status.scrub.as_ref().map(of_scrubber)).collect()
+}
+
+/// Says why a server whose data disk is not mounted does not start.
+pub fn missing_state(config: CloudConfig) -> Check {
+    Check::blocking(CHECK, move || match fleet_state::ensure_present(&config) {
+        Ok(()) => Vec::new(),
+        Err(error) => vec![Finding::from_error(CHECK, &error, "the server does not start", "")],
+    })
 }
 
 /// Compares the configuration with its second copy. With such damage, the server may be unable to answer.

@@ -14,6 +14,7 @@ use crate::credentials::operators;
 use crate::credentials::passphrase::Passphrase;
 use crate::credentials::server_certificate::ServerCertificate;
 use crate::credentials::server_files::ADMIN_TOKEN;
+use crate::installation::fleet_state;
 use crate::installation::service::act_as_service;
 use crate::terminal::error::CliError;
 use crate::terminal::files::replace;
@@ -46,6 +47,7 @@ pub(super) fn run(args: &SignerArgs, clock: &Clock) -> Result<String, CliError> 
     if is_cloud_running(&config) {
         return Err(CliError::usage(format!("the server is running at {}; stop it first", config.http.listen)));
     }
+    fleet_state::ensure_present(&config)?;
     let (Some(controller_file), Some(join_secret)) = (&config.control.controller_key, &config.join.secret_file) else {
         return Err(CliError::usage("control.controller_key or join.secret_file is not set; restore cloud.toml"));
     };

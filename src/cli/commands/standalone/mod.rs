@@ -15,6 +15,7 @@ use crate::commands::diagnostics;
 use crate::installation::config_file::process_env;
 use crate::installation::embedded;
 use crate::installation::endpoint;
+use crate::installation::fleet_state;
 use crate::installation::standalone_files;
 use crate::server::original_server;
 use crate::server::process::{Server, heal_config, lock_data_dir};
@@ -134,6 +135,7 @@ impl Setup {
             let file = cloud_file.display();
             return Err(CliError::usage(format!("{file} is that of a worker; run it with \"tidegate cloud\"")));
         }
+        fleet_state::ensure_present(&cloud)?;
         match signing_keys::add_if_missing(&edge, &edge_file, &cloud, &cloud_file) {
             Ok(true) => (cloud, warnings) = load_cloud()?,
             Ok(false) => {}

@@ -6,6 +6,7 @@
 //! Architecture invariants:
 //! - Only `tidegate backup repair` undoes what an operator may have done: a deletion, or an edit that is invalid.
 //! - The copy never has the offline keys, which operators move away.
+//! - Only a running server creates the copy, so it proves that this server has run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
@@ -218,6 +219,14 @@ impl FileVersion {
     fn content(&self) -> Vec<u8> {
         STANDARD.decode(&self.base64).unwrap_or_default()
     }
+}
+
+/// Returns the path of the copy that belongs to `config_file`, if a server has made one.
+pub fn existing_copy(config_file: &Path) -> Option<PathBuf> {
+    if !config_file.ends_with(CONFIG_FILE) {
+        return None;
+    }
+    COPY_FILES.iter().map(|name| config_file.with_file_name(name)).find(|path| path.exists())
 }
 
 /// Returns the good content of a file beside `cloud.toml` that is listed as damaged, and that the server may not write.

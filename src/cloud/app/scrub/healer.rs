@@ -46,7 +46,7 @@ impl Healer {
     /// Returns the first error, after it has looked everywhere. A look with an error takes nothing off the list.
     pub fn look(&mut self, scrubber: &Scrubber, effort: Effort) -> Result<(), ScrubError> {
         let mut errors = Vec::new();
-        let mut found = look_at_config(scrubber.config.file.as_deref(), effort);
+        let mut found = look_at_config(scrubber, effort);
         found.extend(self.heal(scrubber, &lost_files(scrubber, &mut errors), effort));
         let current: BTreeSet<String> = found.iter().map(|damage| damage.file.clone()).collect();
         found.into_iter().for_each(damage::add);
@@ -187,8 +187,11 @@ fn lost_files(scrubber: &Scrubber, errors: &mut Vec<ScrubError>) -> Vec<LostFile
     lost
 }
 
-fn look_at_config(config_file: Option<&Path>, effort: Effort) -> Vec<Damage> {
-    let Some(mut files) = config_file.and_then(ConfigFiles::load) else { return Vec::new() };
+fn look_at_config(scrubber: &Scrubber, effort: Effort) -> Vec<Damage> {
+    let Some(mut files) = scrubber.config.file.as_deref().and_then(ConfigFiles::load) else { return Vec::new() };
+    if scrubber.parts.get().is_none() && !files.copy_path().exists() {
+        return Vec::new();
+    }
     if effort == Effort::AcceptLoss {
         files.forget_missing();
     }

@@ -26,7 +26,7 @@ use self::pass::Speed;
 use self::saved::{DAY_MS, SavedScrub};
 use tidegate_api::damage::{self, RepairRequest, ScrubStatus};
 use tidegate_backup::repository::RepositoryError;
-use tidegate_backup::{BackupError, BackupMonitor};
+use tidegate_backup::{BackupError, BackupMonitor, RepositoryGuard};
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::state_file::StateFormat;
@@ -37,7 +37,7 @@ use tidegate_store::stored::{FileError, listing};
 /// The remedy for damage that cannot be healed.
 const ACCEPT: &str = "to go on without it, run \"tidegate backup repair --accept-loss\"";
 
-const FILE: &str = "scrub";
+pub const FILE: &str = "scrub";
 const FORMAT: StateFormat = StateFormat::new("scrub", 1, 16 << 20);
 
 /// The pauses between two looks. They are short after the start, when the parts read their files, and long if a look
@@ -105,6 +105,12 @@ enum ScrubError {
     Repository(#[from] RepositoryError),
     #[error("the sink has not recovered {}: {reason}", lane.display())]
     NotRecovered { lane: PathBuf, reason: String },
+}
+
+impl ScrubError {
+    fn is_behind_backup(&self) -> bool {
+        matches!(self, Self::Backup(BackupError::WentBack { .. }))
+    }
 }
 
 impl Scrubber {
@@ -196,9 +202,14 @@ impl Scrubber {
     }
 
     fn read(&self, speed: Speed, effort: Effort) {
-        let Some(mut errors) = pass::run(self, speed) else { return };
+        let Some(mut errors) = pass::run(self, speed, effort) else { return };
         let mut watch = self.watch.lock();
         errors.extend(watch.healer.look(self, effort).err());
+        // This comes after the look, which heals from the repository that is left.
+        if effort == Effort::AcceptLoss && errors.iter().any(ScrubError::is_behind_backup) {
+            errors.retain(|error| !error.is_behind_backup());
+            errors.extend(self.leave_repository().err());
+        }
         let now_ms = self.clock.unix_ms();
         let mut saved = self.saved.lock();
         saved.end_pass(errors.first().map(ToString::to_string), now_ms);
@@ -209,6 +220,21 @@ impl Scrubber {
         }
         drop(saved);
         self.save(&mut watch);
+    }
+
+    fn leave_repository(&self) -> Result<(), ScrubError> {
+        let mut guard = self.lock_repository();
+        tidegate_backup::start_next_repository(&self.config)?;
+        tracing::warn!("an operator has accepted that this server is behind its backup; starting a new repository");
+        if let Some(guard) = &mut guard {
+            guard.reopen();
+        }
+        Ok(())
+    }
+
+    /// Returns `None` while no server runs.
+    fn lock_repository(&self) -> Option<RepositoryGuard<'_>> {
+        self.parts.get()?.backup.lock_repository()
     }
 
     fn keep_looking(&self) {

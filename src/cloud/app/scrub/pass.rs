@@ -6,11 +6,13 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use super::healer::Effort;
 use super::saved::Position;
-use super::{ScrubError, Scrubber, state_files};
-use tidegate_api::damage;
-use tidegate_backup::own_repository;
+use super::{ACCEPT, ScrubError, Scrubber, state_files};
+use tidegate_api::damage::{self, REPAIR};
 use tidegate_backup::repository::Object;
+use tidegate_backup::{RepositoryGuard, ensure_own_snapshots, own_repository};
+use tidegate_common::event::Timestamp;
 use tidegate_store::stored::inventory;
 
 /// The monthly pass reads at most this much. That is 20 TiB a month.
@@ -31,12 +33,13 @@ pub enum Speed {
 struct Pass<'s> {
     scrubber: &'s Scrubber,
     speed: Speed,
+    effort: Effort,
     errors: Vec<ScrubError>,
 }
 
 /// Goes on at the saved position. Returns why files could not be read, or `None` if the pass was interrupted.
-pub fn run(scrubber: &Scrubber, speed: Speed) -> Option<Vec<ScrubError>> {
-    let mut pass = Pass { scrubber, speed, errors: Vec::new() };
+pub fn run(scrubber: &Scrubber, speed: Speed, effort: Effort) -> Option<Vec<ScrubError>> {
+    let mut pass = Pass { scrubber, speed, effort, errors: Vec::new() };
     scrubber.progress.lock().read_bytes = 0;
     if let Some(parts) = scrubber.parts.get() {
         state_files::check_running(&scrubber.config);
@@ -139,15 +142,17 @@ impl Pass<'_> {
                 return Ok(());
             }
         }
-        self.repair_backup(place, None)
+        self.repair_backup(place, None)?;
+        self.check_snapshots(place)
     }
 
     /// Repairs `suspect`, and all objects that are missing.
     fn repair_backup(&self, place: &str, suspect: Option<&Object>) -> Result<(), ScrubError> {
-        let monitor = self.scrubber.parts.get().map(|parts| &parts.backup);
-        let _guard = monitor.map(|monitor| monitor.lock_repository());
+        let mut guard = self.scrubber.lock_repository();
         // An earlier handle does not know what the rounds have written since.
         let repository = own_repository(&self.scrubber.config)?;
+        guard.as_ref().map_or(Ok(()), RepositoryGuard::ensure_not_behind)?;
+        ensure_own_snapshots(&self.scrubber.config, &repository)?;
         if let Some(object) = suspect {
             repository.check(object)?;
         }
@@ -155,8 +160,42 @@ impl Pass<'_> {
             let source = if repaired.has_good_copy { "its second copy" } else { "what the server still has" };
             let text = format!("this part of the backup was damaged or missing; it is written again from {source}");
             damage::healed(format!("{place}/{}/{}", repository.name(), repaired.object), text);
-            if let Some(monitor) = monitor {
-                monitor.copy_soon();
+            if let Some(guard) = &mut guard {
+                guard.copy_soon();
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the snapshots that lack data which the server no longer has either, or deletes them if that is accepted.
+    fn check_snapshots(&self, place: &str) -> Result<(), ScrubError> {
+        let mut guard = self.scrubber.lock_repository();
+        let repository = own_repository(&self.scrubber.config)?;
+        let mut damaged = repository.damaged_snapshots()?;
+        if !damaged.is_empty()
+            && let Some(guard) = &mut guard
+        {
+            guard.copy_now()?;
+            damaged = repository.damaged_snapshots()?;
+        }
+        let remedy = if guard.is_some() {
+            ACCEPT.to_owned()
+        } else {
+            format!("start the server, which copies again what it still has, and then {REPAIR}")
+        };
+        let snapshots = repository.snapshots()?.intact;
+        for snapshot in &snapshots {
+            let path = repository.path_of(place, snapshot);
+            let may_delete = self.effort == Effort::AcceptLoss && guard.is_some() && Some(snapshot) != snapshots.last();
+            if !damaged.contains(snapshot) {
+                damage::clear(path);
+            } else if may_delete {
+                tracing::warn!(file = path, "an operator has accepted a loss; deleting the damaged snapshot");
+                repository.forget(std::slice::from_ref(snapshot))?;
+                damage::clear(path);
+            } else {
+                let time = Timestamp::from_unix_ms(snapshot.at_ms);
+                damage::report(path, format!("the snapshot from {time} cannot be restored whole"), &remedy);
             }
         }
         Ok(())

@@ -146,6 +146,29 @@ impl Repository {
         Ok(files.into_values().filter(|file| !is_whole(file)).map(|file| file.path).collect())
     }
 
+    /// Returns the snapshots that have [`Self::lost_files`], or whose list of files is lost.
+    pub fn damaged_snapshots(&self) -> Result<Vec<Snapshot>> {
+        let mut damaged = Vec::new();
+        for snapshot in self.snapshots()?.intact {
+            match self.lost_files(&snapshot) {
+                Ok(lost) if lost.is_empty() => {}
+                Ok(_) | Err(RepositoryError::Damaged { .. } | RepositoryError::UnsafeName { .. }) => {
+                    damaged.push(snapshot);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // A living server may have deleted one meanwhile.
+        let kept = self.snapshots()?.intact;
+        damaged.retain(|snapshot| kept.contains(snapshot));
+        Ok(damaged)
+    }
+
+    /// Returns the name of `snapshot` in the list of damage.
+    pub fn path_of(&self, place: &str, snapshot: &Snapshot) -> String {
+        format!("{place}/{}/snapshots/{}", self.name(), snapshot.id)
+    }
+
     /// Returns the current index. Its files are parsed again only if their list has changed.
     pub(super) fn index(&self) -> Result<Arc<Index>> {
         let mut known = self.index.lock();

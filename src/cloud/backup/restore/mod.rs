@@ -56,6 +56,8 @@ pub struct Report {
     pub damage: BTreeSet<String>,
     /// The files and pieces that cannot be read, by their paths in the snapshot.
     pub lost: BTreeSet<String>,
+    /// The IDs of the repository's snapshots that cannot be restored whole. Only [`OpenBackup::verify`] looks for them.
+    pub damaged_snapshots: BTreeSet<String>,
 }
 
 /// Gets the number of bytes that were just read. Its error ends the work.
@@ -104,6 +106,8 @@ impl OpenBackup {
         }
         let lost = repository.lost_files(&self.view.snapshot)?;
         self.report.borrow_mut().lost.extend(lost);
+        let damaged = repository.damaged_snapshots()?;
+        self.report.borrow_mut().damaged_snapshots.extend(damaged.into_iter().map(|snapshot| snapshot.id));
         self.ensure_not_overtaken()
     }
 

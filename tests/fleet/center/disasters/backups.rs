@@ -137,7 +137,13 @@ fn running_server_replaces_the_objects_that_vanish() {
         // The server may just have deleted it.
         let _ = fs::remove_file(path);
     }
-    eventually("an intact backup", || plant.site.run("backup verify").0 == 0);
+    // The server no longer has the content of the older snapshots.
+    eventually("a new snapshot without damage", || {
+        let said = plant.site.run("backup verify").1;
+        said.lines().find(|line| line.starts_with("  snapshot ")).is_some_and(|newest| !newest.contains("damaged"))
+    });
+    plant.site.ok("backup repair --accept-loss");
+    plant.site.ok("backup verify");
     plant.site.gateways[0].stop();
     plant.restore();
     plant.wait_complete();

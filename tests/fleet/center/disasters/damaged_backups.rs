@@ -117,6 +117,36 @@ fn damaged_newest_snapshot_hides_no_other() {
 }
 
 #[test]
+fn older_snapshot_that_has_lost_data_is_named_until_that_is_accepted() {
+    let mut plant = BackedUpSite::start(0);
+    let backup = plant.backup();
+    let site = &mut plant.site;
+    site.wait_backup();
+    site.server.stop();
+    let is_pack = |path: &PathBuf| path.strip_prefix(&backup).unwrap().iter().any(|part| part == "data");
+    let old_packs: Vec<_> = objects(&backup).into_keys().filter(is_pack).collect();
+    site.server.restart();
+    site.server.join_token(&[]);
+    site.wait_backup();
+    site.server.stop();
+    for pack in old_packs {
+        fs::remove_file(pack).unwrap();
+    }
+    site.server.restart();
+    site.wait_backup();
+
+    let said = site.fails("backup verify", 1, "the backup is damaged");
+    let listed: Vec<_> = said.lines().filter(|line| line.starts_with("  snapshot ")).collect();
+    let [newest, .., oldest] = &listed[..] else { panic!("{said}") };
+    assert!(oldest.contains("cannot be restored whole") && !newest.contains("damaged"), "{said}");
+    let said = site.fails("backup repair", 1, "cannot be restored whole");
+    assert!(!said.contains("Nothing is missing"), "{said}");
+
+    assert!(site.ok("backup repair --accept-loss").contains("Nothing is missing"));
+    assert!(site.ok("backup verify").contains("The backup is intact"));
+}
+
+#[test]
 fn verify_fails_when_the_server_has_stopped_its_backup() {
     let mut plant = BackedUpSite::start(0);
     plant.site.wait_backup();

@@ -19,7 +19,13 @@ use tidegate_storage::testing::Mount;
 /// The size to which the events of [`BackedUpSite::post_noise`] compress at best.
 const NOISE_BYTES: usize = 600_000;
 
+const BEHIND: &str = "this server is behind its backup";
+
 impl Site {
+    fn wait_behind_backup(&mut self) {
+        self.server.wait_until("/v1/status", |status| status["backup"]["problem"].to_string().contains(BEHIND));
+    }
+
     fn restart_with(&mut self, key: &str, value: &str) {
         self.server.stop();
         self.server.set(key, value);
@@ -136,7 +142,7 @@ fn damaged_or_missing_file_of_events_keeps_its_copy() {
 }
 
 #[test]
-fn server_that_went_back_in_time_starts_a_repository_of_its_own() {
+fn server_behind_its_backup_leaves_it_alone_until_the_operator_accepts() {
     let mut plant = BackedUpSite::start(0);
     let backup = plant.backup();
     let image = plant.elsewhere.path().join("image");
@@ -154,7 +160,18 @@ fn server_that_went_back_in_time_starts_a_repository_of_its_own() {
     fs::remove_dir_all(&data).unwrap();
     copy(&image, &data);
     site.server.restart();
+    site.wait_behind_backup();
+    site.fails("backup verify", 1, BEHIND);
+    site.fails("backup repair", 75, BEHIND);
+    site.server.stop();
+    site.fails("backup repair", 75, BEHIND);
+    site.server.restart();
+    site.wait_behind_backup();
+    assert!(objects(&backup) == later, "the backup has changed");
+
+    site.ok("backup repair --accept-loss");
     site.wait_backup();
+    assert!(site.run("doctor").1.contains("keep each that has what this server lacks"));
     let status = site.backup_status();
     let [first] = &status["other_repositories"].as_array().unwrap()[..] else { panic!("{status}") };
     assert!(objects(&backup.join(first.as_str().unwrap())) == later, "the first repository has changed");
@@ -166,6 +183,26 @@ fn server_that_went_back_in_time_starts_a_repository_of_its_own() {
     site.wait_backup();
     assert_eq!(site.backup_status()["repository"], status["repository"]);
     assert!(plant.restore().contains(status["repository"].as_str().unwrap()));
+}
+
+#[test]
+fn server_that_is_started_empty_does_not_become_the_newest_backup() {
+    let mut plant = BackedUpSite::start(1);
+    plant.post(0, 1);
+    plant.wait_complete();
+    plant.site.gateways[0].stop();
+    plant.site.wait_backup();
+    plant.site.server.stop();
+    let good = objects(&plant.backup());
+
+    fs::remove_dir_all(plant.site.server.path("data")).unwrap();
+    fs::remove_file(plant.site.server.path("cloud/second-copy")).unwrap();
+    plant.site.server.restart();
+    plant.site.wait_behind_backup();
+    assert!(plant.site.fails("backup rehearse", 1, BEHIND).contains("gateways: 1\n"));
+    assert!(objects(&plant.backup()) == good, "the backup has changed");
+    plant.restore();
+    plant.wait_complete();
 }
 
 #[test]

@@ -130,6 +130,7 @@ fn newest_date_of_a_thief_hides_no_revocation() {
 
     thief.server.set("backup.dir", &format!("{:?}", plant.backup()));
     thief.server.restart();
+    thief.ok("backup repair --accept-loss");
     thief.wait_backup();
     thief.server.stop();
     assert!(plant.refused_restore(&[]).contains("revoke the gateway gw-0"));
