@@ -9,6 +9,7 @@ use crate::cloud::history::{eventually, now_ms};
 use crate::support::failing_disk::{DiskFault, FailingDisk};
 use crate::support::files::read_values;
 use crate::support::gateway::{Gateway, post_event};
+use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::receiver::Receiver;
 use crate::support::running_time::RunningTime;
@@ -30,6 +31,7 @@ struct Plant {
     /// Comes first, because the server cannot end while this disk hangs.
     disk: FailingDisk,
     gateway: Gateway,
+    hanging_process: Option<Tidegate>,
     server: Server,
     phone: Receiver,
     time: RunningTime,
@@ -56,7 +58,7 @@ impl Plant {
         }
         let builder = Gateway::builder().name("store").join(&server.join_token(&[]));
         let gateway = builder.sections("[uplink]\nretry_max = \"500ms\"\n").start();
-        let mut plant = Self { disk, gateway, server, phone, time, _place: place };
+        let mut plant = Self { disk, gateway, hanging_process: None, server, phone, time, _place: place };
         plant.store_temperature(-20);
         plant.wait_backup();
         plant
@@ -80,21 +82,34 @@ impl Plant {
     }
 
     fn fail(&mut self, cell: Cell) {
-        // The kernel lets no process end that waits for a frozen disk.
-        let stops_first = cell.restarts && cell.fault == DiskFault::Hanging;
-        if stops_first {
-            self.server.stop();
-        }
         self.disk.fail(cell.fault);
         if matches!(cell.fault, DiskFault::NoBlocks | DiskFault::NoInodes) {
             self.outgrow_backup();
         }
-        if cell.restarts {
-            if !stops_first {
-                self.server.stop();
-            }
+        if cell.restarts && cell.fault == DiskFault::Hanging {
+            self.restart_beside_hanging_process();
+        } else if cell.restarts {
+            self.server.stop();
             self.server.restart();
         }
+    }
+
+    /// The kernel lets no process end that waits for a frozen disk. systemd then starts the next one all the same.
+    fn restart_beside_hanging_process(&mut self) {
+        self.server.join_token(&[]);
+        let threads = format!("/proc/{}/task", self.server.pid().unwrap());
+        let is_frozen = |thread: fs::DirEntry| {
+            fs::read_to_string(thread.path().join("wchan")).is_ok_and(|function| function.contains("percpu_rwsem"))
+        };
+        eventually("a thread that hangs", || fs::read_dir(&threads).unwrap().flatten().any(is_frozen));
+        let logged = self.server.log().len();
+        self.server.signal("TERM");
+        eventually("the shutdown", || self.server.log()[logged..].contains("run: stopped"));
+        let api = ([127, 0, 0, 1], self.server.api_port).into();
+        let mut next = Tidegate::prepare(self.server.binary(), "cloud", self.server.config().into(), api);
+        next.env.clone_from(&self.server.env);
+        self.hanging_process = Some(std::mem::replace(&mut self.server.process, next));
+        self.server.restart();
     }
 
     /// Adds more files than the backup can make room for by deleting its old data.

@@ -33,7 +33,7 @@ use tidegate_storage::service_user::{self, UserGuard};
 /// Runs `tidegate cloud` until shutdown is requested. It restarts itself to change to another cluster.
 pub fn run(config: &CloudConfig) -> Result<(), CliError> {
     fleet_state::ensure_present(config)?;
-    lock_data_dir(config);
+    let _lock = lock_data_dir(config);
     super::original_server::ensure_gone(config)?;
     let listener = api::bind(&config.http).map_err(unavailable)?;
     Ok(run::run(async {
@@ -83,20 +83,22 @@ pub fn act_as_path_owner(config_dir: &Path, file: &Path) -> io::Result<UserGuard
     }
 }
 
-/// Blocks while another control process has the data directory, and then keeps it until this process ends.
+/// Blocks while another control process has the data directory, and then keeps it until the result is dropped.
 ///
-/// Call it before binding a port, because the other control process may still listen on that port.
-pub fn lock_data_dir(config: &CloudConfig) {
+/// Call it before binding a port, because the other control process may still listen on that port. Drop the result just
+/// before the exit, because the threads of history and backup may write until then. The exit itself frees no lock while
+/// a thread waits for a backup disk that hangs.
+pub fn lock_data_dir(config: &CloudConfig) -> Option<File> {
     if config.cloud.is_worker() {
-        return;
+        return None;
     }
     let dir = &config.cloud.data_dir;
-    match wait_for_lock(dir) {
-        // The threads of history and backup may write until the very end.
-        Ok(file) => std::mem::forget(file),
-        // A full or read-only disk must not keep events from a database, or its own alert from being sent.
-        Err(error) => tracing::warn!(dir = %dir.display(), %error, "cannot lock cloud.data_dir; starting anyway"),
-    }
+    // A full or read-only disk must not keep events from a database, or its own alert from being sent.
+    wait_for_lock(dir)
+        .inspect_err(
+            |error| tracing::warn!(dir = %dir.display(), %error, "cannot lock cloud.data_dir; starting anyway"),
+        )
+        .ok()
 }
 
 /// Opens the file that the control process with the data directory `dir` locks.

@@ -72,7 +72,7 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
     let edge = gateway.local.config().clone();
     let log = if edge.log == Log::default() { &cloud.log } else { &edge.log };
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
-    lock_data_dir(&cloud);
+    let _lock = lock_data_dir(&cloud);
     original_server::ensure_gone(&cloud)?;
     let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
     let mut gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
