@@ -2,11 +2,14 @@
 
 use std::path::Path;
 
+use super::check::Check;
 use super::finding::Finding;
+use crate::installation::fleet_state;
 use crate::terminal::text::ago;
 use tidegate_api::damage::{Damage, REPAIR, ScrubStatus};
 use tidegate_cloud::problems::damage_problem;
 use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault, FaultyFile};
+use tidegate_cloud_config::CloudConfig;
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::problem::Problem;
 
@@ -16,6 +19,14 @@ const CHECK: &str = "damage";
 pub fn further_files(problem: &Problem, files: &[Damage]) -> String {
     let files = files.iter().map(damage_problem).filter(|file| file.code == problem.code);
     files.skip(1).flat_map(|file| ["\n".to_owned(), file.text()]).collect()
+}
+
+/// Says why a server whose data disk is not mounted does not start.
+pub fn missing_state(config: CloudConfig) -> Check {
+    Check::blocking(CHECK, move || match fleet_state::ensure_present(&config) {
+        Ok(()) => Vec::new(),
+        Err(error) => vec![Finding::from_error(CHECK, &error, "the server does not start", "")],
+    })
 }
 
 /// Compares the configuration with its second copy. With such damage, the server may be unable to answer.

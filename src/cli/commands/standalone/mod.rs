@@ -15,6 +15,7 @@ use crate::commands::diagnostics;
 use crate::installation::config_file::process_env;
 use crate::installation::embedded;
 use crate::installation::endpoint;
+use crate::installation::fleet_state;
 use crate::installation::standalone_files;
 use crate::server::original_server;
 use crate::server::process::{Server, heal_config, lock_data_dir};
@@ -71,7 +72,7 @@ pub fn run(args: &StandaloneArgs) -> Result<(), CliError> {
     let edge = gateway.local.config().clone();
     let log = if edge.log == Log::default() { &cloud.log } else { &edge.log };
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
-    lock_data_dir(&cloud);
+    let _lock = lock_data_dir(&cloud);
     original_server::ensure_gone(&cloud)?;
     let listener = tidegate_cloud::api::bind(&cloud.http).map_err(unavailable).map_err(in_file(&cloud_file))?;
     let mut gateway = PreparedGateway::new(gateway, logs).map_err(in_file(&edge_file))?;
@@ -134,6 +135,7 @@ impl Setup {
             let file = cloud_file.display();
             return Err(CliError::usage(format!("{file} is that of a worker; run it with \"tidegate cloud\"")));
         }
+        fleet_state::ensure_present(&cloud)?;
         match signing_keys::add_if_missing(&edge, &edge_file, &cloud, &cloud_file) {
             Ok(true) => (cloud, warnings) = load_cloud()?,
             Ok(false) => {}
