@@ -9,6 +9,7 @@ mod fleet_rules;
 pub mod notified;
 mod on_site;
 mod presence;
+mod proof;
 mod rule_files;
 mod sequences;
 mod site;

@@ -75,6 +75,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const SAVE_INTERVAL_MS: i64 = 600_000;
 /// A check or an intake that last succeeded before this time hangs.
 const STALLED_AFTER: Duration = Duration::from_secs(120);
+/// A shorter pause of the whole process delays an alert no more than a failed disk may.
+const REPORTED_PAUSE_MS_MIN: i64 = 120_000;
 const LISTED_ALERTS_MAX: usize = 500;
 /// Maximum number of alerts whose newest values are looked up in history.
 const COURSES_MAX: usize = 2000;
@@ -158,6 +160,7 @@ impl Alerts {
             () = self.repeat(paced(POLL_INTERVAL), Self::save_if_due) => {}
             () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.read_courses(charts.as_deref())) => {}
             () = self.run_senders() => {}
+            () = self.watch_for_pauses() => {}
         }
     }
 
@@ -316,6 +319,20 @@ impl Alerts {
             let Ok((returned, took)) = round.await else { return };
             work = returned;
             sleep(pause(took)).await;
+        }
+    }
+
+    /// Notices when this process was frozen, or its machine suspended.
+    async fn watch_for_pauses(&self) {
+        let mut last_ms = self.now().elapsed_ms;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let now = self.now();
+            let pause_ms = now.elapsed_ms - std::mem::replace(&mut last_ms, now.elapsed_ms);
+            if pause_ms >= REPORTED_PAUSE_MS_MIN {
+                tracing::warn!(seconds = pause_ms / 1000, "this process did not run for a while, so alerts are late");
+                self.engine().report_pause(pause_ms, now);
+            }
         }
     }
 

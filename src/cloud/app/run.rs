@@ -27,6 +27,7 @@ use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::run::{AppError, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_common::sys::{files, random};
+use tidegate_config::EPISODES_LANE;
 use tidegate_control::{Control, Fence};
 use tidegate_pulsar::names;
 use tidegate_store::dead_letters::DeadLetters;
@@ -38,7 +39,7 @@ use tidegate_store::partition_consumer::{LaneContext, Purpose};
 use tidegate_store::senders::Senders;
 use tidegate_store::sinks::bucket::Uploader;
 use tidegate_store::sinks::{self, LaneLock};
-use tidegate_store::{compaction, lane, retention, standby};
+use tidegate_store::{compaction, lane, proof, retention, standby};
 use tidegate_topics::{Cluster, TopicError, lock_watch};
 
 /// Time limit at shutdown for committing and acknowledging the events in memory.
@@ -287,6 +288,9 @@ impl SinkStarter<'_> {
             let consume = self.lane_context(sink, lane, monitor);
             uploaded_lanes.push((monitor.clone(), lock.clone()));
             self.start_lane(sink, lane, consume, lock)?;
+            if lane.name == EPISODES_LANE {
+                proof::start(self.tasks, sink, monitor.clone(), &self.config.pulsar, self.clock)?;
+            }
         }
         retention::start(self.tasks, sink, self.monitors, self.retention_clock);
         let locks = uploaded_lanes.iter().map(|(monitor, lock)| (&**monitor.lane(), lock.clone())).collect();

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Deserialize;
 use tokio::time::sleep;
@@ -172,7 +171,7 @@ async fn probe(from: &Site, to: &Site, topic: String, wait: Duration) -> Result<
     let mut read_through =
         tidegate_topics::newest(&to.cluster, &topic).await?.filter(|end| *end != tidegate_topics::UNNAMED);
     let id = random::hex16();
-    from.write(&topic, &probe_message(&id, &from.name)).await?;
+    from.write(&topic, &OutgoingMessage::probe(&id, format!("/clusters/{}", from.name))).await?;
     let started = Instant::now();
     let mut left_at = None;
     loop {
@@ -195,18 +194,6 @@ async fn probe(from: &Site, to: &Site, topic: String, wait: Duration) -> Result<
             });
         }
     }
-}
-
-/// A probe is a CloudEvent without data, so that other consumers of the lane can read it.
-fn probe_message(id: &str, cluster: &str) -> OutgoingMessage {
-    let properties = vec![
-        (names::PROBE, id.to_owned()),
-        (names::SPECVERSION, "1.0".to_owned()),
-        (names::ID, id.to_owned()),
-        (names::SOURCE, format!("/clusters/{cluster}")),
-        (names::TYPE, "tidegate.probe".to_owned()),
-    ];
-    OutgoingMessage { key: "probe".to_owned(), properties, payload: Bytes::new() }
 }
 
 async fn has_arrived(site: &Site, topic: &str, id: &str, through: &mut Option<EntryId>) -> Result<bool, TopicError> {

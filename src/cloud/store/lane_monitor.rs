@@ -11,10 +11,11 @@ use super::checkpoint::Position;
 use super::commit_limit::CommitLimit;
 use super::senders::{Forgery, ForgeryReason};
 use super::sinks::bucket;
-use super::{compaction, retention};
+use super::{compaction, proof, retention};
 pub use tidegate_api::status::{Failure, LaneStatus};
 use tidegate_audit::{AuditAction, LaneAudit, STREAMS_MAX, Summary, gateway_of};
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::random;
 use tidegate_fleet::report::LaneProgress;
 use tidegate_pulsar::murmur;
 use tidegate_topics::EntryId;
@@ -49,6 +50,10 @@ struct Inner {
     cured_ms: i64,
     /// Whether the sink has limits, and this process has not tried to enforce them yet.
     is_retention_pending: bool,
+    /// The time since the sink was last seen to work, in the ticks of [`proof`].
+    proof_age_ticks: u64,
+    /// The ID of the probes that were sent since then. Older ones are read again whenever the lane restarts.
+    expected_probe: Option<String>,
     /// The limit that one lane writer leaves to the next.
     commit_limit: CommitLimit,
     /// Whether the checkpoint has been loaded from the sink.
@@ -131,9 +136,10 @@ impl ReportQueue {
     }
 }
 
-/// Returns the first problem that keeps the lane from storing events.
+/// Returns the first problem that keeps the lane from storing events. Any error says more than a missing proof.
 pub fn blocking_problem(lane: &LaneStatus) -> Option<&Failure> {
-    lane.problems.iter().find(|(part, _)| is_blocking(part)).map(|(_, problem)| problem)
+    let blocking = lane.problems.iter().filter(|(part, _)| is_blocking(part));
+    blocking.min_by_key(|(part, _)| *part == proof::PART).map(|(_, problem)| problem)
 }
 
 /// Returns whether a problem of the component `part` keeps events from being stored.
@@ -271,6 +277,32 @@ impl LaneMonitor {
                 "the lane has recovered from an earlier error"
             );
         }
+    }
+
+    /// Records that the sink was just seen to work.
+    pub(super) fn prove(&self) {
+        let mut inner = self.lock();
+        inner.proof_age_ticks = 0;
+        inner.expected_probe = None;
+    }
+
+    /// Adds a tick to the age of the proof. A process on standby has nothing to prove.
+    pub(super) fn age_proof(&self) {
+        let mut inner = self.lock();
+        inner.proof_age_ticks = if inner.is_standby { 0 } else { inner.proof_age_ticks + 1 };
+    }
+
+    pub(super) fn proof_age_ticks(&self) -> u64 {
+        self.lock().proof_age_ticks
+    }
+
+    /// Returns the ID for the next probe. It stays the same until the next proof, so that a slow probe still counts.
+    pub(super) fn expect_probe(&self) -> String {
+        self.lock().expected_probe.get_or_insert_with(random::hex16).clone()
+    }
+
+    pub(super) fn is_expected_probe(&self, id: &str) -> bool {
+        self.lock().expected_probe.as_deref() == Some(id)
     }
 
     pub fn set_retention_pending(&self, is_pending: bool) {

@@ -36,6 +36,7 @@ pub mod metrics;
 pub mod ndjson;
 pub mod observer;
 pub mod partition_consumer;
+pub mod proof;
 pub mod retention;
 pub mod senders;
 pub mod sinks;

@@ -180,6 +180,8 @@ struct PartitionConsumer {
     /// Set when the topic no longer has the entry of `through`. Cleared once the lane writer has been told to discard
     /// its stored position.
     topic_replaced: bool,
+    /// The probe that proves the sink once it is committed.
+    probe: Option<EntryId>,
     joiner: ChunkJoiner,
     /// Throttles the log lines about unreadable entries, whose number is unbounded.
     unreadable: LogThrottle,
@@ -216,6 +218,7 @@ impl PartitionConsumer {
             through,
             contiguity: ContiguityTracker::new(through),
             topic_replaced: false,
+            probe: None,
             joiner: ChunkJoiner::default(),
             unreadable: LogThrottle::default(),
             forged: LogThrottle::default(),
@@ -383,6 +386,7 @@ impl PartitionConsumer {
         self.stored = stored;
         self.through = through;
         self.topic_replaced = topic_replaced;
+        self.probe = None;
         self.joiner = ChunkJoiner::default();
     }
 
@@ -565,7 +569,10 @@ impl PartitionConsumer {
     /// Adds the messages of an entry to the chunk. An unreadable entry is logged and skipped, because endless
     /// redelivery would block the lane.
     fn unpack_entry(&mut self, entry: EntryId, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
-        if payload.as_ref().is_ok_and(unpack::is_probe) {
+        if let Some(id) = payload.as_ref().ok().and_then(unpack::probe_id) {
+            if self.lane.monitor.is_expected_probe(id) {
+                self.probe.get_or_insert(entry);
+            }
             gathered.empty = Some(entry);
             return;
         }
@@ -622,7 +629,13 @@ impl PartitionConsumer {
     async fn acknowledge(&mut self, consumer: &mut Consumer) {
         let stored = *self.stored.borrow_and_update();
         if let Some(entry) = stored {
-            self.lane.monitor.set_stored(self.index, entry);
+            let monitor = &self.lane.monitor;
+            monitor.set_stored(self.index, entry);
+            if self.probe.take_if(|probe| *probe <= entry).is_some() {
+                monitor.prove();
+                // Whatever has failed came before the probe, and is stored now.
+                monitor.clear_problem(monitor.sink());
+            }
         }
         if let Some(entry) = stored.filter(|entry| self.joiner.may_acknowledge(*entry)) {
             consumer.acknowledge(entry).await;

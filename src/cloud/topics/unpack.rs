@@ -16,9 +16,16 @@ pub fn messages(entry: Payload) -> Result<Vec<Payload>, EntryError> {
     if entry.is_opaque() { Ok(vec![entry]) } else { decompress_snappy(entry)?.messages(&LIMITS) }
 }
 
-/// Returns whether `entry` only tests the replication between clusters, and is no event.
+/// Returns whether `entry` only tests a sink or the replication between clusters, and is no event.
 pub fn is_probe(entry: &Payload) -> bool {
-    entry.data.is_empty() && entry.metadata.properties.iter().any(|property| property.key == names::PROBE)
+    probe_id(entry).is_some()
+}
+
+pub fn probe_id(entry: &Payload) -> Option<&str> {
+    if !entry.data.is_empty() {
+        return None;
+    }
+    entry.metadata.properties.iter().find(|property| property.key == names::PROBE).map(|property| &*property.value)
 }
 
 /// Decompresses an entry in Snappy's raw format, and returns any other entry unchanged.

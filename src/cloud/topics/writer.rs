@@ -57,6 +57,20 @@ pub struct OutgoingMessage {
     pub payload: Bytes,
 }
 
+impl OutgoingMessage {
+    /// Returns a probe, which no sink stores. It is a CloudEvent without data, so that other consumers can read it.
+    pub fn probe(id: &str, source: String) -> Self {
+        let properties = vec![
+            (names::PROBE, id.to_owned()),
+            (names::SPECVERSION, "1.0".to_owned()),
+            (names::ID, id.to_owned()),
+            (names::SOURCE, source),
+            (names::TYPE, "tidegate.probe".to_owned()),
+        ];
+        Self { key: "probe".to_owned(), properties, payload: Bytes::new() }
+    }
+}
+
 /// Handle for writing to one topic. Clones share the same producer.
 #[derive(Clone, Debug)]
 pub struct Writer {

@@ -41,6 +41,8 @@ metadata:
   labels: {{- include "tidegate.labels" $who | nindent 4 }}
 spec:
   clusterIP: None
+  # A sink that is down makes the pod unready. Its status and its live stream must stay reachable.
+  publishNotReadyAddresses: true
   selector: {{- include "tidegate.selector" $who | nindent 4 }}
   ports:
     - {name: http, port: {{ include "tidegate.apiPort" $ }}, targetPort: http}

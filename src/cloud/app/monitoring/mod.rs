@@ -23,6 +23,7 @@ use tidegate_history::follower::{self, StopSignal};
 use tidegate_history::known_devices::add_known_devices;
 use tidegate_history::{History, HistoryError};
 use tidegate_store::lane_monitor::{LaneMonitor, blocking_problem};
+use tidegate_store::proof;
 
 mod described;
 mod dry_run;
@@ -96,10 +97,11 @@ impl Monitoring {
             DescribedHistory::new(Arc::new(history), topic.clone(), alerts.clone(), clock.clone())
         });
         let monitoring = Self { alerts: Some(alerts), described, topic, query_permits, coverage_turn: Arc::default() };
-        if let Some(lane) = monitors.iter().find(|monitor| monitor.sink() == sink.name) {
+        let lanes: Vec<_> = monitors.iter().filter(|monitor| monitor.sink() == sink.name).cloned().collect();
+        if !lanes.is_empty() {
             // The API of a rehearsal shows the rules and receivers, but nothing checks or sends.
             let alerts = monitoring.alerts.clone().filter(|_| !config.is_rehearsal);
-            let work = Self { alerts, ..monitoring.clone() }.run(lane.clone(), conditions, tasks.stopping().clone());
+            let work = Self { alerts, ..monitoring.clone() }.run(lanes, conditions, tasks.stopping().clone());
             tasks.spawn_contained("history and alerts", work);
         }
         monitoring
@@ -185,15 +187,24 @@ impl Monitoring {
         Ok(working.await?)
     }
 
-    /// Waits for `lane` first, so that its files are recovered, and a normal start raises no alert.
-    async fn run(self, lane: LaneMonitor, conditions: Conditions, stopping: CancellationToken) {
+    /// Waits for the first of `lanes`, so that its files are recovered, and a normal start raises no alert. A sink that
+    /// hangs while it opens has no error, so its missing proof ends the wait for the alerts.
+    async fn run(self, lanes: Vec<LaneMonitor>, conditions: Conditions, stopping: CancellationToken) {
         let is_starting = || {
-            let status = lane.status();
+            let status = lanes[0].status();
             !status.ready && blocking_problem(&status).is_none()
         };
-        if stopping.run_until_cancelled(wait_while(is_starting)).await.is_some() {
-            tokio::join!(self.run_alerts(conditions, &stopping), self.run_history(&stopping));
-        }
+        let lacks_proof = || lanes.iter().any(|lane| lane.status().problems.contains_key(proof::PART));
+        let alerts = async {
+            if stopping.run_until_cancelled(wait_while(|| is_starting() && !lacks_proof())).await.is_some() {
+                self.run_alerts(conditions, &stopping).await;
+            }
+        };
+        let history = async {
+            stopping.run_until_cancelled(wait_while(is_starting)).await;
+            self.run_history(&stopping).await;
+        };
+        tokio::join!(alerts, history);
     }
 
     async fn run_alerts(&self, conditions: Conditions, stopping: &CancellationToken) {

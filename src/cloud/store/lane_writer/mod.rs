@@ -79,6 +79,7 @@ pub struct LaneWriter {
     stored: u64,
     /// Whether the next commit has a message that is no redelivery.
     advances: bool,
+    has_committed: bool,
     limit: CommitLimit,
     dirty_since: Option<Instant>,
     pending_commit: Option<PendingCommit>,
@@ -134,6 +135,7 @@ impl LaneWriter {
             raw_bytes: 0,
             stored: 0,
             advances: false,
+            has_committed: false,
             limit: monitor.commit_limit(),
             dirty_since: None,
             pending_commit: None,
@@ -173,8 +175,8 @@ impl LaneWriter {
                 }
                 WriterInput::Due => self.commit()?,
                 // A reachable database with nothing uncommitted has recovered. A disk that was full proves its recovery
-                // only by a commit.
-                WriterInput::Idle if !self.sink.is_local() && self.dirty_since.is_none() => {
+                // only by a commit. One without events counts once it is clear that none are waiting.
+                WriterInput::Idle if (!self.sink.is_local() || self.has_committed) && self.dirty_since.is_none() => {
                     self.refresh()?;
                     self.monitor.clear_problem(self.monitor.sink());
                 }
@@ -286,6 +288,10 @@ impl LaneWriter {
         let missing = self.monitor.update_streams(changed, *without_stream);
         self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
         self.refreshed = Instant::now();
+        // A disk can still be read when it takes no more writes.
+        if !self.sink.is_local() {
+            self.monitor.prove();
+        }
         Ok(())
     }
 
@@ -440,7 +446,9 @@ impl LaneWriter {
         if begun.advances {
             self.limit.record_success(begun.events);
             self.monitor.set_commit_limit(self.limit);
+            self.monitor.prove();
         }
+        self.has_committed = true;
         let streams = begun.streams.iter().map(|(name, summary)| (&**name, summary.clone()));
         let missing = self.monitor.update_streams(streams, begun.without_stream);
         self.monitor.committed();
