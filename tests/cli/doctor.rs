@@ -179,9 +179,12 @@ fn doctor_recognizes_cloud_waiting_for_pulsar_as_port_owner() {
          [[sink]]\nkind = \"files\"\ndir = {events:?}\n[cloud]\ndata_dir = {data_dir:?}\n"
     );
     let mut cloud = Tidegate::start(binary(), "cloud", dir.path(), &text);
-    cloud.wait_for("to answer", Duration::from_secs(30), |cloud| cloud.get("/healthz").is_some());
+    cloud.wait_for("to list its problem", Duration::from_secs(30), |cloud| {
+        cloud.get("/v1/status").is_some_and(|status| status["problems"].to_string().contains("not-storing"))
+    });
     let found = examined(dir.path(), "same", &std::fs::read_to_string(dir.path().join("cloud.toml")).unwrap());
-    found.has("process", "error", "but not ready: lane telemetry in sink files: ");
+    found.has("process", "ok", "running at ");
+    found.has("not-storing", "error", "the sink files is not storing events: lane ");
     assert!(found.findings.iter().all(|f| f["check"] != "ports"), "{:#?}", found.findings);
 }
 
