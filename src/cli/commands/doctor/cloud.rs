@@ -83,7 +83,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
         checks.push(Check::blocking("backup", || vec![no_backup()]));
     }
     checks.push(file_permissions(&config));
-    checks.push(damage::missing_state(config.clone()));
+    checks.push(damage::missing_state(CloudConfig { file: target.file.clone(), ..config.clone() }));
     checks.extend(config.file.clone().map(|file| Check::blocking("damage", move || damage::config_files(&file))));
     checks.push(pulsar(&config, &clock));
     if !config.is_embedded {
