@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::lane_monitor::LaneMonitor;
+use super::lane_monitor::{LaneMonitor, blocking_problem};
 use super::sinks;
 use tidegate_cloud_config::{Pulsar, Sink};
 use tidegate_common::sys::clock::Clock;
@@ -98,6 +98,11 @@ impl ProofWatch {
     }
 
     fn describe(&self) -> String {
+        let mut status = self.monitor.status();
+        status.problems.remove(PART);
+        if let Some(cause) = blocking_problem(&status) {
+            return format!("nothing has been stored for over a minute: {}", cause.text);
+        }
         if self.writer.is_none() {
             return "the sink has not answered for over a minute; check its server, and the network to it".to_owned();
         }
