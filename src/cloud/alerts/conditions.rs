@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use super::audience::Audience;
 use super::destination::Outcome;
-use super::disk_work::DiskWork;
 use super::engine::{Findings, Gateways};
 use super::message::to_whole_second;
 use tidegate_api::alerts::Key;
@@ -57,7 +56,7 @@ pub struct Situation<'s> {
     /// `None` while this process does not receive all reports.
     pub gateways: Option<&'s Gateways>,
     /// `None` if history is off.
-    pub history: Option<&'s Arc<History>>,
+    pub history: Option<&'s History>,
     pub intake: &'s IntakeState,
     /// The name of each destination, with its last outcome.
     pub outcomes: &'s [(String, Option<Outcome>)],
@@ -167,7 +166,7 @@ impl Conditions {
                 add_for_sink(&mut findings, rule, &status.sink, &summary);
             }
         }
-        if let Some(history) = situation.history.map(|history| history.progress()) {
+        if let Some(history) = situation.history.map(History::progress) {
             if let Some(problem) = &history.problem {
                 add_for_sink(&mut findings, rule, HISTORY_AS_SINK, &format!("history has stopped: {problem}"));
             } else if history.complete_ms.is_none() {
@@ -275,37 +274,26 @@ struct DiskForecasts {
     /// The last forecast that has succeeded for each sink, with its remedy if it is urgent.
     forecasts: BTreeMap<String, Option<String>>,
     updated_at: Option<Instant>,
-    measuring: DiskWork<BTreeMap<String, Option<String>>>,
 }
 
 impl DiskForecasts {
     fn new(config: &CloudConfig) -> Self {
-        Self {
-            config: Arc::new(config.clone()),
-            forecasts: BTreeMap::new(),
-            updated_at: None,
-            measuring: DiskWork::default(),
-        }
+        Self { config: Arc::new(config.clone()), forecasts: BTreeMap::new(), updated_at: None }
     }
 
-    fn check(&mut self, rule: &Rule, history: Option<&Arc<History>>, now_ms: i64) -> Findings {
+    fn check(&mut self, rule: &Rule, history: Option<&History>, now_ms: i64) -> Findings {
         let config = self.config.clone();
         let names = config.sinks.iter().filter(|sink| matches!(sink, Sink::Files(_))).map(Sink::name);
         let is_due = self.updated_at.is_none_or(|at| at.elapsed() > FORECAST_INTERVAL);
         if is_due || names.clone().any(|name| !self.forecasts.contains_key(name)) {
             self.updated_at = Some(Instant::now());
-            let config = config.clone();
-            let history = history.cloned();
-            self.measuring.start(move || {
-                let forecast = measure(&config, history.as_deref(), now_ms);
-                let of_sink = |sink: &Sink| {
-                    let Prediction { text, remedy, .. } = forecast.for_disk_of(sink.name())?;
-                    Some((sink.name().to_owned(), remedy.map(|remedy| format!("{text}; {remedy}"))))
-                };
-                config.sinks.iter().filter_map(of_sink).collect()
-            });
+            let forecast = measure(&config, history, now_ms);
+            for name in names.clone() {
+                if let Some(Prediction { text, remedy, .. }) = forecast.for_disk_of(name) {
+                    self.forecasts.insert(name.to_owned(), remedy.map(|remedy| format!("{text}; {remedy}")));
+                }
+            }
         }
-        self.forecasts.extend(self.measuring.take_result().unwrap_or_default());
         let mut findings = Findings::default();
         for name in names {
             match self.forecasts.get(name) {
@@ -338,8 +326,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let sink = FilesSink { dir: dir.path().join("missing"), ..FilesSink::default() };
         let forecasts = last.map(|text| (sink.name.clone(), Some(text.to_owned()))).into_iter().collect();
-        let config = CloudConfig { sinks: vec![Sink::Files(sink)], ..CloudConfig::default() };
-        DiskForecasts { forecasts, ..DiskForecasts::new(&config) }.check(&Rule::default(), None, 0)
+        let config = Arc::new(CloudConfig { sinks: vec![Sink::Files(sink)], ..CloudConfig::default() });
+        DiskForecasts { config, forecasts, updated_at: None }.check(&Rule::default(), None, 0)
     }
 
     #[test]

@@ -49,7 +49,6 @@ use tidegate_readings::series::{SET_CLOCK_MS_MIN, SeriesKey};
 mod audience;
 mod conditions;
 mod destination;
-mod disk_work;
 mod email;
 mod engine;
 mod episode_list;
@@ -157,7 +156,7 @@ impl Alerts {
         let paced = |interval| move |took: Duration| (took * PAUSE_PER_WORK).clamp(interval, PAUSE_MAX);
         tokio::select! {
             () = self.repeat(|_| POLL_INTERVAL, move |alerts| alerts.read_episodes(&control)) => {}
-            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.check(&mut conditions, history.as_ref())) => {}
+            () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.check(&mut conditions, history.as_deref())) => {}
             () = self.repeat(paced(POLL_INTERVAL), Self::save_if_due) => {}
             () = self.repeat(paced(CHECK_INTERVAL), move |alerts| alerts.read_courses(charts.as_deref())) => {}
             () = self.run_senders() => {}
@@ -384,7 +383,7 @@ impl Alerts {
     }
 
     /// Blocks on disk I/O.
-    fn check(&self, conditions: &mut Conditions, history: Option<&Arc<History>>) {
+    fn check(&self, conditions: &mut Conditions, history: Option<&History>) {
         let now = self.now();
         let gateways = conditions.control.views.conditions();
         let has_rules = self.configure(&conditions.control.descriptions);
