@@ -26,11 +26,12 @@ use tidegate_topics::{Cluster, OutgoingMessage, TopicError, WriteError, Writer};
 pub const PART: &str = "proof";
 
 const TICK: Duration = Duration::from_secs(1);
-const PROBE_AFTER_TICKS: u64 = 30;
+/// A probe writes about 40 KB in all, so this keeps an idle server's probes below 100 MB a day.
+const PROBE_AFTER_TICKS: u64 = 40;
 /// The sink's `commit_after` is added. With the wait of the alert, somebody is told within two minutes.
 const MISSING_AFTER_TICKS: u64 = 75;
 /// Pause after a probe that the broker has stored. Such probes pile up while the sink hangs.
-const PROBE_PAUSE: Duration = Duration::from_secs(30);
+const PROBE_PAUSE: Duration = Duration::from_secs(PROBE_AFTER_TICKS);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 struct ProofWatch {
