@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::lane_monitor::LaneMonitor;
+use super::lane_monitor::{LaneMonitor, blocking_problem};
 use super::sinks;
 use tidegate_cloud_config::{Pulsar, Sink};
 use tidegate_common::sys::clock::Clock;
@@ -26,11 +26,12 @@ use tidegate_topics::{Cluster, OutgoingMessage, TopicError, WriteError, Writer};
 pub const PART: &str = "proof";
 
 const TICK: Duration = Duration::from_secs(1);
-const PROBE_AFTER_TICKS: u64 = 30;
+/// A probe writes about 40 KB in all, so this keeps an idle server's probes below 100 MB a day.
+const PROBE_AFTER_TICKS: u64 = 40;
 /// The sink's `commit_after` is added. With the wait of the alert, somebody is told within two minutes.
 const MISSING_AFTER_TICKS: u64 = 75;
 /// Pause after a probe that the broker has stored. Such probes pile up while the sink hangs.
-const PROBE_PAUSE: Duration = Duration::from_secs(30);
+const PROBE_PAUSE: Duration = Duration::from_secs(PROBE_AFTER_TICKS);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 struct ProofWatch {
@@ -98,6 +99,11 @@ impl ProofWatch {
     }
 
     fn describe(&self) -> String {
+        let mut status = self.monitor.status();
+        status.problems.remove(PART);
+        if let Some(cause) = blocking_problem(&status) {
+            return format!("nothing has been stored for over a minute: {}", cause.text);
+        }
         if self.writer.is_none() {
             return "the sink has not answered for over a minute; check its server, and the network to it".to_owned();
         }
