@@ -329,7 +329,8 @@ fn source_files_declared_free_of_io_use_no_io_apis() {
     let pure: Vec<PathBuf> = sources(Path::new("src")).into_iter().filter(|path| is_marked_pure(path)).collect();
     assert!(pure.len() > 200, "{} files are marked pure", pure.len());
     let uses = |path: &PathBuf| {
-        let code = code(path);
+        // These two are the codes of problems.
+        let code = code(path).replace("ClockWrong", "").replace("ClockJumped", "");
         IMPURE.iter().filter(|word| code.contains(**word)).map(|word| format!("{}: {word}", path.display())).collect()
     };
     let wrong: Vec<String> = pure.iter().flat_map(|path| -> Vec<String> { uses(path) }).collect();
