@@ -4,7 +4,7 @@
 //! running server creates, and which no backup has.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::terminal::error::CliError;
 use tidegate_cloud::scrub::config_files;
@@ -17,37 +17,28 @@ const TRACES: [&str; 3] = [LOCK_FILE, tidegate_cloud::scrub::FILE, retention_clo
 /// The control process locks this file. A gateway or the broker may have the same directory, and theirs is `lock`.
 pub const LOCK_FILE: &str = "control.lock";
 
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "this server has run before, but {} has none of its data; mount or restore it, as docs/how-to/disasters.md shows. \
-     To start without that data, delete {}",
-    dir.display(),
-    evidence.display()
-)]
-pub struct MissingStateError {
-    dir: PathBuf,
-    evidence: PathBuf,
-}
-
 /// Call it before anything writes to the server's directories, because that would hide the fault.
-pub fn ensure_present(config: &CloudConfig) -> Result<(), MissingStateError> {
+pub fn ensure_present(config: &CloudConfig) -> Result<(), CliError> {
     let evidence = config.file.as_deref().and_then(config_files::existing_copy);
     let Some(evidence) = evidence.filter(|_| !config.cloud.is_worker()) else { return Ok(()) };
     let data_dir = &config.cloud.data_dir;
     if TRACES.iter().all(|name| fs::metadata(data_dir.join(name)).is_err_and(|error| files::is_missing(&error))) {
-        return Err(MissingStateError { dir: data_dir.clone(), evidence });
+        return Err(missing_state(data_dir, &evidence));
     }
     if config.is_embedded && is_blank(&config.broker.dir) {
-        return Err(MissingStateError { dir: config.broker.dir.clone(), evidence });
+        return Err(missing_state(&config.broker.dir, &evidence));
     }
     Ok(())
 }
 
 /// The service manager retries after this exit code, so the server starts once its disk is there.
-impl From<MissingStateError> for CliError {
-    fn from(error: MissingStateError) -> Self {
-        Self::temporary(error)
-    }
+fn missing_state(dir: &Path, evidence: &Path) -> CliError {
+    CliError::temporary(format!(
+        "this server has run before, but {} has none of its data; mount or restore it, as docs/how-to/disasters.md \
+         shows. To start without that data, delete {}",
+        dir.display(),
+        evidence.display()
+    ))
 }
 
 /// A directory that cannot be read is not blank. Its reader reports the reason.
