@@ -14,7 +14,7 @@ use super::lane::OutboxLane;
 use super::lane_windows::{LaneWindow, Original};
 use super::segment_writer::SegmentWriter;
 use super::usage::Sampler;
-use super::{AppendError, AppendReceipt, Seq, raw};
+use super::{AppendError, AppendReceipt, Seq, raw, unstored};
 use crate::gather::Gather;
 use tidegate_common::event::record;
 use tidegate_common::sys::watchdog::WatchedWork;
@@ -47,13 +47,13 @@ pub fn run(lane: &Arc<OutboxLane>, window: LaneWindow) {
         let appends = group.len();
         let senders = group.iter().filter(|append| !append.is_deferred).count();
         let start = Instant::now();
-        lane.begin_commit(&group);
+        unstored::begin_commit(lane, &group);
         let replies = catch_unwind(AssertUnwindSafe(|| committer.commit(group))).unwrap_or_else(|panic| {
             committer.segments.abandon_commit(panic.as_ref());
             lane.settings.annotator.get().inspect(|annotator| annotator.commit_failed());
             Vec::new()
         });
-        lane.end_commit();
+        unstored::end_commit(lane);
         // Include the senders that arrived during the commit, or two halves would take turns forever. Count before
         // replying, or a fast sender would count twice.
         gather = Gather::after(senders + lane.queue.waiting(), start.elapsed());
@@ -189,8 +189,8 @@ impl Committer {
         self.lane.metrics.refused.inc_by(append.fingerprints.len() as u64);
         // An append that only follows a rejected one is `Busy`, whatever the cause.
         if !matches!(error, AppendError::Busy { .. }) || self.lane.state().refusing.is_some() {
-            self.lane.pass_on_unstored(&append.records);
-            self.lane.pass_on_unstored(append.split.raw_records());
+            unstored::pass_on(&self.lane, &append.records);
+            unstored::pass_on(&self.lane, append.split.raw_records());
         }
         if let Some(position) = &append.position {
             position.refuse();

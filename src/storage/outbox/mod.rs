@@ -515,6 +515,11 @@ impl Outbox {
         Room::measure(&self.0.context.budget, &self.0.lanes())
     }
 
+    /// Shows followers the events in and behind each commit that has been in flight since the previous call.
+    pub fn pass_on_hanging_events(&self) {
+        self.0.lanes().iter().for_each(|lane| unstored::check_commit(lane));
+    }
+
     /// Returns the number of commits that have taken well over a second.
     pub fn slow_commits(&self) -> u64 {
         self.0.lanes().iter().map(|lane| lane.slow_commits.get()).sum()

@@ -9,11 +9,11 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::Seq;
 use super::clock_periods::Acceptance;
 use super::commit_queue::AppendRequest;
 use super::follower::{FollowedEvent, Positions};
 use super::lane::OutboxLane;
-use super::{Outbox, Seq};
 use tidegate_common::event::record;
 
 /// Maximum bytes of the unstored events that wait for one follower. Beyond it, the oldest are dropped.
@@ -49,65 +49,59 @@ enum Stage {
     #[default]
     Idle,
     Started,
-    /// [`Outbox::pass_on_hanging_events`] has seen it once.
+    /// [`check_commit`] has seen it once.
     Noticed,
 }
 
-impl Outbox {
-    /// Shows followers the events in and behind each commit that has been in flight since the previous call.
-    pub fn pass_on_hanging_events(&self) {
-        for lane in self.0.lanes() {
-            let mut commit = lane.commit_in_flight.lock();
-            match commit.stage {
-                Stage::Idle => {}
-                Stage::Started => commit.stage = Stage::Noticed,
-                Stage::Noticed => lane.pass_on_hanging(&mut commit),
-            }
-        }
+/// Shows followers the events in and behind a commit that has been in flight since the previous call.
+pub fn check_commit(lane: &OutboxLane) {
+    let mut commit = lane.commit_in_flight.lock();
+    match commit.stage {
+        Stage::Idle => {}
+        Stage::Started => commit.stage = Stage::Noticed,
+        Stage::Noticed => pass_on_hanging(lane, &mut commit),
     }
 }
 
-impl OutboxLane {
-    pub(super) fn begin_commit(&self, group: &[AppendRequest]) {
-        let mut commit = self.commit_in_flight.lock();
-        commit.stage = Stage::Started;
-        if self.settings.followers.unstored.is_wanted() {
-            commit.after = self.state().last;
-            group.iter().for_each(|append| commit.records.extend_from_slice(&append.records));
-        }
+pub fn begin_commit(lane: &OutboxLane, group: &[AppendRequest]) {
+    let mut commit = lane.commit_in_flight.lock();
+    commit.stage = Stage::Started;
+    if lane.settings.followers.unstored.is_wanted() {
+        commit.after = lane.state().last;
+        group.iter().for_each(|append| commit.records.extend_from_slice(&append.records));
     }
+}
 
-    pub(super) fn end_commit(&self) {
-        let mut commit = self.commit_in_flight.lock();
-        commit.stage = Stage::Idle;
-        commit.records.clear();
-        commit.records.shrink_to(COPY_BYTES_KEPT);
-    }
+pub fn end_commit(lane: &OutboxLane) {
+    let mut commit = lane.commit_in_flight.lock();
+    commit.stage = Stage::Idle;
+    commit.records.clear();
+    commit.records.shrink_to(COPY_BYTES_KEPT);
+}
 
-    /// Returns whether the commit in flight has taken longer than a working disk needs.
-    pub(super) fn is_hanging(&self) -> bool {
-        self.commit_in_flight.lock().stage == Stage::Noticed
-    }
+/// Returns whether the commit in flight has taken longer than a working disk needs.
+pub fn is_hanging(lane: &OutboxLane) -> bool {
+    lane.commit_in_flight.lock().stage == Stage::Noticed
+}
 
-    /// Shows followers the encoded events in `records`.
-    pub(super) fn pass_on_unstored(&self, records: &[u8]) {
-        let last = self.state().last;
-        self.settings.followers.unstored.push(self, last, records);
-        self.settings.followers.notify();
-    }
+/// Shows followers the encoded events in `records`.
+pub fn pass_on(lane: &OutboxLane, records: &[u8]) {
+    let last = lane.state().last;
+    lane.settings.followers.unstored.push(lane, last, records);
+    lane.settings.followers.notify();
+}
 
-    fn pass_on_hanging(&self, commit: &mut CommitInFlight) {
-        let records = std::mem::take(&mut commit.records);
-        // Under this lock, no follower can read an event as stored before it has got it as unstored.
-        let state = self.state();
-        if state.last == commit.after {
-            self.settings.followers.unstored.push(self, state.last, &records);
-        }
-        drop(state);
-        self.queue.visit_new_appends(|append| self.pass_on_unstored(&append.records));
-        // A commit can also hang after its events are stored, and before it has woken the followers.
-        self.settings.followers.notify();
+fn pass_on_hanging(lane: &OutboxLane, commit: &mut CommitInFlight) {
+    let records = std::mem::take(&mut commit.records);
+    // Under this lock, no follower can read an event as stored before it has got it as unstored.
+    let state = lane.state();
+    if state.last == commit.after {
+        lane.settings.followers.unstored.push(lane, state.last, &records);
     }
+    drop(state);
+    lane.queue.visit_new_appends(|append| pass_on(lane, &append.records));
+    // A commit can also hang after its events are stored, and before it has woken the followers.
+    lane.settings.followers.notify();
 }
 
 impl UnstoredQueues {

@@ -13,7 +13,7 @@ use super::commit_queue::{AppendRequest, PerEvent, PipelinePosition, QueueError,
 use super::dedup_window::{Fingerprint, Fingerprints, Sender};
 use super::lane::OutboxLane;
 use super::raw::Split;
-use super::{AppendError, AppendReceipt};
+use super::{AppendError, AppendReceipt, unstored};
 use tidegate_common::event::content::Content;
 use tidegate_common::event::{Event, record};
 
@@ -235,8 +235,8 @@ impl Batch {
                     QueueError::Busy => AppendError::Busy { lane: lane.name.clone() },
                     QueueError::Closed => AppendError::Closed,
                 };
-                if reason == QueueError::Busy && lane.is_hanging() {
-                    lane.pass_on_unstored(&append.records);
+                if reason == QueueError::Busy && unstored::is_hanging(lane) {
+                    unstored::pass_on(lane, &append.records);
                 }
                 self.records = append.records;
                 self.ends = append.ends;
