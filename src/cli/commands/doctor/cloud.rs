@@ -85,7 +85,7 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     }
     checks.push(file_permissions(&config));
     checks.push(damage::missing_state(CloudConfig { file: target.file.clone(), ..config.clone() }));
-    checks.extend(config.file.clone().map(|file| Check::blocking("damage", move || damage::config_files(&file))));
+    checks.extend(target.file.clone().map(|file| Check::blocking("damage", move || damage::config_files(&file))));
     checks.push(pulsar(&config, &clock));
     if !config.is_embedded {
         let config = config.clone();
