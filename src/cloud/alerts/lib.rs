@@ -343,7 +343,7 @@ impl Alerts {
             let pause_ms = now.elapsed_ms - std::mem::replace(&mut last_ms, now.elapsed_ms);
             if pause_ms >= REPORTED_PAUSE_MS_MIN {
                 tracing::warn!(seconds = pause_ms / 1000, "this process did not run for a while, so alerts are late");
-                self.engine().report_pause(pause_ms, now);
+                engine::pauses::report_pause(&mut self.engine(), pause_ms, now);
             }
         }
     }

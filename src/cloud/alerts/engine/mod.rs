@@ -37,7 +37,7 @@ mod episodes;
 mod findings;
 pub mod format;
 mod notices;
-mod pauses;
+pub mod pauses;
 mod record;
 mod saving;
 mod table;
