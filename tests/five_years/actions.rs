@@ -368,10 +368,10 @@ impl Scenario {
         if has_own_time {
             event["time"] = json!(Timestamp::from_unix_ms(time_ms));
         }
-        if !self.world.machines[machine].send(&event) {
-            return assert!(state.is_disk_full, "{} refuses a reading, although it has room", name_of(machine));
-        }
-        self.truth.readings.push(Reading {
+        let is_acknowledged = self.world.machines[machine].send(&event);
+        assert!(is_acknowledged || state.is_disk_full, "{} refuses a reading, although it has room", name_of(machine));
+        let list = if is_acknowledged { &mut self.truth.readings } else { &mut self.truth.refused };
+        list.push(Reading {
             machine,
             gateway,
             device,

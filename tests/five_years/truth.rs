@@ -69,6 +69,8 @@ pub struct Truth {
     pub start_ms: i64,
     /// The acknowledged readings, in their order. The index is also the event's ID.
     pub readings: Vec<Reading>,
+    /// The readings that a gateway with a full disk has refused. Its rules judge them, but a restart forgets that.
+    pub refused: Vec<Reading>,
     /// The times in which a machine was off or without its link.
     pub absences: Periods,
     pub full_disks: Periods,
@@ -242,6 +244,7 @@ impl Truth {
             plant: Plant::new(),
             start_ms,
             readings: Vec::new(),
+            refused: Vec::new(),
             absences: Periods::default(),
             full_disks: Periods::default(),
             last_rollout: None,
@@ -283,6 +286,10 @@ impl Truth {
         let Some(freed_ms) = full_disks.map(|(_, span)| span.end).max() else { return 0 };
         let raw = lineage.iter().flat_map(|machine| self.readings_of(*machine, Device::Pump));
         raw.filter(|reading| reading.time_ms <= freed_ms).count() as u64
+    }
+
+    pub fn refused_of(&self, gateway: usize, device: Device) -> impl Iterator<Item = &Reading> {
+        self.refused.iter().filter(move |reading| reading.gateway == gateway && reading.device == device)
     }
 
     pub fn readings_of(&self, gateway: usize, device: Device) -> impl Iterator<Item = &Reading> {

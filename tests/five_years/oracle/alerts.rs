@@ -103,7 +103,9 @@ fn is_about_clock(alert: &Alert) -> bool {
 fn check_freezer(truth: &Truth, machine: usize, begun_ms: i64, is_firing: bool) -> Verdict {
     let readings: Vec<&Reading> = truth.readings_of(machine, Device::Freezer).collect();
     let last_due = readings.iter().rposition(|reading| truth.is_due(reading, begun_ms)).unwrap_or(0);
-    let agrees = readings[last_due..].iter().any(|reading| reading.is_warm() == is_firing);
+    let due_ms = readings.get(last_due).map_or(i64::MIN, |reading| reading.time_ms);
+    let refused = truth.refused_of(machine, Device::Freezer).filter(|reading| reading.time_ms >= due_ms);
+    let agrees = readings[last_due..].iter().copied().chain(refused).any(|reading| reading.is_warm() == is_firing);
     let name = name_of(machine);
     if is_firing {
         require(agrees, || format!("the freezer of {name} is cold, but its alert fires"))
@@ -148,17 +150,18 @@ pub fn assert_notifications_are_true(world: &World, truth: &Truth) {
         let Some(machine) = (0..truth.plant.gateways.len()).find(|machine| name_of(*machine) == sent.gateway) else {
             continue;
         };
-        let change_at = |time_ms: i64| {
-            changes(truth, machine).find(|change| {
+        let change_at = |time_ms: i64, is_warm: bool| {
+            let uncertain = possible_changes(truth, machine).filter(|reading| reading.is_warm() == is_warm);
+            changes(truth, machine).chain(uncertain).find(|change| {
                 change.is_at(time_ms) || (change.time_ms - 1000..change.acknowledged_ms + 1000).contains(&time_ms)
             })
         };
         if sent.rule == WARM {
-            assert!(change_at(sent.since_ms).is_some(), "no freezer became warm at the start of {sent:?}");
+            assert!(change_at(sent.since_ms, true).is_some(), "no freezer became warm at the start of {sent:?}");
         }
         let Some(until_ms) = sent.until_ms.filter(|_| sent.is_resolved) else { continue };
         let has_ended = match sent.rule.as_str() {
-            WARM => change_at(until_ms).is_some(),
+            WARM => change_at(until_ms, false).is_some(),
             OFFLINE => truth.absences.lasted_ms(machine, until_ms) < Some(IN_FLIGHT_MS_MAX),
             UNHEALTHY if sent.series.starts_with("disk-full") => {
                 truth.full_disks.lasted_ms(machine, until_ms) < Some(IN_FLIGHT_MS_MAX)
@@ -175,6 +178,15 @@ fn changes(truth: &Truth, machine: usize) -> impl Iterator<Item = &Reading> {
     truth
         .readings_of(machine, Device::Freezer)
         .filter(move |reading| std::mem::replace(&mut is_warm, reading.is_warm()) != reading.is_warm())
+}
+
+/// Returns the refused readings of a freezer, and the next acknowledged one after each. Any of them can start or end an
+/// episode, because a gateway cannot save what it has concluded while its disk is full.
+fn possible_changes(truth: &Truth, machine: usize) -> impl Iterator<Item = &Reading> {
+    truth.refused_of(machine, Device::Freezer).flat_map(move |refused| {
+        let next = truth.readings_of(machine, Device::Freezer).find(|reading| reading.time_ms > refused.time_ms);
+        std::iter::once(refused).chain(next)
+    })
 }
 
 fn read_notifications(world: &World) -> Vec<Notification> {
