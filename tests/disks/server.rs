@@ -1,5 +1,6 @@
 //! The server's disk fails.
 
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,8 @@ const HEARD_WITHIN: Duration = Duration::from_secs(150);
 /// Gateway and sink may each be in their longest pause between two attempts.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(240);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Well below the 30 s after which an idle server sends one anyway.
+const FIRST_PROBE_WITHIN: Duration = Duration::from_secs(20);
 const THAWED: &str = "CRITICAL warm";
 
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +55,18 @@ fn somebody_hears_of_every_disk_fault_of_the_server() {
             }
         }
     });
+}
+
+#[test]
+fn server_sends_a_probe_when_it_starts() {
+    let center = Center::start();
+    let begun = Instant::now();
+    let mut search = Command::new("grep");
+    search.args(["-rqsF", "tidegate.probe"]).arg(center.server.path("data"));
+    while !search.status().unwrap().success() {
+        assert!(begun.elapsed() < FIRST_PROBE_WITHIN, "the broker has no probe\n{}", center.server.log_tail());
+        thread::sleep(Duration::from_millis(200));
+    }
 }
 
 fn run(cell: Cell) {

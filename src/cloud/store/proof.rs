@@ -26,8 +26,8 @@ use tidegate_topics::{Cluster, OutgoingMessage, TopicError, WriteError, Writer};
 pub const PART: &str = "proof";
 
 const TICK: Duration = Duration::from_secs(1);
-/// A probe writes about 40 KB in all, so this keeps an idle server's probes below 100 MB a day.
-const PROBE_AFTER_TICKS: u64 = 40;
+/// A probe writes about 30 KB in all, so this keeps an idle server's probes below 100 MB a day.
+const PROBE_AFTER_TICKS: u64 = 30;
 /// The sink's `commit_after` is added. With the wait of the alert, somebody is told within two minutes.
 const MISSING_AFTER_TICKS: u64 = 75;
 /// Pause after a probe that the broker has stored. Such probes pile up while the sink hangs.
@@ -84,14 +84,18 @@ impl ProofWatch {
 
     async fn send_probes(&self) {
         let Some(writer) = &self.writer else { return };
+        // The age counts from the start, which has proven nothing.
+        let mut is_first = true;
         loop {
+            let is_due = is_first || self.monitor.proof_age_ticks() >= PROBE_AFTER_TICKS;
             // Without a consumer, the topic may not exist, and the probe would only wait in it.
-            if self.monitor.proof_age_ticks() < PROBE_AFTER_TICKS || !self.monitor.is_connected() {
+            if !is_due || !self.monitor.is_connected() {
                 sleep(TICK).await;
                 continue;
             }
             let probe = OutgoingMessage::probe(&self.monitor.expect_probe(), "/server".to_owned());
             let error = writer.write(probe).await.err();
+            is_first &= error.is_some();
             let pause = if error.is_some() { RETRY_PAUSE } else { PROBE_PAUSE };
             *self.last_error.lock() = error;
             sleep(pause).await;

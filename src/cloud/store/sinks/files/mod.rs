@@ -4,13 +4,17 @@
 //! closed. A commit writes the new state to a temporary file, ends the frame, syncs the file, and then renames the
 //! state. So a crash leaves no complete frame without its state, and an incomplete frame was never acknowledged to
 //! Pulsar. [`recovery`] handles everything else that a start can find.
+//!
+//! A commit that changes nothing, such as a probe's, only proves that the disk takes writes. It writes the same bytes
+//! over the state file, which costs two blocks of ext4 instead of eight.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rustix::fs::OFlags;
 use zstd::stream::raw::{CParameter, Encoder, InBuffer, Operation, OutBuffer};
 
 use super::audit_log::AuditLog;
@@ -34,6 +38,8 @@ const LOG_BYTES: u64 = 1 << 20;
 const LOG_LINE_BYTES: u64 = 16 << 20;
 /// Size of the compressor's output buffer in bytes, as recommended by zstd.
 const OUT_BYTES: usize = 128 << 10;
+/// With fewer free blocks or inodes, only creating a file shows whether that still works.
+const SPARE_MIN: u64 = 1024;
 
 /// Error from reading or writing a lane's files. The lane must be reopened afterwards.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +85,8 @@ pub struct LaneFiles {
     state: FileSinkState,
     /// Inode and modification time of the state file, as this process left it.
     state_stamp: Option<(u64, i64, i64)>,
+    /// The content of the state file, or nothing before the first commit.
+    saved_state: Vec<u8>,
     log: AuditLog,
     open: Option<OpenFile>,
     encoder: Encoder<'static>,
@@ -117,7 +125,19 @@ impl LaneFiles {
         let state_stamp = state_stamp(&dir);
         let out = Vec::with_capacity(OUT_BYTES);
         let log = AuditLog::default();
-        let mut lane = Self { dir, config, clock, state, state_stamp, log, open: None, encoder, in_frame: false, out };
+        let mut lane = Self {
+            dir,
+            config,
+            clock,
+            state,
+            state_stamp,
+            saved_state: Vec::new(),
+            log,
+            open: None,
+            encoder,
+            in_frame: false,
+            out,
+        };
         lane.open = lane.state.current.as_ref().map(|current| lane.reopen(current)).transpose()?;
         Ok((lane, checkpoint))
     }
@@ -190,6 +210,11 @@ impl LaneFiles {
         let path = self.dir.join(state::FILE);
         let log = self.log.append(&self.dir, &checkpoint.audit).map_err(failed("cannot write the log of", &path))?;
         let state = state::encode(&FileSinkState { log: log.clone(), ..self.state.clone() }, checkpoint);
+        if state == self.saved_state && !is_last && has_spare_room(&self.dir) {
+            overwrite(&path, &state).map_err(failed("cannot write", &path))?;
+            self.state_stamp = state_stamp(&self.dir);
+            return Ok(done);
+        }
         files::stage(&path, &state).map_err(failed("cannot replace", &path))?;
         if let Some(OpenFile { file, path, .. }) = &mut self.open {
             file.write_all(&frame_end).map_err(failed("cannot write", path))?;
@@ -198,6 +223,7 @@ impl LaneFiles {
         }
         files::install(&path).map_err(failed("cannot replace", &path))?;
         self.state_stamp = state_stamp(&self.dir);
+        self.saved_state = state;
         self.log.remove_others(&self.dir).map_err(failed("cannot remove old logs in", &self.dir))?;
         if is_last {
             self.complete_file(checkpoint, log)?;
@@ -253,6 +279,7 @@ impl LaneFiles {
         let state = state::encode(&FileSinkState { log, ..self.state.clone() }, checkpoint);
         files::replace(&path, &state).map_err(failed("cannot replace", &path))?;
         self.state_stamp = state_stamp(&self.dir);
+        self.saved_state = state;
         Ok(())
     }
 
@@ -290,6 +317,19 @@ pub fn file_name(now_ms: i64, number: u64) -> String {
 
 fn state_stamp(dir: &Path) -> Option<(u64, i64, i64)> {
     fs::metadata(dir.join(state::FILE)).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))
+}
+
+/// A file system without a limit on inodes, such as Btrfs, reports a total of 0.
+fn has_spare_room(dir: &Path) -> bool {
+    rustix::fs::statvfs(dir)
+        .is_ok_and(|disk| disk.f_bavail >= SPARE_MIN && (disk.f_files == 0 || disk.f_favail >= SPARE_MIN))
+}
+
+/// Writes and syncs `bytes`, which the file must already have. A write that ends halfway then changes nothing.
+fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(path)?;
+    file.write_all(bytes)?;
+    file.sync_data()
 }
 
 fn encoder(level: i32) -> io::Result<Encoder<'static>> {

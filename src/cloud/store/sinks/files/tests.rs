@@ -489,3 +489,23 @@ fn files_commit_fails_unless_its_events_are_synced() {
     drop(files);
     assert_eq!(lane.counted(), 2);
 }
+
+#[test]
+fn unchanged_state_is_written_again_without_a_new_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = FilesSink { dir: dir.path().to_owned(), ..FilesSink::default() };
+    let (mut lane, checkpoint) = LaneFiles::open(&config, "episodes", &Clock::system()).unwrap();
+    let path = lane.dir.join(state::FILE);
+    lane.commit(&checkpoint).unwrap();
+    let content = fs::read(&path).unwrap();
+    let first = File::open(&path).unwrap();
+    first.set_modified(std::time::UNIX_EPOCH).unwrap();
+
+    lane.commit(&checkpoint).unwrap();
+    lane.ensure_unchanged().unwrap();
+    assert_eq!(fs::read(&path).unwrap(), content);
+    assert_ne!(first.metadata().unwrap().mtime(), 0, "the same file was written");
+
+    lane.commit(&Checkpoint { without_stream: 1, ..Checkpoint::default() }).unwrap();
+    assert_eq!(first.metadata().unwrap().nlink(), 0, "a new state replaces the file");
+}
