@@ -8,8 +8,9 @@ use tokio::runtime::Builder;
 
 use crate::support::failing_disk::{DiskFault, FailingDisk};
 use crate::support::gateway::Gateway;
-use crate::support::mqtt::Options;
+use crate::support::mqtt::{Options, Reply};
 use crate::support::process::pause_since;
+use crate::support::receiver::Receiver;
 use crate::support::server::Server;
 use crate::support::site::PATIENCE;
 use crate::support::web;
@@ -17,6 +18,10 @@ use crate::support::web;
 const DISK_BYTES: u64 = 256 << 20;
 /// Time after which a device gives up on a gateway that does not answer.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(10);
+const HEARD_WITHIN: Duration = Duration::from_secs(120);
+/// The `for` of the default rule `gateway-offline`, which alone can tell of a gateway that does not start.
+const OFFLINE_FOR: Duration = Duration::from_secs(300);
+const PUBACK: u8 = 0x40;
 const RULE: &str =
     "[[alert]]\nname = \"warm\"\nseries = \"temp\"\nabove = -15\nseverity = \"critical\"\ntopic = \"siren\"\n";
 
@@ -26,17 +31,19 @@ struct Store<'s> {
     disk: FailingDisk,
     gateway: Gateway,
     server: &'s Server,
+    phone: &'s Receiver,
 }
 
 impl<'s> Store<'s> {
-    fn open(server: &'s Server, name: &str) -> Self {
+    fn open(server: &'s Server, phone: &'s Receiver, name: &str) -> Self {
         let builder = Gateway::builder().name(name).join(&server.join_token(&[])).mqtt("").sections(RULE);
         let disk = FailingDisk::mount_at(&builder.dir().join("data"), DISK_BYTES);
-        let store = Self { disk, gateway: builder.start(), server };
+        let store = Self { disk, gateway: builder.start(), server, phone };
         for device in ["freezer", "chest"] {
             store.post_until_stored(device, "first", -20);
             store.wait(device, || store.state_of(device) == "ok");
         }
+        assert_eq!(store.notification(), None);
         store
     }
 
@@ -63,12 +70,44 @@ impl<'s> Store<'s> {
         self.server.get(&format!("/v1/gateways/{}", self.gateway.name)).unwrap_or_default()["problems"].clone()
     }
 
+    /// Returns the first critical alert about this gateway that the phone has got.
+    fn notification(&self) -> Option<Value> {
+        let is_wanted = |alert: &Value| alert["status"] == "firing" && alert["labels"]["gateway"] == *self.gateway.name;
+        self.phone.alerts().into_iter().find(is_wanted)
+    }
+
+    /// Asserts that the phone hears in time of the freezer, or of the blindness.
+    fn assert_heard(&self, failed_at: Instant, meanwhile: impl Fn()) {
+        let name = &self.gateway.name;
+        loop {
+            let waited = failed_at.elapsed();
+            assert!(waited < HEARD_WITHIN + OFFLINE_FOR, "{name}: nobody has heard\n{}", self.gateway.log_tail());
+            if let Some(alert) = self.notification() {
+                println!("{name}: after {waited:.0?}: {}", alert["labels"]);
+                assert!(waited < HEARD_WITHIN || alert["labels"]["alertname"] == "gateway-offline", "{name}: late");
+                return;
+            }
+            meanwhile();
+            std::thread::sleep(Duration::from_millis(500));
+        }
+    }
+
     /// Asserts that a new thaw reaches the server, once the disk works again.
     fn assert_recovery(&self) {
         self.post_until_stored("chest", "thaw", 5);
         self.wait("the chest's alert", || self.state_of("chest") == "critical");
         self.wait("the end of the problem", || !has_critical(&self.gateway.status()["problems"]));
     }
+}
+
+/// Adds a receiver of critical alerts.
+fn add_phone(server: &Server) -> Receiver {
+    let phone = Receiver::answering(|_| "200 OK");
+    let words =
+        ["alerts", "receivers", "set", "phone", "--url", &phone.url, "--format", "webhook", "--severity", "critical"];
+    let (code, out, error) = server.cli(&words);
+    assert_eq!(code, 0, "{out}{error}");
+    phone
 }
 
 /// Returns whether the gateway has acknowledged the reading.
@@ -110,15 +149,22 @@ fn thaw_while_running(mut store: Store<'_>, fault: DiskFault) {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let mut siren = runtime.block_on(store.gateway.client(Options::new("siren").stays()));
     runtime.block_on(siren.subscribe("siren", 1));
-    let mut next_switch = || runtime.block_on(siren.within(PATIENCE)).expect("a switch").payload().to_vec();
+    let mut next_switch = || {
+        let reply = runtime.block_on(siren.within(PATIENCE));
+        let Some(Reply::Publish { payload, id, .. }) = reply else { panic!("no switch: {reply:?}") };
+        runtime.block_on(siren.answer(PUBACK, id));
+        payload
+    };
     assert_eq!(next_switch(), b"OFF");
 
     store.disk.fail(fault);
+    let failed_at = Instant::now();
     // Without inodes, the open segment still takes events. Only the episode cannot be stored.
     let stores_events = fault == DiskFault::NoInodes;
     assert_eq!(post(&url, "freezer", "warm", 5), stores_events);
     assert_eq!(next_switch(), b"ON");
     store.wait("the freezer's alert", || store.state_of("freezer") == "critical");
+    store.assert_heard(failed_at, || {});
     if !stores_events {
         store.wait("a critical problem", || has_critical(&store.reported_problems()));
         assert!(!store.reported_problems().to_string().contains("drop-oldest"));
@@ -148,10 +194,14 @@ fn thaw_while_running(mut store: Store<'_>, fault: DiskFault) {
 fn thaw_after_restart(mut store: Store<'_>, fault: DiskFault) {
     store.gateway.stop();
     store.disk.fail(fault);
+    let failed_at = Instant::now();
     store.gateway.restart();
     store.wait("the freezer's alert or its gateway's absence", || {
         post(&store.gateway.url(), "freezer", "warm", 5);
         ["critical", "stale"].iter().any(|state| store.state_of("freezer") == *state)
+    });
+    store.assert_heard(failed_at, || {
+        post(&store.gateway.url(), "freezer", "warm", 5);
     });
     if fault == DiskFault::Hanging {
         store.disk.recover();
@@ -167,13 +217,14 @@ fn thaw_after_restart(mut store: Store<'_>, fault: DiskFault) {
 #[ignore = "needs root and mounts"]
 fn quiet_gateway_whose_disk_hangs_sounds_and_reports_a_thaw() {
     let server = Server::init();
-    thaw_while_running(Store::open(&server, "store"), DiskFault::Hanging);
+    thaw_while_running(Store::open(&server, &add_phone(&server), "store"), DiskFault::Hanging);
 }
 
 #[test]
 #[ignore = "needs root and mounts"]
 fn thaw_is_heard_of_with_every_disk_fault_of_a_gateway() {
     let server = &Server::init();
+    let phone = &add_phone(server);
     let mut cells = vec![(DiskFault::NotMounted, false, true), (DiskFault::NotMounted, true, true)];
     for fault in [DiskFault::ReadOnly, DiskFault::Hanging, DiskFault::NoBlocks, DiskFault::NoInodes] {
         cells.extend([(fault, false, false), (fault, false, true), (fault, true, false), (fault, true, true)]);
@@ -184,7 +235,7 @@ fn thaw_is_heard_of_with_every_disk_fault_of_a_gateway() {
             let name = format!("{fault:?}-{load}-{}", if restarts { "restart" } else { "running" }).to_lowercase();
             let thread = std::thread::Builder::new().name(name.clone());
             let cell = move || {
-                let store = Store::open(server, &name);
+                let store = Store::open(server, phone, &name);
                 let thaw = if restarts { thaw_after_restart } else { thaw_while_running };
                 with_load(&store.gateway.url(), is_busy, || thaw(store, fault));
             };

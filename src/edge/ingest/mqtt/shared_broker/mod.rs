@@ -317,7 +317,8 @@ impl SharedBroker {
         if !records.is_empty() {
             // Append under the lock, so that the journal has the changes in the order in which they were made.
             match self.0.session_store.append(&records) {
-                Ok(position) => effects.after = self.must_precede_replies(&records).then_some(position),
+                _ if !must_precede_replies(&records) => {}
+                Ok(position) => effects.after = Some(position),
                 Err(e) => {
                     state.broker.records_rejected(connection, connects);
                     effects.journal_error = Some(e);
@@ -349,15 +350,6 @@ impl SharedBroker {
         (result, effects)
     }
 
-    /// Returns whether later replies must wait until `records` are on disk.
-    ///
-    /// No reply promises that a delivery is finished. If the next delivery waited for that record, a subscriber would
-    /// force a sync for each message in spite of `outbox.commit_wait`.
-    fn must_precede_replies(&self, records: &[BrokerRecord]) -> bool {
-        let ends_delivery = |record| matches!(record, &BrokerRecord::OutgoingDone { .. });
-        !(self.journal().delays_commits() && records.iter().all(ends_delivery))
-    }
-
     /// Appends records to the journal on a best-effort basis, for changes that no client acknowledgment depends on.
     /// Call this under the broker's lock.
     fn append_background(&self, mut records: Vec<BrokerRecord>) {
@@ -386,6 +378,14 @@ impl SharedBroker {
         // incomplete, but that is better than a gateway that serves no one.
         self.0.state.lock()
     }
+}
+
+/// Returns whether later replies depend on `records` being on disk.
+///
+/// No reply promises that a delivery is finished: without that record, a restart only repeats the delivery. If the next
+/// one depended on it, a subscriber would force a sync for each message, and a failed disk would stop a siren.
+fn must_precede_replies(records: &[BrokerRecord]) -> bool {
+    !records.iter().all(|record| matches!(record, BrokerRecord::OutgoingDone { .. }))
 }
 
 fn log_notice(notice: &Notice) {
