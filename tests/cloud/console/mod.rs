@@ -10,6 +10,7 @@ mod journey;
 mod naming;
 mod overview;
 mod pages;
+mod problems;
 mod rules;
 mod sign_in;
 mod site;
