@@ -80,3 +80,17 @@ fn modbus_device_without_power_is_stale_and_has_no_values() {
     site.server.wait_until("/v1/devices", |page| page["items"][0]["state"] == "stale");
     site.server.wait_until("/v1/series?device=plc&name=p", |chart| chart["series"][0]["text"] == "null");
 }
+
+#[test]
+#[ignore = "needs pymodbus"]
+fn failing_modbus_register_loses_its_old_value() {
+    let mut site = Site::start(1, "trial_timeout = \"20s\"");
+    let device = ModbusDevice::start("pymodbus", "tcp", &[]);
+    // The device refuses the second address.
+    for (address, text) in [(7, "7"), (999, "null")] {
+        let values = format!(r#"values = [{{ name = "p", address = {address} }}, {{ name = "q", address = 9 }}]"#);
+        site.ok(&site.push_line(&device.table("plc", &values), "--gateway gw-0"));
+        site.server.wait_until("/v1/series?device=plc&name=p", |chart| chart["series"][0]["text"] == text);
+        site.server.wait_until("/v1/series?device=plc&name=q", |chart| chart["series"][0]["text"] == "9");
+    }
+}

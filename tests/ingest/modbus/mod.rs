@@ -25,6 +25,13 @@ fn data(event: &Event) -> Map<String, Value> {
     serde_json::from_slice(&event.data).unwrap()
 }
 
+/// Returns the values that were read. A poll that lacks one must give a reason.
+fn read_values(event: &Event) -> Map<String, Value> {
+    let mut values = data(event);
+    values.retain(|_, value| !value.is_null() || mark(event).is_empty());
+    values
+}
+
 fn mark(event: &Event) -> &str {
     event.extensions.iter().find(|(name, _)| name == "decodeerror").map_or("", |(_, reason)| reason)
 }
@@ -51,10 +58,10 @@ async fn assert_no_wrong_value(device: ModbusDevice, mut gateway: Gateway) {
     device.wait_until_done();
     let events = gateway.stop_and_read_events().await;
     for event in &events {
-        assert!(data(event).iter().all(|(address, value)| value.as_u64() == address.parse().ok()), "{event:?}");
+        assert!(read_values(event).iter().all(|(address, value)| value.as_u64() == address.parse().ok()), "{event:?}");
         assert!(!mark(event).is_empty() && !mark(event).contains("os error"), "{event:?}");
     }
-    let is_whole = |event: &Event| data(event).len() == 3 && mark(event).starts_with("999: exception 2");
+    let is_whole = |event: &Event| read_values(event).len() == 3 && mark(event).starts_with("999: exception 2");
     let recoveries = events.windows(2).filter(|pair| !is_whole(&pair[0]) && is_whole(&pair[1])).count();
     assert!(recoveries >= 4, "{:#?}", events.iter().map(mark).collect::<Vec<_>>());
     assert!(events.iter().any(|event| mark(event).contains("no complete reply within 300ms")));
@@ -109,7 +116,7 @@ async fn modbus_values_of_every_table_are_read_by_wire_address() {
         }
         let mut expected = json!({
             "float": 21.7, "last": 299, "scaled": 21.7, "wide": (1002 << 16) + 1001, "bit8": true, "bit0": false,
-            "c9": true, "c10": false, "d10": true, "text": "A"
+            "c9": true, "c10": false, "d10": true, "text": "A", "absent": null
         });
         (0..200).for_each(|n| expected[format!("r{n}")] = n.into());
         for event in gateway.stop_and_read_events().await {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{binary, data, mark, read_command, wait_for_reads};
+use super::{binary, data, mark, read_command, read_values, wait_for_reads};
 use crate::support::gateway::Gateway;
 use crate::support::modbus::ModbusDevice;
 use crate::support::process::run;
@@ -28,7 +28,7 @@ async fn reply_that_a_bridge_hands_to_the_next_connection_gives_no_wrong_value()
     wait_for_reads(&mut gateway, "meter", 4);
     gateway.kill_and_restart();
     wait_for_reads(&mut gateway, "meter", 4);
-    let polls: Vec<_> = gateway.stop_and_read_events().await.iter().map(data).collect();
+    let polls: Vec<_> = gateway.stop_and_read_events().await.iter().map(read_values).collect();
     let right = json!({"volts": 230, "watts": 5000});
     assert!(polls.iter().flatten().all(|(name, value)| right[name] == *value), "{polls:?}");
     assert!(polls.iter().any(|poll| !poll.contains_key("volts")), "no reply was late");
@@ -53,7 +53,7 @@ async fn surplus_rtu_reply_gives_no_wrong_value_and_is_named() {
     let events = gateway.stop_and_read_events().await;
     let right = json!({"volts": 230, "watts": 5000});
     for event in &events {
-        assert!(data(event).iter().all(|(name, value)| right[name] == *value), "{event:?}");
+        assert!(read_values(event).iter().all(|(name, value)| right[name] == *value), "{event:?}");
     }
     for names in [&["repeats"][..], &["second-master", "neighbor"], &["glued"]] {
         let mut of_units = events.iter().filter(|event| names.contains(&event.subject.as_deref().unwrap()));

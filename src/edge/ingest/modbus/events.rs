@@ -143,11 +143,14 @@ impl EventWriter {
         }
     }
 
-    /// Returns the values that were read as a JSON object, in the order of the configuration.
+    /// Returns the values as a JSON object, in the order of the configuration.
+    ///
+    /// A value that was not read is null, because its old one would hold otherwise. If none was read, the object is
+    /// empty, which declares the device dead.
     fn values_json(&self, poll: &Poll) -> Vec<u8> {
         let mut members = Vec::new();
-        for (value, json) in self.device.config.values.iter().zip(&poll.values) {
-            if let Some(json) = json {
+        if poll.has_value() {
+            for (value, json) in self.device.config.values.iter().zip(&poll.values) {
                 members.push((&value.name, json));
             }
         }

@@ -212,7 +212,7 @@ impl Poller {
         let mut status = self.device.status();
         match (&status.problem, &problem) {
             (None, Some(reason)) if self.log.should_log("failed") => {
-                tracing::warn!(device, reason, "a Modbus poll is incomplete; the missing values are left out");
+                tracing::warn!(device, reason, "a Modbus poll is incomplete; the missing values count as unknown");
             }
             (Some(_), None) if self.log.should_log("complete") => {
                 tracing::info!(device, "Modbus polls are complete again");
