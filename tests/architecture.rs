@@ -93,12 +93,16 @@ const IMPURE: &[&str] = &[
 const FILE_LINES_MAX: usize = 700;
 
 fn sources(dir: &Path) -> Vec<PathBuf> {
+    files_of_type(dir, "rs")
+}
+
+fn files_of_type(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display())) {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(sources(&path));
-        } else if path.extension().is_some_and(|e| e == "rs") {
+            found.extend(files_of_type(&path, extension));
+        } else if path.extension().is_some_and(|e| e == extension) {
             found.push(path);
         }
     }
@@ -113,14 +117,90 @@ fn code(path: &Path) -> String {
     code.lines().map(|l| l.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
 }
 
+/// Returns the calls in Rust or JavaScript that search or edit a sentence. It knows a sentence by the name of its
+/// variable, or by the words that the call looks for.
+fn sentence_searches(code: &str) -> Vec<String> {
+    const METHODS: &str = "contains starts_with ends_with strip_prefix strip_suffix split rsplit split_once \
+        rsplit_once find rfind match_indices replace replacen trim_start_matches trim_end_matches \
+        includes startsWith endsWith indexOf match matchAll replaceAll";
+    const SENTENCES: &str = "cause condition detail finding message reason remedy summary warning what why";
+    const ERRORS: &str = "e error problem rejection self 0";
+    let is_among = |list: &str, word: &str| list.split(' ').any(|listed| listed == word);
+    // A chain of calls may have a line for each call.
+    let code = code.lines().map(str::trim).collect::<Vec<_>>().join("\n").replace("\n.", ".").replace("(\n", "(");
+    let mut found = Vec::new();
+    for line in code.lines() {
+        for (at, _) in line.match_indices('(') {
+            let Some((before, _)) = line[..at].rsplit_once('.').filter(|(_, name)| is_among(METHODS, name)) else {
+                continue;
+            };
+            let is_sentence = match tokens(before).collect::<Vec<_>>()[..] {
+                [.., name, ".", "to_string", "(", ")"] if is_among(ERRORS, name) => true,
+                [.., name, ".", _, "(", ")"] | [.., name, "?"] | [.., name] => is_among(SENTENCES, name),
+                [] => false,
+            };
+            let argument = line[at + 1..].trim_start_matches("&format!(");
+            let literal =
+                ['"', '\'', '`', '/'].iter().find_map(|&quote| argument.strip_prefix(quote)?.split(quote).next());
+            let has_words = |text: &str| text == "; " || (text.contains(' ') && text.contains(char::is_lowercase));
+            if is_sentence || literal.is_some_and(has_words) {
+                found.push(line.to_owned());
+            }
+        }
+    }
+    found
+}
+
 #[test]
-fn no_code_cuts_the_remedy_out_of_an_error() {
-    let cuts = |path: &PathBuf| {
-        let code = code(path);
-        ["split(\"; \")", "split_once(\"; \")", "find(\"; \")"].iter().any(|call| code.contains(call))
-    };
-    let wrong: Vec<PathBuf> = sources(Path::new("src")).into_iter().filter(cuts).collect();
-    assert!(wrong.is_empty(), "use a Diagnosis in {wrong:?}");
+fn no_code_searches_or_edits_our_own_sentences() {
+    /// Files that read a format, or the texts of other software.
+    const EXEMPT: &[(&str, &str)] = &[
+        ("cli/commands/help.rs", "command lines"),
+        ("cli/commands/tail.rs", "server-sent events"),
+        ("cloud/alerts/receiver.rs", "ureq and Teams"),
+        ("cloud/app/api/descriptions.rs", "serde"),
+        ("cloud/store/sinks/clickhouse/mod.rs", "ClickHouse"),
+        ("cloud/store/sinks/http.rs", "HTTP"),
+        ("common/formats/coverage.rs", "serde"),
+        ("common/sys/limits.rs", "/proc"),
+        ("common/sys/machine.rs", "/proc"),
+        ("config/syntax/document.rs", "toml"),
+        ("console/cloud/events.js", "server-sent events"),
+        ("edge/app/agents/models/control_socket.rs", "the socket's requests"),
+        ("edge/decode/request/json.rs", "serde"),
+        ("edge/identity/devices_file.rs", "serde"),
+        ("edge/uplink/refusal.rs", "Pulsar"),
+        ("pulsar/admin_error.rs", "Pulsar and the resolver"),
+        ("pulsar/wire/error.rs", "Pulsar"),
+        ("readings/series/formats.rs", "Sparkplug"),
+    ];
+    let mut wrong = Vec::new();
+    for path in product_sources("src").into_iter().chain(files_of_type(Path::new("src/console"), "js")) {
+        let text = fs::read_to_string(&path).unwrap();
+        // `code` would end at the declaration of a test module, which may be at the top.
+        let searches = sentence_searches(text.split("mod tests {").next().unwrap());
+        if EXEMPT.iter().any(|(file, _)| path.ends_with(file)) {
+            assert!(!searches.is_empty(), "{} needs no exemption", path.display());
+        } else {
+            wrong.extend(searches.iter().map(|line| format!("{}: {line}", path.display())));
+        }
+    }
+    assert!(wrong.is_empty(), "use a field, a variant or a Diagnosis:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn sentence_check_finds_searches_but_not_formats() {
+    for (code, searches) in [
+        ("report.reason.starts_with(OLDER)", 1),
+        ("error\n    .to_string()\n    .replace(old, new)", 1),
+        (r#"text.split_once("; ")"#, 1),
+        (r#"line.by.startsWith("controller ")"#, 1),
+        (r#"text.replace(/^rule \d+: /, "")"#, 1),
+        (r#"name.strip_prefix("ce-")"#, 0),
+        ("time.to_string().replace(':', \"-\")", 0),
+    ] {
+        assert_eq!(sentence_searches(code).len(), searches, "{code}");
+    }
 }
 
 #[test]

@@ -246,6 +246,8 @@ pub struct RolloutLogEntryView {
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub at: String,
     pub by: String,
+    /// Whether the server has taken this step by itself.
+    pub is_automatic: bool,
     /// The kind of the event, as one word.
     pub what: String,
     pub rollout: Option<String>,

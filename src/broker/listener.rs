@@ -84,10 +84,7 @@ impl Listeners {
             stored_sessions: Some(TLS_SESSIONS_MAX),
             ..Tls::default()
         };
-        let tls = ServerTls::load(files, clock).map_err(|e| {
-            let text = e.to_string().replace("tls.certificate_file", "broker.certificate_file");
-            setup(text.replace("tls.key_file", "broker.key_file").replace("tls.client_ca", "broker.client_ca"))
-        })?;
+        let tls = ServerTls::load(files, clock).map_err(|error| setup(error.describe("broker")))?;
         let listener = BoundListener::bind("the broker with TLS", "broker.tls_listen", address).map_err(unavailable)?;
         Ok(Self { plain, secure: Some((listener, tls)) })
     }

@@ -121,7 +121,8 @@ impl Roles {
         }
         refusals::report(Limit::BrokerRoleDisk, &account.role);
         Err(Space::refusal(&format!(
-            "the role {} has used its share of broker.disk_max, with its backlog and its messages of the last hour",
+            "the role {} has used its share of broker.disk_max, with its backlog and its messages of the last hour; \
+             delivery continues once the server has read the backlog and the hour has passed, or raise broker.disk_max",
             account.role
         )))
     }
@@ -156,7 +157,10 @@ impl Account {
         }
         refusals::report(Limit::BrokerRoleClients, &self.role);
         let resources = format!("{resource:?}").to_lowercase();
-        let message = format!("the role {} has used its share of the broker's {resources}", self.role);
+        let message = format!(
+            "the role {} has used its share of the broker's {resources}; if gateways share it, give each its own",
+            self.role
+        );
         Err(Refusal::new(ServerError::TooManyRequests, message))
     }
 

@@ -130,9 +130,11 @@ impl Space {
 
     fn check(&self, bytes: u64) -> Result<(), Refusal> {
         match self.rooms() {
-            (below_max, _) if below_max < signed(bytes) => {
-                Err(Self::refusal(&format!("the stored messages have reached broker.disk_max, {} bytes", self.max)))
-            }
+            (below_max, _) if below_max < signed(bytes) => Err(Self::refusal(&format!(
+                "the stored messages have reached broker.disk_max, {} bytes; check for a subscription that is not \
+                 consuming",
+                self.max
+            ))),
             (_, on_disk) if on_disk < signed(bytes) => {
                 Err(Self::refusal(&format!("the broker's disk is full, and {} bytes must stay free", self.margin())))
             }

@@ -23,7 +23,7 @@ pub mod syntax;
 pub mod testing;
 
 pub use documents::changes::Changes;
-pub use documents::local_config::LocalConfig;
+pub use documents::local_config::{LocalConfig, LocalSource};
 pub use documents::{layers, overlay, settings, tables};
 pub use edge::mapping::filter;
 pub use edge::{EdgeConfig, inference, joined, modbus};

@@ -11,6 +11,8 @@ const REASON_CHARS_MAX: usize = 400;
 
 const UNKNOWN_HOST: &str = "the host name is not known";
 const UNKNOWN_HOST_REMEDY: &str = "check `admin`, and DNS";
+const CLOSED_PORT_REMEDY: &str =
+    "is the broker running, and is `admin` its web port (8080, with TLS 8443), not the service port (6650)?";
 
 /// Classifies an admin API error by whether a retry can succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +39,7 @@ pub enum AdminError {
         url: String,
         reason: String,
         remedy: &'static str,
+        is_port_closed: bool,
     },
     Tls {
         url: String,
@@ -70,9 +73,6 @@ impl fmt::Display for AdminError {
 }
 
 impl AdminError {
-    pub const CONNECT_REMEDY: &str =
-        "is the broker running, and is `admin` its web port (8080, with TLS 8443), not the service port (6650)?";
-
     pub fn diagnosis(&self) -> Diagnosis {
         match self {
             Self::Url { url, reason } => Diagnosis::without_remedy(format!("invalid admin URL {url:?}: {reason}")),
@@ -80,7 +80,7 @@ impl AdminError {
                 Diagnosis::new(format!("cannot load the CA certificates: {error}"), "check pulsar.ca_file")
             }
             Self::Credentials(error) => Diagnosis::new(error.to_string(), format!("check pulsar.{}", error.key())),
-            Self::Unreachable { url, reason, remedy } => {
+            Self::Unreachable { url, reason, remedy, .. } => {
                 Diagnosis::new(format!("cannot reach the broker's admin API at {url}: {reason}"), *remedy)
             }
             Self::Tls { url, reason, remedy } => {
@@ -134,6 +134,7 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
     if let Some(tls) = tls_cause(error) {
         return AdminError::Tls { url, reason: tls.to_string(), remedy: tls_remedy(tls) };
     }
+    let is_port_closed = matches!(error, ureq::Error::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused);
     let (reason, remedy) = match error {
         ureq::Error::HostNotFound => (UNKNOWN_HOST.to_owned(), UNKNOWN_HOST_REMEDY),
         // std has no `ErrorKind` for resolver failures, so match on its message.
@@ -143,9 +144,7 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
         ureq::Error::Timeout(which) => {
             (format!("timed out ({which})"), "check that the broker runs and that a firewall lets its web port through")
         }
-        ureq::Error::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused => {
-            ("connection refused".to_owned(), AdminError::CONNECT_REMEDY)
-        }
+        _ if is_port_closed => ("connection refused".to_owned(), CLOSED_PORT_REMEDY),
         ureq::Error::Io(e) => (
             e.to_string(),
             "if this port speaks TLS, write https:// in `admin`; if it is the service port (6650), write the web \
@@ -158,7 +157,7 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
         ),
         e => (e.to_string(), "check `admin`"),
     };
-    AdminError::Unreachable { url, reason: clean(&reason), remedy }
+    AdminError::Unreachable { url, reason: clean(&reason), remedy, is_port_closed }
 }
 
 /// Extracts the rustls error, even if it is wrapped in an I/O error.

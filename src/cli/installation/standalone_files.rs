@@ -8,7 +8,7 @@ use super::embedded;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::files;
 use tidegate_config::edge::Gateway;
-use tidegate_config::{CONFIG_DIR, ConfigErrors, Env, LocalConfig, Mode};
+use tidegate_config::{CONFIG_DIR, ConfigErrors, Env, LocalConfig, LocalSource, Mode};
 use tidegate_fleet::artifact::{BundleChain, TrustBundle};
 
 /// How much of `edge.toml` is searched for `gateway.data_dir`. No configuration file may be larger.
@@ -110,7 +110,7 @@ fn past_and_present_roots(cloud: &CloudConfig) -> Vec<String> {
 }
 
 fn is_set(local: &LocalConfig, key: &str) -> bool {
-    matches!(local.source_of(key), "variable" | "local file")
+    matches!(local.source_of(key), LocalSource::Variable | LocalSource::File)
 }
 
 /// Adds the variables that make the gateway deliver to the broker of `cloud`, unless `file` or `env` names an uplink.

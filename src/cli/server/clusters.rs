@@ -17,6 +17,13 @@ pub struct Direction {
     pub result: Result<bool, ReplicationError>,
 }
 
+/// The lines that say which standbys have a copy of the fleet's state, and which have none.
+#[derive(Default)]
+pub struct CopyReport {
+    pub copied: String,
+    pub warnings: String,
+}
+
 pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
     Ok(runtime.block_on(Box::pin(work)))
@@ -24,10 +31,16 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> Result<T, CliError> {
 
 /// Proves the replication between the provisioned clusters of `config`, and brings the standbys up to date. Does
 /// nothing if there is only one cluster.
-pub fn prepare_failover(config: &CloudConfig, provisioned: &Summary, out: &mut dyn Write) -> Result<(), CliError> {
+pub fn prepare_failover(
+    config: &CloudConfig,
+    provisioned: &Summary,
+    out: &mut dyn Write,
+    warnings: &mut dyn Write,
+) -> Result<(), CliError> {
     let Some(sites) = Sites::of(config).map_err(CliError::usage)? else { return Ok(()) };
     // Output that cannot be written must not stop the work.
     let mut say = |text: &str| drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
+    let mut warn = |text: &str| drop(warnings.write_all(text.as_bytes()));
     say("sending a message through each partition, which can take a minute …\n");
     let cure = if provisioned.has_new_cluster { Cure::AfterRebuild } else { Cure::IfNeeded };
     block_on(async {
@@ -41,10 +54,12 @@ pub fn prepare_failover(config: &CloudConfig, provisioned: &Summary, out: &mut d
         }
         let survey = sites.survey().await;
         match survey.refusal() {
-            Some(refusal) => say(&format!("warning: {refusal}\n")),
+            Some(refusal) => warn(&format!("warning: {refusal}\n")),
             None => {
                 let term = sites.ensure_term(&survey).await.map_err(CliError::temporary)?;
-                say(&copy_to_standbys(&sites, &term, false).await);
+                let report = copy_to_standbys(&sites, &term, false).await;
+                say(&report.copied);
+                warn(&report.warnings);
             }
         }
         failure.map_or(Ok(()), |failure| Err(CliError::temporary(failure)))
@@ -73,25 +88,27 @@ pub async fn prove_all(sites: &Sites, cure: Cure) -> Vec<Direction> {
     directions
 }
 
-/// Brings each standby's copy of the fleet's state up to date, and returns the lines that say how that went.
-pub async fn copy_to_standbys(sites: &Sites, term: &Term, discards: bool) -> String {
-    let mut out = String::new();
-    let Some(control) = sites.get(&term.cluster) else { return out };
+/// Brings each standby's copy of the fleet's state up to date.
+pub async fn copy_to_standbys(sites: &Sites, term: &Term, discards: bool) -> CopyReport {
+    let mut report = CopyReport::default();
+    let Some(control) = sites.get(&term.cluster) else { return report };
     for standby in sites.others(&term.cluster) {
         let name = &standby.name;
         match sync_patiently(&mut Mirror::new(control, standby, term), discards).await {
-            Ok(()) => out += &format!("{name} has a complete copy of the fleet's state\n"),
+            Ok(()) => report.copied += &format!("{name} has a complete copy of the fleet's state\n"),
             Err(MirrorError::Diverged(surplus)) => {
-                out += &format!(
+                report.warnings += &format!(
                     "warning: {name} has {} change(s) that never reached {}; {}\n",
                     surplus.count,
                     control.name,
                     surplus.remedy()
                 );
-                out.extend(surplus.changes.iter().map(|change| format!("  {change}\n")));
+                report.warnings.extend(surplus.changes.iter().map(|change| format!("  {change}\n")));
             }
-            Err(error) => out += &format!("warning: {name} has no current copy of the fleet's state: {error}\n"),
+            Err(error) => {
+                report.warnings += &format!("warning: {name} has no current copy of the fleet's state: {error}\n")
+            }
         }
     }
-    out
+    report
 }

@@ -9,7 +9,9 @@ use super::entry_id::EntryId;
 use tidegate_cloud_config::{CloudConfig, ControlPlane, Pulsar};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
-use tidegate_pulsar::wire::{self, Address, Connection, Connector, Entry, EntryError, LinkError, Payload, Pool};
+use tidegate_pulsar::wire::{
+    self, Address, Connection, Connector, Entry, EntryError, LinkError, Payload, Pool, SettingNames,
+};
 
 /// Time limit for connecting to one broker address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,7 +29,7 @@ pub enum TopicError {
     ///
     /// The error type is shared with the gateway, so config keys in its message are rewritten from `[uplink]` to
     /// `[pulsar]`.
-    #[error("{}", error_text(.0))]
+    #[error("{}", .0.diagnosis_with(SettingNames::CLOUD))]
     Link(#[from] LinkError),
     /// Control topics must not be partitioned, because their messages need a total order.
     #[error(
@@ -64,10 +66,6 @@ impl TopicError {
         use pulsar::message::proto::ServerError as E;
         matches!(self, Self::Link(LinkError::Refused { code: E::NotAllowedError | E::AuthorizationError, .. }))
     }
-}
-
-fn error_text(error: &LinkError) -> String {
-    error.to_string().replace("uplink.pulsar", "pulsar.service").replace("uplink.", "pulsar.")
 }
 
 impl Cluster {

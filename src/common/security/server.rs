@@ -61,28 +61,44 @@ pub enum TlsVersion {
 }
 
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.describe("tls"))]
 pub enum ServerTlsError {
-    #[error(
-        "no TLS certificate is configured; set tls.certificate_file and tls.key_file (\"tidegate keys server\" \
-         creates both)"
-    )]
     NotConfigured,
     /// The file named by the configuration key `key` is unreadable or invalid.
-    #[error("cannot use {key} {}: {reason}", path.display())]
-    File { key: &'static str, path: PathBuf, reason: String },
-    #[error(
-        "tls.key_file {} does not match the certificate {}; copy both again, or create a new pair with \"tidegate \
-         keys server\"",
-        key.display(),
-        certificate.display()
-    )]
-    KeyMismatch { certificate: PathBuf, key: PathBuf },
-    #[error("invalid tls.client_ca_file: {0}")]
+    File {
+        key: &'static str,
+        path: PathBuf,
+        reason: String,
+    },
+    KeyMismatch {
+        certificate: PathBuf,
+        key: PathBuf,
+    },
     ClientCa(tls::TlsError),
-    #[error("cannot set up TLS: {0}")]
     Setup(String),
-    #[error("cannot install the SIGHUP handler: {0}")]
     Signal(io::Error),
+}
+
+impl ServerTlsError {
+    /// Returns the message for files that are configured in `section`.
+    pub fn describe(&self, section: &str) -> String {
+        match self {
+            Self::NotConfigured => format!(
+                "no TLS certificate is configured; set {section}.certificate_file and {section}.key_file (\"tidegate \
+                 keys server\" creates both)"
+            ),
+            Self::File { key, path, reason } => format!("cannot use {section}.{key} {}: {reason}", path.display()),
+            Self::KeyMismatch { certificate, key } => format!(
+                "{section}.key_file {} does not match the certificate {}; copy both again, or create a new pair with \
+                 \"tidegate keys server\"",
+                key.display(),
+                certificate.display()
+            ),
+            Self::ClientCa(error) => format!("invalid {section}.client_ca_file: {error}"),
+            Self::Setup(reason) => format!("cannot set up TLS: {reason}"),
+            Self::Signal(error) => format!("cannot install the SIGHUP handler: {error}"),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -325,7 +341,7 @@ fn read(config: &Tls, clock: &Clock) -> Result<LoadedTls, ServerTlsError> {
     };
     let chain = chain(certificate_file)?;
     let key = PrivateKeyDer::from_pem_file(key_file).map_err(|e| ServerTlsError::File {
-        key: "tls.key_file",
+        key: "key_file",
         path: key_file.clone(),
         reason: format!(
             "the file contains no usable private key: {e}; provide an unencrypted PEM block (PKCS#8, PKCS#1 or SEC1)"
@@ -361,7 +377,7 @@ fn read(config: &Tls, clock: &Clock) -> Result<LoadedTls, ServerTlsError> {
 }
 
 fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerTlsError> {
-    let failed = |reason: String| ServerTlsError::File { key: "tls.certificate_file", path: path.to_owned(), reason };
+    let failed = |reason: String| ServerTlsError::File { key: "certificate_file", path: path.to_owned(), reason };
     let read = certificates::read(path);
     let chain: Vec<CertificateDer<'static>> = read.map_err(|e| failed(format!("the file cannot be read: {e}")))?;
     if chain.is_empty() {

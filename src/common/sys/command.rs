@@ -35,6 +35,24 @@ pub enum CommandError {
     TooMuchOutput { key: String },
 }
 
+impl CommandError {
+    /// Calls the program `name`, also where its own output has its path.
+    #[must_use]
+    pub fn with_program_name(mut self, name: &str) -> Self {
+        match &mut self {
+            Self::Start { program, .. } => name.clone_into(program),
+            Self::Wait { program, output, .. }
+            | Self::Failed { program, output, .. }
+            | Self::Timeout { program, output, .. } => {
+                *output = output.replace(program.as_str(), name);
+                name.clone_into(program);
+            }
+            Self::TooMuchOutput { .. } => {}
+        }
+        self
+    }
+}
+
 /// Whether an error may quote the standard output.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stdout {

@@ -26,6 +26,27 @@ pub struct LocalConfig {
     warnings: Vec<Warning>,
 }
 
+/// The origin of a value in the local configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalSource {
+    Variable,
+    File,
+    Joining,
+    Default,
+}
+
+impl LocalSource {
+    /// Returns the name in a gateway's list of its settings. Commands of other releases read it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Variable => "variable",
+            Self::File => "local file",
+            Self::Joining => "joining",
+            Self::Default => "default",
+        }
+    }
+}
+
 impl LocalConfig {
     /// Loads `path`, or the defaults if there is no path, and applies the overrides in `env`. The result must be valid
     /// without any pushed document.
@@ -59,9 +80,8 @@ impl LocalConfig {
         EdgeSource::new(Document::load(path)?).with_membership(env).read_known_keys(env)
     }
 
-    /// Returns where the local value of `key`, such as `uplink.linger`, is from: "variable", "local file", "joining" or
-    /// "default".
-    pub fn source_of(&self, key: &str) -> &'static str {
+    /// Returns where the local value of `key`, such as `uplink.linger`, is from.
+    pub fn source_of(&self, key: &str) -> LocalSource {
         // A key in an array of tables has the form `lane alarms.types`.
         let (section, name) = key.split_once(['.', ' ']).unwrap_or((key, ""));
         let root = self.source.document.parse().unwrap_or_default();
@@ -74,13 +94,13 @@ impl LocalConfig {
         let is_joined_value =
             self.source.fallbacks().values.keys().any(|path| path.section == section && path.key == name);
         if self.env.get(&variable(section, name)).is_some() {
-            "variable"
+            LocalSource::Variable
         } else if is_in_file {
-            "local file"
+            LocalSource::File
         } else if is_joined_name || is_joined_value {
-            "joining"
+            LocalSource::Joining
         } else {
-            "default"
+            LocalSource::Default
         }
     }
 

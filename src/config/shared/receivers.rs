@@ -96,21 +96,21 @@ pub enum ReceiverError {
          \"tidegate alerts receivers set\""
     )]
     HiddenUrl,
-    #[error("contains credentials that belong in the token; give the password or token as token_file")]
+    #[error("contains credentials that belong in the token; give the password or token there (in a file: token_file)")]
     Credentials,
     #[error("does not fit the URL; use \"email\" with smtp:// or smtps://, and any other with http:// or https://")]
     Format,
     #[error("does not hold one line of at most {TOKEN_BYTES_MAX} bytes; put only the token or password into it")]
     Token,
-    #[error("is missing, and the stored token was given for another server; give it again, or unset it")]
+    #[error("is missing, and the stored token was given for another server; give it again, or remove it")]
     TokenOfOtherServer,
-    #[error("is missing, but the URL has a user name; name a file with the password")]
+    #[error("is missing, but the URL has a user name; give the password as the token")]
     NoPassword,
     #[error("has no user name, but there is a password; write it as in smtps://USER@mail.example")]
     NoUser,
     #[error("has no TLS, so it takes no user, password or CA; remove them, or use smtp:// or smtps://")]
     Insecure,
-    #[error("does not hold up to {CA_BYTES_MAX} bytes of certificates in PEM form, without a key; name the CA's file")]
+    #[error("does not hold up to {CA_BYTES_MAX} bytes of certificates in PEM form, without a key; give only those")]
     Ca,
     #[error("is missing, or is not a plain address; write one such as anna@example.com")]
     Address { key: &'static str },
@@ -314,14 +314,14 @@ impl std::fmt::Debug for Receiver {
 }
 
 impl ReceiverError {
-    /// Returns the key as a TOML file spells it.
+    /// Returns the key as a TOML file spells it. Only the server checks the secrets, which have the API's names.
     pub fn key(&self) -> &'static str {
         match self {
             Self::Name => "name",
             Self::Url | Self::HiddenUrl | Self::Credentials | Self::NoUser | Self::Insecure => "url",
             Self::Format => "format",
-            Self::Token | Self::TokenOfOtherServer | Self::NoPassword => "token_file",
-            Self::Ca => "ca_file",
+            Self::Token | Self::TokenOfOtherServer | Self::NoPassword => "token",
+            Self::Ca => "ca",
             Self::Address { key } | Self::Unused { key, .. } => key,
             Self::RecipientCount(_) => "to",
             Self::Labels => "labels",
@@ -436,13 +436,13 @@ mod tests {
             (json!({ "url": "https://a", "format": "email" }), "format"),
             (json!({ "url": "https://a", "to": ["c@d"] }), "to"),
             (json!({ "url": "https://a", "format": "heartbeat", "labels": { "a": "b" } }), "labels"),
-            (json!({ "url": "https://a", "token": "a\nb" }), "token_file"),
-            (json!({ "url": "https://a", "ca": "/etc/ca.pem" }), "ca_file"),
+            (json!({ "url": "https://a", "token": "a\nb" }), "token"),
+            (json!({ "url": "https://a", "ca": "/etc/ca.pem" }), "ca"),
             (json!({ "url": "https://a", "repeat_ms": 0 }), "repeat"),
             (json!({ "url": "smtp://a", "to": ["c@d"] }), "from"),
             (json!({ "url": "smtp://a", "from": "a@b", "to": ["c@d, e@f"] }), "to"),
             (mail("smtp://me:pw@a", "pw"), "url"),
-            (mail("smtp://me@a", ""), "token_file"),
+            (mail("smtp://me@a", ""), "token"),
             (mail("smtp://a", "pw"), "url"),
             (mail("smtp+insecure://me@a", "pw"), "url"),
         ] {

@@ -157,25 +157,11 @@ export function replace(noun, list, stored, item) {
   return current ? list.map((one) => (one === current ? item : one)).filter(Boolean) : [...list, item];
 }
 
-/**
- * Fits a text of the cloud, which speaks of files and commands, to the console.
- * @param {string} text
- */
-export const reword = (text) =>
-  text
-    .replace(/^(rule|receiver) \d+: /, "The $1’s ")
-    .replace(/\b(token|ca)_file\b/, (_, key) => (key === "ca" ? "CA" : key))
-    .replace("name a file with the password", "enter the password")
-    .replace("name the CA's file", "paste the CA's certificate")
-    .replace("or unset it", "or remove it")
-    .replace('add one with "tidegate alerts receivers set"', "an administrator can add one under Rules");
-
 /** @param {Failure} error */
 function fail(error) {
   const isOutdated = error.status === 409 || error.status === 428;
-  error.message = isOutdated
-    ? "Nothing was saved, because the fleet has changed meanwhile. Check your change once more."
-    : reword(error.message);
+  if (isOutdated)
+    error.message = "Nothing was saved, because the fleet has changed meanwhile. Check your change once more.";
   return Promise.reject(error);
 }
 
@@ -219,12 +205,12 @@ export function previewThenSave(label, propose) {
     // Flaws come first, because a rule that watches nothing never fires.
     const flaws = preview.warnings;
     const others = [...(tried?.warnings ?? []), ...preview.unknown].filter((text) => !flaws.includes(text));
-    return [notes(...flaws.map(reword)), tried?.outcome, coverage(preview), notes(...others.map(reword))];
+    return [notes(...flaws), tried?.outcome, coverage(preview), notes(...others)];
   };
   const send = async () => {
     const saving = ask(`/v1/descriptions?confirm=${shown.hasLosses}`, shown.change, "POST", PATIENCE_MS);
     const { warnings } = await saving.catch(fail).finally(() => (saves += 1));
-    return [h("p", {}, state("ok", shown.done), " ", shown.next), notes(...warnings.map(reword))];
+    return [h("p", {}, state("ok", shown.done), " ", shown.next), notes(...warnings)];
   };
   return { preview: { label, run }, send };
 }

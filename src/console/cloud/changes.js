@@ -164,7 +164,7 @@ function details(what) {
     return (Array.isArray(value) ? value.map((part) => plain(part)) : fields).join(separator) || "none";
   };
   try {
-    return what.startsWith("{") ? plain(JSON.parse(what), "; ") : what;
+    return plain(JSON.parse(what), "; ");
   } catch {
     return what;
   }
@@ -180,7 +180,7 @@ export function stepTable(lines) {
     key: String(line.number),
     cells: [
       moment(line.at),
-      line.by.startsWith("controller ") ? h("span", { title: line.by }, "Tidegate") : line.by,
+      line.is_automatic ? h("span", { title: line.by }, "Tidegate") : line.by,
       [
         (STEPS[line.what] ?? line.what).replace("{wave}", String(line.wave + 1)),
         line.rejected && h("div", { class: "soft" }, `rejected: ${line.rejected}`),

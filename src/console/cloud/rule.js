@@ -17,7 +17,6 @@ import {
   parseMinutes,
   previewThenSave,
   replace,
-  reword,
 } from "./alert-forms.js";
 
 /** Number of past episodes that the form lists. */
@@ -98,7 +97,7 @@ export function tryRule(name) {
   const run = async () => {
     const { rule } = await requireRule(name);
     const tried = await dryRun({ ...rule, enabled: true });
-    return [tried.outcome, notes(...tried.warnings.map(reword))];
+    return [tried.outcome, notes(...tried.warnings)];
   };
   confirm({ title: `The rule ${name} in the last week`, text: "This changes nothing.", preview: { label: TRY, run } });
 }

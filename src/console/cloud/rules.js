@@ -13,7 +13,7 @@ import {
   notes,
   onAction,
 } from "./actions.js";
-import { cached, reword } from "./alert-forms.js";
+import { cached } from "./alert-forms.js";
 import { GETS, addReceiver, changeReceiver, removeReceiver, testReceiver, withGatewayName } from "./receiver.js";
 import {
   addRule,
@@ -88,7 +88,7 @@ export function rules(view) {
     show(receiverPart.lastElementChild, receiverTable(alerts.receivers, settings, items));
     const columns = [["Rule"], ["Condition", "wide"], ["Severity"], ["Watches"], ["Tells"], ...ifMayChange(["Action"])];
     const rows = items.map((item) => ruleRow(item, alerts));
-    show(rulePart.lastElementChild, notes(...warnings.map(reword)), table("Rules", columns, rows));
+    show(rulePart.lastElementChild, notes(...warnings), table("Rules", columns, rows));
   };
   return { look };
 }
@@ -122,7 +122,7 @@ function ruleRow(status, alerts) {
   const cells = [
     [h("span", { class: "name" }, rule.name), has_default && remark(is_set ? "default, changed" : "default")],
     [
-      condition.replace(`, gateway ${rule.gateway}`, () => `, gateway ${nameOf(rule.gateway)}`),
+      condition,
       isLocal && remark(`set in the configuration of ${gatewayList(local_on)}`),
     ],
     h("b", { class: rule.severity }, rule.severity),

@@ -348,6 +348,7 @@ impl Uplink {
             resends: self.resends.clone(),
             dead_letters: reader.dead_letter_writer(),
             links: self.links.clone(),
+            warnings: parking_lot::Mutex::default(),
             log_throttle: LogThrottle::default(),
             clock: self.clock.clone(),
             metrics: self.metrics.of(name),

@@ -116,8 +116,16 @@ impl fmt::Display for Rejection {
 }
 
 impl Rejection {
-    #[allow(clippy::too_many_lines)] // a table
+    /// The [codes](Self::code) of an assignment that is rejected only for its number.
+    pub const NUMBER_CODES: [&str; 2] = ["older", "number-reused"];
+
     pub fn diagnosis(&self) -> Diagnosis {
+        self.diagnosis_by("gateway")
+    }
+
+    /// Returns the diagnosis as the `verifier` gives it, which is "gateway" or "server".
+    #[allow(clippy::too_many_lines)] // a table
+    pub fn diagnosis_by(&self, verifier: &str) -> Diagnosis {
         match self {
             Self::TooLarge { bytes, bytes_max } => Diagnosis::new(
                 format!("the configuration message is {bytes} bytes, but the limit is {bytes_max}"),
@@ -137,10 +145,10 @@ impl Rejection {
             ),
             Self::Unsigned { what } => Diagnosis::new(
                 format!("the {what} is not signed"),
-                format!("sign it with a key that this gateway trusts ({})", Role::of(*what).key()),
+                format!("sign it with a key that this {verifier} trusts ({})", Role::of(*what).key()),
             ),
             Self::UnknownKey { what, keys } => Diagnosis::new(
-                format!("the {what} is signed only by {}, which this gateway does not trust", key_list(keys)),
+                format!("the {what} is signed only by {}, which this {verifier} does not trust", key_list(keys)),
                 format!("sign it with a key from {}, or add the key there", Role::of(*what).key()),
             ),
             Self::WrongRole { what, key, is } => Diagnosis::new(

@@ -42,7 +42,7 @@ pub enum LinkError {
     Tls {
         broker: String,
         reason: String,
-        advice: &'static str,
+        fault: TlsFault,
         is_rejection: bool,
     },
     /// A CA certificate, client certificate or key cannot be loaded.
@@ -100,6 +100,51 @@ pub enum LinkError {
     },
 }
 
+/// The reason why a TLS handshake has failed.
+#[derive(Clone, Copy, Debug)]
+pub enum TlsFault {
+    UnknownCa,
+    OtherHost,
+    Expired,
+    NotValidYet,
+    InvalidCertificate,
+    Other,
+}
+
+/// The names under which the operator sets a connection's settings, for use in remedies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SettingNames {
+    pub service: &'static str,
+    pub ca_file: &'static str,
+    /// The section that has the credentials.
+    pub section: &'static str,
+}
+
+impl SettingNames {
+    pub const EDGE: Self = Self { service: "uplink.pulsar", ca_file: "uplink.ca_file", section: "uplink" };
+    pub const CLOUD: Self = Self { service: "pulsar.service", ca_file: "pulsar.ca_file", section: "pulsar" };
+}
+
+impl TlsFault {
+    fn remedy(self, SettingNames { service, ca_file, .. }: SettingNames) -> String {
+        match self {
+            Self::UnknownCa => format!(
+                "the broker's CA is not trusted: add its certificate to {ca_file} (not on a joined gateway, which \
+                 fetches it), or log in first if the network has a captive portal. A proxy that inspects TLS also \
+                 causes this"
+            ),
+            Self::OtherHost => format!("the broker's certificate is for another host name: use that name in {service}"),
+            Self::Expired => "renew the broker's certificate, or check this machine's clock".to_owned(),
+            Self::NotValidYet => "check this machine's clock".to_owned(),
+            Self::InvalidCertificate => "check the broker's certificate".to_owned(),
+            Self::Other => {
+                "check that this port uses TLS (usually 6651) and that no captive portal intercepts the connection"
+                    .to_owned()
+            }
+        }
+    }
+}
+
 impl fmt::Display for LinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.diagnosis())
@@ -132,8 +177,8 @@ pub fn is_exclusive(words: &str) -> bool {
     words.contains("has an existing exclusive producer")
 }
 
-/// Returns the remedy for a broker error.
-fn advice(code: ServerError, words: &str) -> Option<&'static str> {
+/// Returns the remedy for a broker error. At its own limits, the embedded broker sends the remedy itself.
+fn advice(code: ServerError, words: &str, section: &str) -> Option<String> {
     use ServerError as E;
     let remedy = match code {
         E::ProducerBusy if is_exclusive(words) => {
@@ -155,8 +200,10 @@ fn advice(code: ServerError, words: &str) -> Option<&'static str> {
         }
         E::TopicNotFound | E::MetadataError => "if the topic does not exist, run `tidegate broker provision`",
         E::AuthenticationError => {
-            "a joined gateway renews its token by itself. Otherwise check uplink.token, uplink.token_file or \
-             uplink.certificate_file: the credentials are missing, expired or for another cluster"
+            return Some(format!(
+                "a joined gateway renews its token by itself. Otherwise check {section}.token, {section}.token_file or \
+                 {section}.certificate_file: the credentials are missing, expired or for another cluster"
+            ));
         }
         // Brokers check permissions first, so a client without one cannot learn whether the topic exists.
         E::AuthorizationError => {
@@ -173,10 +220,7 @@ fn advice(code: ServerError, words: &str) -> Option<&'static str> {
             "another process consumes with this gateway's identity (a copied disk?), or the broker has not dropped \
              our previous connection yet, which takes seconds, or up to a minute on older brokers"
         }
-        E::ProducerBlockedQuotaExceededError if words.contains("its share") => {
-            "delivery continues once the server has read the backlog and the hour has passed, or raise broker.disk_max"
-        }
-        E::ProducerBlockedQuotaExceededError | E::ProducerBlockedQuotaExceededException => {
+        E::ProducerBlockedQuotaExceededError | E::ProducerBlockedQuotaExceededException if words.contains("quota") => {
             "the topic's backlog quota is exceeded: check for a subscription that is not consuming"
         }
         E::ServiceNotReady | E::PersistenceError | E::UnknownError => {
@@ -188,41 +232,46 @@ fn advice(code: ServerError, words: &str) -> Option<&'static str> {
              provision`. Pulsar 5 also terminates a topic that it turns into a scalable topic, which Tidegate cannot \
              use"
         }
-        E::TooManyRequests if words.contains("its share") => "too many gateways use this role: give each its own",
-        E::TooManyRequests => "the broker is overloaded, which is usually temporary",
+        E::TooManyRequests if words.contains("lookup") => "the broker is overloaded, which is usually temporary",
         _ => return None,
     };
-    Some(remedy)
+    Some(remedy.to_owned())
 }
 
 impl LinkError {
-    pub const CONNECT_REMEDY: &str =
-        "check that the broker is running there and that no firewall blocks the connection";
-
+    /// Returns the diagnosis for a gateway.
     pub fn diagnosis(&self) -> Diagnosis {
+        self.diagnosis_with(SettingNames::EDGE)
+    }
+
+    pub fn diagnosis_with(&self, names: SettingNames) -> Diagnosis {
+        let SettingNames { service, ca_file, section } = names;
         match self {
             Self::Url { url, reason } => Diagnosis::new(
                 format!("{url:?} is not a service URL ({reason})"),
-                "set uplink.pulsar to pulsar://host:6650 or pulsar+ssl://host:6651",
+                format!("set {service} to pulsar://host:6650 or pulsar+ssl://host:6651"),
             ),
             Self::Dns { host, reason } => Diagnosis::new(
                 format!("cannot find the address of {host}: {reason}"),
-                "check uplink.pulsar and this machine's DNS",
+                format!("check {service} and this machine's DNS"),
             ),
-            Self::Connect { broker, reason } => {
-                Diagnosis::new(format!("cannot connect to {broker}: {reason}"), Self::CONNECT_REMEDY)
-            }
+            Self::Connect { broker, reason } => Diagnosis::new(
+                format!("cannot connect to {broker}: {reason}"),
+                "check that the broker is running there and that no firewall blocks the connection",
+            ),
             Self::Proxy { error, .. } => Diagnosis::new(&error.problem, &error.remedy),
             Self::OwnerUnreachable { broker, reason } => Diagnosis::new(
                 format!("the topic's broker {broker} is unreachable: {reason}"),
-                "if it is running, set advertisedAddress in its broker.conf to an address that gateways can \
-                 reach, or set uplink.pulsar to Pulsar's proxy",
+                format!(
+                    "if it is running, set advertisedAddress in its broker.conf to an address that gateways can \
+                     reach, or set {service} to Pulsar's proxy"
+                ),
             ),
-            Self::Tls { broker, reason, advice, .. } => {
-                Diagnosis::new(format!("TLS handshake with {broker} failed: {reason}"), *advice)
+            Self::Tls { broker, reason, fault, .. } => {
+                Diagnosis::new(format!("TLS handshake with {broker} failed: {reason}"), fault.remedy(names))
             }
-            Self::Trust(error) => Diagnosis::new(error.to_string(), "check uplink.ca_file"),
-            Self::Credentials(error) => Diagnosis::new(error.to_string(), format!("check uplink.{}", error.key())),
+            Self::Trust(error) => Diagnosis::new(error.to_string(), format!("check {ca_file}")),
+            Self::Credentials(error) => Diagnosis::new(error.to_string(), format!("check {section}.{}", error.key())),
             Self::Timeout { broker, step, limit } => Diagnosis::without_remedy(format!(
                 "timeout at broker {broker}: {step} took longer than {} ms",
                 limit.as_millis()
@@ -241,7 +290,7 @@ impl LinkError {
             ),
             Self::Refused { broker, what, code, message } => Diagnosis {
                 cause: format!("broker {broker} refused {what}: {message} ({code:?})"),
-                remedy: advice(*code, message).map(str::to_owned),
+                remedy: advice(*code, message, section),
             },
             Self::Closed { broker, what, topic } => Diagnosis::without_remedy(format!(
                 "{broker} closed the {what} of {topic}: the topic is moving to another broker, or was unloaded or \
@@ -249,15 +298,15 @@ impl LinkError {
             )),
             Self::Migrated { broker, to } => Diagnosis::new(
                 format!("the cluster of {broker} has migrated to {to}"),
-                "set uplink.pulsar to the new cluster (docs/reference/pulsar.md)",
+                format!("set {service} to the new cluster (docs/reference/pulsar.md)"),
             ),
             Self::MigratedWithoutAddress { broker } => Diagnosis::new(
                 format!("the cluster of {broker} has migrated, but did not provide a usable new address"),
-                "set uplink.pulsar to the new cluster, or repeat the migration with a service URL for TLS",
+                format!("set {service} to the new cluster, or repeat the migration with a service URL for TLS"),
             ),
             Self::NoAssignment { broker } => Diagnosis::new(
                 format!("found no configuration for this gateway on {broker}, so this may be the wrong cluster"),
-                "correct uplink.pulsar, or assign the configuration again if the cluster lost it",
+                format!("correct {service}, or assign the configuration again if the cluster lost it"),
             ),
             Self::Redirects { topic, limit } => Diagnosis::new(
                 format!("lookup of {topic} was redirected more than {limit} times"),

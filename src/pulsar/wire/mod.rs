@@ -28,6 +28,6 @@ pub use address::Address;
 pub use cluster::{Cluster, Pool};
 pub use connection::{Connection, Connector};
 pub use entry::{EntryError, Payload};
-pub use error::LinkError;
+pub use error::{LinkError, SettingNames};
 pub use frame::{Entry, Frame};
 pub use multiplex::Multiplexer;

@@ -200,8 +200,6 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
     }
     let names = cloud.names()?;
     for status in &mut rules.items {
-        status.rule.gateway = names.name_of(&status.rule.gateway);
-        status.condition = status.rule.describe();
         for gateway in status.lacking.names.iter_mut().chain(&mut status.local_on.names) {
             *gateway = names.name_of(gateway);
         }

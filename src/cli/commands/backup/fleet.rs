@@ -24,7 +24,7 @@ pub fn restore_topics(
     let description = &backup.snapshot().description;
     let planned = u32::from(description.last_shard.0) * GATEWAYS_PLANNED as u32;
     let args = ProvisionArgs { gateways: (planned > 0).then_some(planned), ..ProvisionArgs::default() };
-    let provisioned = provision::apply(&args, config, &mut io::sink());
+    let provisioned = provision::apply(&args, config, &mut io::sink(), &mut io::sink());
     let provisioned = provisioned.map_err(|error| CliError { code: error.exit_code(), message: error.to_string() })?;
     backup.restore_topics(&config.pulsar, runtime.handle(), &|bytes| progress.add(bytes))?;
 

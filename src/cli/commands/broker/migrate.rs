@@ -152,7 +152,7 @@ fn migrate(
     }
     let at_target = CloudConfig { pulsar: target.clone(), clusters: Vec::new(), is_embedded: false, ..config.clone() };
     let how = ProvisionArgs::default();
-    provision::run(&how, &at_target, &mut io::stdout())
+    provision::run(&how, &at_target, &mut io::stdout(), &mut io::stdout())
         .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })?;
     migration.check_target_accepts(&topics.to_copy)?;
 

@@ -48,7 +48,9 @@ pub fn run(args: &PromoteArgs) -> Result<(), CliError> {
         })?;
         let (term, remark) = describe(promotion);
         print(&format!("{} has the control plane in term {}{remark}\n", term.cluster, term.number));
-        print(&copy_to_standbys(&sites, &term, args.discard).await);
+        let report = copy_to_standbys(&sites, &term, args.discard).await;
+        print(&report.copied);
+        print(&report.warnings);
         Ok(())
     })?
 }

@@ -79,11 +79,16 @@ impl RunError {
 }
 
 /// Provisions all clusters, writing the plan and the progress to `out`.
-pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<(), RunError> {
+pub fn run(
+    args: &ProvisionArgs,
+    config: &CloudConfig,
+    out: &mut dyn Write,
+    warnings: &mut dyn Write,
+) -> Result<(), RunError> {
     let started = Instant::now();
-    let summary = apply(args, config, out)?;
+    let summary = apply(args, config, out, warnings)?;
     if !args.dry_run {
-        clusters::prepare_failover(config, &summary, out)?;
+        clusters::prepare_failover(config, &summary, out, warnings)?;
     }
     let seconds = started.elapsed().as_secs_f64();
     let steps = pluralize(summary.steps, "step");
@@ -98,8 +103,14 @@ pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> R
 }
 
 /// Creates and changes what the clusters need, but neither proves their replication nor gives them a term.
-pub(crate) fn apply(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<Summary, RunError> {
-    let mut report = ProgressPrinter { out, dry_run: args.dry_run, error: None, waiting: false, line_open: false };
+pub(crate) fn apply(
+    args: &ProvisionArgs,
+    config: &CloudConfig,
+    out: &mut dyn Write,
+    warnings: &mut dyn Write,
+) -> Result<Summary, RunError> {
+    let mut report =
+        ProgressPrinter { out, warnings, dry_run: args.dry_run, error: None, waiting: false, line_open: false };
     let gateways = args.gateways.unwrap_or(0) as usize;
     let summary = provision(config, gateways, args.dry_run, Duration::from_secs(args.wait), &mut report);
     let ProgressPrinter { out, error, .. } = report;
@@ -112,6 +123,7 @@ pub(crate) fn apply(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Wr
 /// Prints provisioning progress. A failed write stops the output but not the work, to avoid a half-provisioned cluster.
 struct ProgressPrinter<'a> {
     out: &'a mut dyn Write,
+    warnings: &'a mut dyn Write,
     dry_run: bool,
     error: Option<io::Error>,
     waiting: bool,
@@ -120,6 +132,12 @@ struct ProgressPrinter<'a> {
 }
 
 impl ProgressPrinter<'_> {
+    fn warn(&mut self, warning: &dyn std::fmt::Display) {
+        if self.error.is_none() {
+            self.error = writeln!(self.warnings, "warning: {warning}").err();
+        }
+    }
+
     fn print(&mut self, text: std::fmt::Arguments<'_>) {
         if self.error.is_none() {
             self.error = self.out.write_fmt(text).and_then(|()| self.out.flush()).err();
@@ -130,10 +148,10 @@ impl ProgressPrinter<'_> {
 impl Progress for ProgressPrinter<'_> {
     fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan) {
         for warning in &plan.warnings {
-            self.print(format_args!("warning: {warning}\n"));
+            self.warn(warning);
         }
         for unchecked in &plan.unchecked {
-            self.print(format_args!("warning: {unchecked}\n"));
+            self.warn(unchecked);
         }
         for remark in plan.notes.iter().chain(&plan.waiting) {
             self.print(format_args!("note: {}: {}\n", remark.cluster, remark.text));
@@ -182,7 +200,8 @@ pub(crate) fn load_and_run(args: &ProvisionArgs) -> Result<(), CliError> {
              migrate\"",
         ));
     }
-    run(args, &config, &mut std::io::stdout()).map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
+    run(args, &config, &mut io::stdout(), &mut io::stdout())
+        .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 
 #[cfg(test)]

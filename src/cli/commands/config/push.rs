@@ -216,7 +216,7 @@ pub(super) fn store(cloud: &CloudClient, envelope: &Envelope) -> Result<StoredDo
     // Only a server of another version finds more.
     let (_, printed) = sign::validated("document", &String::from_utf8_lossy(envelope.unverified_payload()))?;
     let mut warnings = stored.warnings.clone();
-    warnings.retain(|warning| !printed.iter().any(|known| warning.ends_with(&known.0.text)));
+    warnings.retain(|warning| !printed.iter().any(|known| known.to_string() == *warning));
     print_cloud_warnings(&warnings);
     eprintln!("stored as version {}", stored.version);
     Ok(stored)
@@ -349,8 +349,14 @@ mod tests {
         append(&mut state, EventKind::Enrolled { rollout: id.clone(), gateways });
         let given = append(&mut state, EventKind::Started { rollout: id });
         let number = state.index();
-        let fails =
-            |gateway| GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, reason: String::new() };
+        let fails = |gateway| GatewayVerdict {
+            gateway,
+            number,
+            model: None,
+            verdict: Verdict::Failure,
+            code: String::new(),
+            reason: String::new(),
+        };
         let reports = given.into_iter().take(failed).map(fails).collect();
         append(&mut state, EventKind::Reported { reports });
         state.decide(0).is_empty()

@@ -9,6 +9,7 @@ use super::show::Setting;
 use crate::client::cloud::CloudClient;
 use crate::client::remote::Request;
 use tidegate_api::gateways::GatewayView;
+use tidegate_config::LocalSource;
 use tidegate_config::layers::LayerDocument;
 use tidegate_config::tables::TableArray;
 use tidegate_fleet::artifact::Action;
@@ -69,7 +70,7 @@ pub(super) fn ask(cloud: &CloudClient, gateways: &[&GatewayView]) -> Vec<Option<
         let mut tables = RunningTables::default();
         for setting in settings {
             let Some(path) = path_in(&setting) else { continue };
-            if setting.source == "local file" {
+            if setting.source == LocalSource::File.name() {
                 tables.local.insert(path.clone());
             }
             tables.all.insert(path);

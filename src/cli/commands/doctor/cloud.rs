@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::check::Check;
 use super::disk::{self, DiskTarget};
 use super::finding::{Finding, Level};
-use super::link::{LaneTarget, PulsarEndpoint};
+use super::link::{LaneTarget, PulsarEndpoint, START_STANDALONE, standalone_port};
 use super::permissions::{self, ConfiguredFile};
 use super::{Report, certificates, clock, clusters, damage, gateway, limits, server_keys};
 use crate::client::cloud::CloudEndpoint;
@@ -28,7 +28,7 @@ use tidegate_provision::desired::ClusterEndpoint;
 use tidegate_provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::wire::Connector;
+use tidegate_pulsar::wire::{Connector, SettingNames};
 use tidegate_pulsar::{locked, names};
 use tidegate_store::forecast::Forecast;
 use tidegate_store::sinks::{clickhouse, mqtt, postgres};
@@ -86,14 +86,15 @@ pub fn checks(mut config: CloudConfig, target: &Target) -> Vec<Check> {
     checks.push(file_permissions(&config));
     checks.push(damage::missing_state(CloudConfig { file: target.file.clone(), ..config.clone() }));
     checks.extend(target.file.clone().map(|file| Check::blocking("damage", move || damage::config_files(&file))));
-    checks.push(pulsar(&config, &clock));
+    let standalone_port = standalone_port(target);
+    checks.push(pulsar(&config, standalone_port, &clock));
     if !config.is_embedded {
         let config = config.clone();
         checks.push(Check::blocking("topics", move || locked_topics(&config, &topics_api)));
     }
     checks.extend(clusters::checks(&config));
     let name = target.name();
-    checks.push(Check::blocking("provisioned", move || provisioned(&config, &name)));
+    checks.push(Check::blocking("provisioned", move || provisioned(&config, &name, standalone_port.is_some())));
     checks
 }
 
@@ -350,7 +351,7 @@ fn mqtt_broker(sink: MqttSink, clock: Clock) -> Check {
     })
 }
 
-fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
+fn pulsar(config: &CloudConfig, standalone_port: Option<u16>, clock: &Clock) -> Check {
     let pulsar = &config.pulsar;
     let credentials = Credentials::from(pulsar);
     let mut known: Vec<Finding> = certificates::token(&credentials, "pulsar", clock).into_iter().collect();
@@ -366,7 +367,8 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
             ..Default::default()
         },
         cluster: String::new(),
-        section: "pulsar",
+        setting_names: SettingNames::CLOUD,
+        standalone_port,
     };
     let topics = config.all_lanes().into_iter().map(|lane| names::lane_topic(&pulsar.tenant, &lane.name));
     let lanes = topics.map(|topic| LaneTarget { gateway: String::new(), topic, stopped: None }).collect();
@@ -436,7 +438,7 @@ fn locked_topics(config: &CloudConfig, api: &LocalCloud) -> Vec<Finding> {
 
 /// Reports what `tidegate broker provision --dry-run` finds missing: deduplication, retention, topics and
 /// subscriptions.
-fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
+fn provisioned(config: &CloudConfig, file: &str, is_standalone: bool) -> Vec<Finding> {
     let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new(), unchecked: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
     let why_unknown = "cannot determine whether the broker is provisioned";
@@ -446,7 +448,10 @@ fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
             conflicts.iter().map(|conflict| Finding::from_error("provisioned", conflict, why, "")).collect()
         }
         Err(ProvisionError::Access { cluster, error }) => {
-            let diagnosis = error.diagnosis().with_context(&format!("cannot access cluster {cluster}"));
+            let mut diagnosis = error.diagnosis().with_context(&format!("cannot access cluster {cluster}"));
+            if is_standalone && matches!(*error, AdminError::Unreachable { is_port_closed: true, .. }) {
+                diagnosis.remedy = Some(START_STANDALONE.to_owned());
+            }
             vec![Finding::from_diagnosis("provisioned", diagnosis, why_unknown, "check pulsar.admin")]
         }
         Err(e) => vec![Finding::from_error("provisioned", &e, why_unknown, "check pulsar.admin")],

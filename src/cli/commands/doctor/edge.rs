@@ -9,7 +9,7 @@ use super::check::Check;
 use super::disk::{self, DiskTarget};
 use super::finding::Finding;
 use super::gateway::{self, RunState};
-use super::link::{LaneTarget, OfflineLane, PulsarEndpoint};
+use super::link::{LaneTarget, OfflineLane, PulsarEndpoint, standalone_port};
 use super::permissions::{self, ConfiguredFile};
 use super::{certificates, clock, machine, membership};
 use crate::installation::effective_config::{self, EffectiveConfig};
@@ -22,7 +22,7 @@ use tidegate_config::joined::{CA_FILE, TOKEN_FILE};
 use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
-use tidegate_pulsar::wire::{Address, Connector};
+use tidegate_pulsar::wire::{Address, Connector, SettingNames};
 use tidegate_storage::outbox;
 
 /// Default port of Pulsar's web server, whose `Date` header serves as the time reference.
@@ -81,7 +81,7 @@ pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>)
             let why = "the broker cannot be reached without it";
             Finding::warning("joining", what, why, "start or restart the gateway, which replaces the file")
         }));
-        checks.extend(missing.is_empty().then(|| uplink(&config, run_state, &clock)));
+        checks.extend(missing.is_empty().then(|| uplink(&config, run_state, standalone_port(target), &clock)));
     }
     checks
 }
@@ -91,7 +91,7 @@ fn is_managed(config: &EdgeConfig, path: &Path) -> bool {
     config.joined.is_some() && [TOKEN_FILE, CA_FILE].iter().any(|name| path == config.gateway.data_dir.join(name))
 }
 
-fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
+fn uplink(config: &EdgeConfig, run_state: RunState, standalone_port: Option<u16>, clock: &Clock) -> Check {
     let uplink = &config.uplink;
     if uplink.pulsar.is_empty() {
         let what = "no uplink is configured: events are only buffered";
@@ -114,7 +114,8 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
         urls,
         connector: connector.clone(),
         cluster: name,
-        section: "uplink",
+        setting_names: SettingNames::EDGE,
+        standalone_port,
     };
     let mut endpoints = uplink.clusters().into_iter().map(endpoint).collect::<Vec<_>>().into_iter();
     let config = config.clone();
@@ -221,7 +222,7 @@ mod tests {
         config.uplink.pulsar = vec!["pulsar://127.0.0.1:1".to_owned()];
         let (tell, told) = mpsc::channel();
         let look = move || {
-            let found = Check::run_all(vec![uplink(&config, RunState::Stopped, &Clock::system())]);
+            let found = Check::run_all(vec![uplink(&config, RunState::Stopped, None, &Clock::system())]);
             tell.send(found).unwrap();
         };
         tasks::thread("doctor", look).unwrap();

@@ -10,8 +10,10 @@ use super::check::timed_out;
 use super::finding::{Finding, Level};
 use super::gateway::RunState;
 use super::inspection;
+use crate::installation::standalone_files;
+use crate::installation::target::Target;
 use tidegate_common::net::DialError;
-use tidegate_pulsar::wire::{Address, Connector, LinkError};
+use tidegate_pulsar::wire::{Address, Connector, LinkError, SettingNames};
 use tidegate_uplink::{Destination, Route, Routes};
 
 const NAME: &str = "broker";
@@ -24,6 +26,8 @@ const TOPICS_MAX: Duration = Duration::from_secs(12);
 const SLACKS_FOR_TOPICS: u32 = 4;
 
 const WHY: &str = "events wait on disk until the connection works; nothing is lost while there is space";
+
+pub const START_STANDALONE: &str = "start `tidegate standalone`, which runs this broker";
 
 #[derive(Clone, Debug)]
 pub struct LaneTarget {
@@ -50,8 +54,15 @@ pub struct PulsarEndpoint {
     pub connector: Connector,
     /// The cluster's name, which is part of producer names.
     pub cluster: String,
-    /// Name of the configuration section that these settings come from, so that error messages name the right keys.
-    pub section: &'static str,
+    pub setting_names: SettingNames,
+    /// See [`standalone_port`].
+    pub standalone_port: Option<u16>,
+}
+
+/// Returns the port of the embedded broker, if `target` is a file of `tidegate standalone`.
+pub fn standalone_port(target: &Target) -> Option<u16> {
+    let cloud = standalone_files::cloud_of(target.file.as_deref()?, &target.env)?;
+    cloud.is_embedded.then(|| cloud.broker.listen.port())
 }
 
 impl PulsarEndpoint {
@@ -95,6 +106,9 @@ impl PulsarEndpoint {
     async fn explain(&self, address: &Address, error: LinkError) -> Finding {
         let inspected = match error {
             LinkError::Proxy { .. } => return self.error_finding("proxy", &error, WHY),
+            LinkError::Connect { .. } if self.standalone_port == Some(address.port) => {
+                return Finding::error(NAME, error.diagnosis().cause, WHY, START_STANDALONE);
+            }
             LinkError::Tls { .. } | LinkError::Protocol { .. } | LinkError::Lost { .. } | LinkError::Timeout { .. }
                 if address.tls =>
             {
@@ -103,7 +117,9 @@ impl PulsarEndpoint {
             _ => None,
         };
         let mut finding = inspected.unwrap_or_else(|| self.error_finding(NAME, &error, WHY));
-        if self.section == "uplink" && matches!(error, LinkError::Dns { .. } | LinkError::Connect { .. }) {
+        if self.setting_names == SettingNames::EDGE
+            && matches!(error, LinkError::Dns { .. } | LinkError::Connect { .. })
+        {
             finding.remedy += ". If this network requires a proxy, set uplink.proxy";
         }
         finding
@@ -159,13 +175,7 @@ impl PulsarEndpoint {
     }
 
     fn error_finding(&self, check: &'static str, error: &LinkError, why: &str) -> Finding {
-        let mut finding = Finding::from_diagnosis(check, error.diagnosis(), why, "check the broker's log");
-        let section = self.section;
-        if section != "uplink" {
-            let remedy = finding.remedy.replace("uplink.pulsar", &format!("{section}.service"));
-            finding.remedy = remedy.replace("uplink.", &format!("{section}."));
-        }
-        finding
+        Finding::from_diagnosis(check, error.diagnosis_with(self.setting_names), why, "check the broker's log")
     }
 }
 
@@ -223,10 +233,10 @@ fn dedup_finding(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
 mod tests {
     use super::*;
 
-    fn way(urls: &[&str], section: &'static str) -> PulsarEndpoint {
+    fn way(urls: &[&str], setting_names: SettingNames) -> PulsarEndpoint {
         let connector = Connector { connect_timeout: STEP_MAX, ..Default::default() };
         let urls = urls.iter().map(|url| (*url).to_owned()).collect();
-        PulsarEndpoint { urls, connector, cluster: "standalone".into(), section }
+        PulsarEndpoint { urls, connector, cluster: "standalone".into(), setting_names, standalone_port: None }
     }
 
     #[tokio::test]
@@ -234,7 +244,7 @@ mod tests {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let url = format!("pulsar://{free}");
         let lane = LaneTarget { gateway: "a".into(), topic: "persistent://t/telemetry/a".into(), stopped: None };
-        let found = way(&[&url, "pulsar://no.such.name.invalid"], "pulsar").check(vec![lane]).await;
+        let found = way(&[&url, "pulsar://no.such.name.invalid"], SettingNames::CLOUD).check(vec![lane]).await;
         assert_eq!(found.len(), 2, "nobody is there to be asked for lanes: {found:?}");
         assert!(found[0].remedy.contains("check that the broker is running there"), "{found:?}");
         assert!(found[1].remedy.contains("check pulsar.service and this machine's DNS"), "{found:?}");

@@ -50,8 +50,6 @@ use crate::terminal::text::json_line;
 use tidegate_cloud_config::Sink;
 use tidegate_config::Mode;
 use tidegate_fleet::artifact::Action;
-use tidegate_pulsar::admin_error::AdminError;
-use tidegate_pulsar::wire::LinkError;
 use tidegate_storage::service_user::UserGuard;
 
 pub use self::disk::used_bytes;
@@ -199,24 +197,10 @@ fn ask_gateways(args: &DoctorArgs) -> Result<ExitCode, CliError> {
 
 /// Runs all checks for `target`, each with a timeout.
 pub fn examine(target: &Target) -> Report {
-    let mut report = run_checks(target);
-    let cloud = target.file.as_deref().and_then(|file| standalone_files::cloud_of(file, &target.env));
-    if let Some(cloud) = cloud.filter(|cloud| cloud.is_embedded) {
-        advise_standalone(&mut report.findings, cloud.broker.listen.port());
-    }
+    let report = run_checks(target);
     match target.note() {
         Some(note) => Report { heading: format!("{} ({note})", report.heading), ..report },
         None => report,
-    }
-}
-
-/// Replaces the advice to start Pulsar, for findings about a standalone's own broker at `port`.
-fn advise_standalone(findings: &mut [Finding], port: u16) {
-    let remedies = [LinkError::CONNECT_REMEDY, AdminError::CONNECT_REMEDY];
-    for finding in findings.iter_mut().filter(|finding| finding.what.contains(&format!(":{port}"))) {
-        if remedies.iter().any(|remedy| finding.remedy.starts_with(remedy)) {
-            finding.remedy = "start `tidegate standalone`, which runs this broker".to_owned();
-        }
     }
 }
 

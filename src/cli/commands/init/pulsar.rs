@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_config::secret::Secret;
 use tidegate_control::joining::broker_tokens::BrokerTokens;
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::wire::{Address, Connector, LinkError};
+use tidegate_pulsar::wire::{Address, Connector, LinkError, SettingNames};
 
 /// Maximum size of a token, key or CA file that is copied.
 const COPY_BYTES_MAX: usize = 1 << 20;
@@ -62,11 +63,7 @@ pub fn provision(config: &CloudConfig, services: &[Address], clock: &Clock) -> R
     services.iter().try_for_each(|service| check_connection(config, service, clock))?;
     let others = if services.len() > 1 { " and its standby, and proving their replication" } else { "" };
     eprintln!("provisioning {}{others} …", config.pulsar.admin);
-    let mut out = Vec::new();
-    let done = provision::run(&ProvisionArgs::default(), config, &mut out);
-    for warning in String::from_utf8_lossy(&out).lines().filter(|line| line.starts_with("warning: ")) {
-        eprintln!("tidegate: {warning}");
-    }
+    let done = provision::run(&ProvisionArgs::default(), config, &mut io::sink(), &mut io::stderr());
     done.map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 
@@ -90,10 +87,10 @@ fn check_connection(config: &CloudConfig, service: &Address, clock: &Clock) -> R
         Err(LinkError::Refused { message, .. }) if tests_token => Err(CliError::usage(format!(
             "{service} rejects a token from --token-command ({message}); let the program print tokens for this cluster"
         ))),
-        // The error names keys of `edge.toml`. Name the options of this command instead.
-        Err(error) => Err(CliError::temporary(
-            error.to_string().replace("uplink.pulsar", "--pulsar").replace("uplink.ca_file", "--ca-file"),
-        )),
+        Err(error) => {
+            let options = SettingNames { service: "--pulsar", ca_file: "--ca-file", ..SettingNames::CLOUD };
+            Err(CliError::temporary(error.diagnosis_with(options)))
+        }
     }
 }
 

@@ -246,7 +246,7 @@ fn restore_fleet(
     let provisioned = fleet::restore_topics(backup, config, runtime, progress)?;
     let outcome = orders.apply(backup, config)?;
     // The first term says that the fleet's topics are complete, so this comes last.
-    clusters::prepare_failover(config, &provisioned, &mut io::sink())?;
+    clusters::prepare_failover(config, &provisioned, &mut io::sink(), &mut io::sink())?;
     Ok(outcome)
 }
 

@@ -16,7 +16,8 @@ use tidegate_readings::rules::{Rule, When};
 const LOCAL_RULES_MAX: usize = 100;
 /// A name is suggested only from among this many.
 const CANDIDATES_MAX: usize = 1000;
-const NO_RECEIVER: &str = "there is no receiver, so nobody is notified; add one with \"tidegate alerts receivers set\"";
+const NO_RECEIVER: &str = "there is no receiver, so nobody is notified; an administrator can add one in the \
+                           console under Rules, or with \"tidegate alerts receivers set\"";
 
 /// The names that exist in the fleet.
 struct Vocabulary<'i> {

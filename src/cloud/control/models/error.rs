@@ -13,10 +13,7 @@ use tidegate_topics::{TopicError, WriteError};
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
     /// The model's manifest or its signature is invalid.
-    ///
-    /// The error type is shared with the gateway, so config keys in its message are rewritten from `[downlink]` to
-    /// `[control]`.
-    #[error("{}", .0.to_string().replace("downlink.", "control."))]
+    #[error(transparent)]
     Manifest(#[from] ManifestError),
     #[error(
         "the manifest is for model {manifest} but was uploaded as {requested}; send it to \

@@ -90,16 +90,16 @@ pub enum DescriptionsError {
     TooManyRules(usize),
     #[error("the rules have {0} bytes, and the limit is {RULES_BYTES_MAX}; let one rule match many series with *")]
     RulesTooLarge(usize),
-    #[error("rule {number}: {} {error}", error.key())]
-    Rule { number: usize, error: RuleError },
+    #[error("rule {name:?}: {} {error}", error.key())]
+    Rule { name: String, error: RuleError },
     #[error("two {kind} have the name {name:?}; rename one of them")]
     DuplicateName { kind: &'static str, name: String },
     #[error("{0} receivers are more than the limit of {RECEIVERS_MAX}; let an Alertmanager route the alerts")]
     TooManyReceivers(usize),
     #[error("the receivers have {0} bytes, and the limit is {RECEIVERS_BYTES_MAX}; give them fewer CA certificates")]
     ReceiversTooLarge(usize),
-    #[error("receiver {number}: {} {error}", error.key())]
-    Receiver { number: usize, error: ReceiverError },
+    #[error("receiver {name:?}: {} {error}", error.key())]
+    Receiver { name: String, error: ReceiverError },
 }
 
 /// The parts of a valid change that differ from the present state.
@@ -252,9 +252,10 @@ impl Descriptions {
             return Err(DescriptionsError::TooManyReceivers(changes.len()));
         }
         let mut receivers = Vec::new();
-        for (index, change) in changes.iter().enumerate() {
+        for change in changes {
             let completed = change.completed(self.receivers.iter().find(|stored| stored.name == change.name));
-            receivers.push(completed.map_err(|error| DescriptionsError::Receiver { number: index + 1, error })?);
+            receivers
+                .push(completed.map_err(|error| DescriptionsError::Receiver { name: change.name.clone(), error })?);
         }
         check_unique("receivers", receivers.iter().map(|receiver| &receiver.name))?;
         match json_bytes(&receivers) {
@@ -268,8 +269,8 @@ pub fn check_rules(rules: &[Rule]) -> Result<(), DescriptionsError> {
     if rules.len() > RULES_MAX {
         return Err(DescriptionsError::TooManyRules(rules.len()));
     }
-    for (index, rule) in rules.iter().enumerate() {
-        rule.check().map_err(|error| DescriptionsError::Rule { number: index + 1, error })?;
+    for rule in rules {
+        rule.check().map_err(|error| DescriptionsError::Rule { name: rule.name.clone(), error })?;
     }
     check_unique("rules", rules.iter().map(|rule| &rule.name))?;
     match json_bytes(&rules) {
@@ -377,11 +378,11 @@ mod tests {
             (refuse("rules", 1001, &rule), "1001 rules are more"),
             (refuse("rules", 1000, &rule), "the rules have"),
             (refuse("rules", 2, &|_| rule(7)), "two rules have the name \"7\""),
-            (refuse("rules", 1, &|_| json!({ "name": "a" })), "rule 1: series is missing"),
+            (refuse("rules", 1, &|_| json!({ "name": "a" })), "rule \"a\": series is missing"),
             (refuse("receivers", 101, &receiver), "101 receivers are more"),
             (refuse("receivers", 100, &receiver), "the receivers have"),
             (refuse("receivers", 2, &|_| receiver(7)), "two receivers have the name"),
-            (refuse("receivers", 1, &|_| json!({ "name": "a" })), "receiver 1: url is not"),
+            (refuse("receivers", 1, &|_| json!({ "name": "a" })), "receiver \"a\": url is not"),
         ] {
             assert!(refusal.starts_with(start), "{refusal}");
         }

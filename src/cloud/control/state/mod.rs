@@ -456,8 +456,14 @@ mod tests {
             let rollout = id.clone();
             let reason = String::new();
             let audience = Audience::default();
-            let report =
-                GatewayVerdict { gateway: gateway.clone(), number: 3, model: None, verdict, reason: String::new() };
+            let report = GatewayVerdict {
+                gateway: gateway.clone(),
+                number: 3,
+                model: None,
+                verdict,
+                code: String::new(),
+                reason: String::new(),
+            };
             for what in [
                 EventKind::Created {
                     layer: None,

@@ -97,11 +97,8 @@ impl From<EventRejection> for RequestError {
     }
 }
 
-/// Rewords a gateway's rejection of a signed item for the cloud, whose section is `[control]` instead of `[downlink]`.
 impl From<Rejection> for RequestError {
     fn from(rejection: Rejection) -> Self {
-        let text = rejection.to_string();
-        let text = text.replace("downlink.", "control.").replace("this gateway does not", "this server does not");
-        Self::Invalid(format!("{}: {text}", rejection.code()))
+        Self::Invalid(format!("{}: {}", rejection.code(), rejection.diagnosis_by("server")))
     }
 }

@@ -8,6 +8,7 @@ use crate::state::reports::{RejectedMessage, ReportedAlerts};
 use crate::state::rollout::GatewayName;
 use crate::state::{ControlState, timestamp};
 use tidegate_common::sys::clock::{DRIFT_MS_MAX, describe_offset};
+use tidegate_fleet::artifact::Rejection;
 use tidegate_fleet::problem::{Problem, ProblemCode};
 
 /// What alerts need to know about a gateway that has joined, and so is expected to report.
@@ -83,7 +84,7 @@ pub(super) fn current_rejection<'s>(state: &'s ControlState, gateway: &GatewayNa
     let rejected = reported.rejected.as_ref()?;
     let assigned = state.rollouts.assignment(gateway);
     // A rollout that a restore has set back sends what the gateway has already. Rejecting that is no fault.
-    let is_for_number = ["older:", "number-reused:"].iter().any(|code| rejected.reason.starts_with(code));
+    let is_for_number = Rejection::NUMBER_CODES.contains(&rejected.code.as_str());
     if is_for_number && assigned.as_ref().is_some_and(|assigned| reported.has_content_of(assigned)) {
         return None;
     }

@@ -124,6 +124,7 @@ fn entry_view(state: &ControlState, entry: &LogEntry) -> RolloutLogEntryView {
         number: entry.index,
         at: time(entry.at_ms),
         by: entry.by.clone(),
+        is_automatic: entry.is_automatic,
         what: entry.what.to_string(),
         rollout: entry.rollout.clone().map(String::from),
         document: entry.target.map(|target| named_document(state, Some(target))),

@@ -16,6 +16,9 @@ const LOCAL_RULES_MAX: usize = 1000;
 pub fn all_rules(targets: &RuleTargets, inputs: &CoverageInputs) -> FleetRules {
     let coverage = Coverage::of(inputs);
     let mut list = fleet_rules(targets);
+    for RuleStatus { rule, condition, .. } in &mut list.items {
+        *condition = Rule { gateway: inputs.names.name_of(&rule.gateway), ..rule.clone() }.describe();
+    }
     let mut local = BTreeMap::new();
     for covered in &coverage.rules {
         let status = if let Some(gateway) = &covered.local_to {

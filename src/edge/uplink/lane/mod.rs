@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -63,7 +64,7 @@ const LONG_OUTAGE: Duration = Duration::from_secs(600);
 const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has \
          been verified to belong to the right cluster";
 
-/// Prefix of the status warning shown while events are redirected because of a Pulsar blue/green cluster migration.
+/// Start of the status warning shown while events are redirected because of a Pulsar blue/green cluster migration.
 const MIGRATED: &str = "the configured cluster has migrated";
 
 /// Warning shown after the lane has left its producer name to another running gateway.
@@ -111,10 +112,18 @@ pub struct LaneTask {
     /// Writer for events that can never be delivered.
     pub dead_letters: DeadLetterWriter,
     pub links: Links,
+    pub warnings: Mutex<LaneWarnings>,
     /// Suppresses repeated log lines until the link is stable again.
     pub log_throttle: LogThrottle,
     pub clock: Clock,
     pub metrics: LaneMetrics,
+}
+
+/// The warnings of a lane. Its status shows the first one.
+#[derive(Clone, Default)]
+pub struct LaneWarnings {
+    deduplication: Option<String>,
+    migration: Option<String>,
 }
 
 /// Delivers the lane until `stop` is canceled, following failovers between clusters.
@@ -378,8 +387,6 @@ impl LaneTask {
     }
 
     /// Shows or clears the status warning that events are redirected to a new Pulsar cluster after a migration.
-    ///
-    /// A warning about deduplication takes precedence.
     fn set_successor(&self, successor: Option<&Address>) {
         let warning = successor.map(|to| {
             format!(
@@ -387,8 +394,13 @@ impl LaneTask {
                  uplink.pulsar to the new cluster before you shut down the old one"
             )
         });
-        self.links
-            .update(&self.name, |l| l.warning = l.warning.take().filter(|w| !w.starts_with(MIGRATED)).or(warning));
+        self.warnings.lock().migration = warning;
+        self.show_warning();
+    }
+
+    fn show_warning(&self) {
+        let LaneWarnings { deduplication, migration } = self.warnings.lock().clone();
+        self.links.update(&self.name, |link| link.warning = deduplication.or(migration));
     }
 
     /// Waits until no data limit or quiet hours apply. The lane stays disconnected meanwhile, because even an idle
@@ -482,7 +494,8 @@ impl LaneTask {
         if let Some(warning) = &warning {
             tracing::error!(lane = self.name, "{warning}");
         }
-        self.links.update(&self.name, |l| l.warning = warning.or(l.warning.take().filter(|w| w.starts_with(MIGRATED))));
+        self.warnings.lock().deduplication = warning;
+        self.show_warning();
     }
 
     /// Exports the number of events in flight to the link status.

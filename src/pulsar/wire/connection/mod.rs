@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use tokio_util::io::poll_read_buf;
 
 use super::address::Address;
-use super::error::{LinkError, refused};
+use super::error::{LinkError, TlsFault, refused};
 use super::frame::{self, Frame, Frames};
 use super::keep_alive::{Announcement, Check, KeepAlive};
 use super::multiplex::Multiplexer;
@@ -224,7 +224,7 @@ impl Connector {
         })?;
         let secured = TlsConnector::from(config).connect(name, stream).await.map_err(|reason| LinkError::Tls {
             broker: address.authority(),
-            advice: tls_advice(&reason),
+            fault: tls_fault(&reason),
             is_rejection: matches!(
                 reason.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()),
                 Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_))
@@ -235,24 +235,18 @@ impl Connector {
     }
 }
 
-fn tls_advice(error: &std::io::Error) -> &'static str {
+fn tls_fault(error: &std::io::Error) -> TlsFault {
     use rustls::CertificateError as C;
     match error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidCertificate(why)) => match why {
             // A different CA with the same name results in `BadSignature`.
-            C::UnknownIssuer | C::BadSignature => {
-                "the broker's CA is not trusted: add its certificate to uplink.ca_file (not on a joined gateway, which \
-                 fetches it), or log in first if the network has a captive portal. A proxy that inspects TLS also \
-                 causes this"
-            }
-            C::NotValidForName | C::NotValidForNameContext { .. } => {
-                "the broker's certificate is for another host name: use that name in uplink.pulsar"
-            }
-            C::Expired | C::ExpiredContext { .. } => "renew the broker's certificate, or check this machine's clock",
-            C::NotValidYet | C::NotValidYetContext { .. } => "check this machine's clock",
-            _ => "check the broker's certificate",
+            C::UnknownIssuer | C::BadSignature => TlsFault::UnknownCa,
+            C::NotValidForName | C::NotValidForNameContext { .. } => TlsFault::OtherHost,
+            C::Expired | C::ExpiredContext { .. } => TlsFault::Expired,
+            C::NotValidYet | C::NotValidYetContext { .. } => TlsFault::NotValidYet,
+            _ => TlsFault::InvalidCertificate,
         },
-        _ => "check that this port uses TLS (usually 6651) and that no captive portal intercepts the connection",
+        _ => TlsFault::Other,
     }
 }
 

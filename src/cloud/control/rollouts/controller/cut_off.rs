@@ -70,7 +70,14 @@ async fn wave_does_not_advance_while_reports_cannot_be_read() {
     let rollout = RolloutId::from("r");
     let gateway = GatewayName::from("press-7");
     roll_out(&topics, 1, &rollout, &gateway);
-    let told = GatewayVerdict { gateway, number: 3, model: None, verdict: Verdict::Success, reason: String::new() };
+    let told = GatewayVerdict {
+        gateway,
+        number: 3,
+        model: None,
+        verdict: Verdict::Success,
+        code: String::new(),
+        reason: String::new(),
+    };
     log(&topics, 1, EventKind::Reported { reports: vec![told] });
     let mut memory = ControllerMemory::default();
     cut_off(&topics);

@@ -184,6 +184,8 @@ impl ReportProcessor {
             number: assignment.number,
             model,
             verdict: Verdict::Failure,
+            // The code of the rejection is about the message, and says nothing about a model in it.
+            code: String::new(),
             reason: sanitize(format!("refused: {}", rejected.reason)),
         };
         let mut failures = vec![failure(None)];
@@ -296,7 +298,7 @@ fn is_recovering(state: &ControlState, gateway: &GatewayName, reported: &Reporte
 /// Returns whether a verdict on a model counts. A gateway that cannot store models reports all of them as failed, and
 /// then only the model of its rollout counts.
 fn is_counted(state: &ControlState, verdict: &GatewayVerdict) -> bool {
-    if !verdict.reason.starts_with(MODELS_NOT_STORED) {
+    if verdict.code != MODELS_NOT_STORED {
         return true;
     }
     let Some(rolled_out) = state.rollouts.model_of(&verdict.gateway) else { return false };

@@ -146,7 +146,7 @@ fn assigned(leader: &mut TestLeader, document: TargetDigest, verdict: Verdict) -
     let gateway = GatewayName::from("press-7");
     leader.request(1, EventKind::Assigned { gateways: vec![gateway.clone()], target: Some(document).into() });
     let number = leader.state.rollouts.assignment(&gateway).unwrap().number;
-    let report = GatewayVerdict { gateway, number, model: None, verdict, reason: String::new() };
+    let report = GatewayVerdict { gateway, number, model: None, verdict, code: String::new(), reason: String::new() };
     leader.decide(EventKind::Reported { reports: vec![report] });
     number
 }
@@ -283,7 +283,7 @@ fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() 
     let number = assigned(&mut leader, second, Verdict::Success);
     let gateway = GatewayName::from("press-7");
     let reason = "link-lost".to_owned();
-    let left = GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, reason };
+    let left = GatewayVerdict { gateway, number, model: None, verdict: Verdict::Failure, code: reason.clone(), reason };
     leader.decide(EventKind::Reported { reports: vec![left] });
     leader.hear("press-7", 3, OWN, present());
     assert_eq!(leader.due(), []);
@@ -328,7 +328,7 @@ fn model_storage_failure_fails_only_the_affected_model() {
     let verdict = Verdict::Failure;
     let reason = MODELS_NOT_STORED.to_owned();
     let model = Some(VerdictModel { name: name("new"), version: 1, mode: None });
-    let failed = GatewayVerdict { gateway: press, number, model, verdict, reason };
+    let failed = GatewayVerdict { gateway: press, number, model, verdict, code: reason.clone(), reason };
     assert_eq!(leader.due(), [EventKind::Reported { reports: vec![failed] }]);
 }
 

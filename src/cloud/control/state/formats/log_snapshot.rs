@@ -162,6 +162,7 @@ pub struct LogEntry {
     pub index: u64,
     pub at_ms: UnixMs,
     pub by: String,
+    pub is_automatic: bool,
     pub what: String,
     pub rollout: Option<RolloutId>,
     pub target: Option<TargetDigest>,

@@ -114,6 +114,7 @@ pub struct AssignmentResult {
     #[serde(default)]
     pub seq: u64,
     pub outcome: Outcome,
+    pub code: String,
     pub reason: String,
     pub received_ms: u64,
 }
@@ -125,12 +126,14 @@ pub struct ReportedModel {
     pub digest: Sha256Digest,
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
+    pub code: String,
     pub reason: String,
     pub received_ms: u64,
 }
 
 #[derive(Serialize, Deserialize)]
 pub struct RejectedMessage {
+    pub code: String,
     pub reason: String,
     pub received_ms: u64,
 }

@@ -30,6 +30,7 @@ pub struct LogEntry {
     pub index: u64,
     pub at_ms: UnixMs,
     pub by: String,
+    pub is_automatic: bool,
     /// The event kind, as one word.
     pub what: Cow<'static, str>,
     pub rollout: Option<RolloutId>,
@@ -238,7 +239,8 @@ impl LogEntry {
             Author::Operator { name } => name.clone(),
         };
         let rejection = result.as_ref().err().map(ToString::to_string);
-        let mut line = Self { index, at_ms: event.at_ms, by, rejection, ..Self::default() };
+        let is_automatic = matches!(event.by, Author::Controller { .. });
+        let mut line = Self { index, at_ms: event.at_ms, by, is_automatic, rejection, ..Self::default() };
         line.describe(&event.what);
         line
     }
@@ -311,7 +313,7 @@ mod tests {
             let number = self.rollouts.assignment(&press()).unwrap().number;
             let verdict = Verdict::Success;
             let reason = String::new();
-            let report = GatewayVerdict { gateway: press(), number, model: None, verdict, reason };
+            let report = GatewayVerdict { gateway: press(), number, model: None, verdict, code: String::new(), reason };
             self.request(EventKind::Reported { reports: vec![report] });
         }
 

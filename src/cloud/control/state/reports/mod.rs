@@ -137,7 +137,9 @@ pub struct AssignmentResult {
     /// The report's sequence number.
     pub seq: u64,
     pub outcome: Outcome,
-    /// Reason code, followed by details.
+    /// The reason's code, which may be that of a later release.
+    pub code: String,
+    /// The code and its details, for operators.
     pub reason: String,
     /// Time of the report, in Unix milliseconds.
     pub received_ms: u64,
@@ -152,7 +154,9 @@ pub struct ReportedModel {
     /// The assignment that the report is about, and the report's sequence number.
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
-    /// Reason code, followed by details.
+    /// The reason's code, which may be that of a later release.
+    pub code: String,
+    /// The code and its details, for operators.
     pub reason: String,
     /// Time of the report, in Unix milliseconds.
     pub received_ms: u64,
@@ -161,7 +165,9 @@ pub struct ReportedModel {
 /// A control message from the cloud that a gateway rejected, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedMessage {
-    /// Reason code, followed by details.
+    /// The reason's code, which may be that of a later release.
+    pub code: String,
+    /// The code and its details, for operators.
     pub reason: String,
     /// Time of the report, in Unix milliseconds.
     pub received_ms: u64,
@@ -408,23 +414,33 @@ impl ReportedState {
             ReportBody::Leaving | ReportBody::DuplicateIdentity | ReportBody::Answer { .. } => {}
             ReportBody::Model { seq, epoch, number, name, version, digest, outcome, reason, detail } => {
                 let at = (AssignmentNumber::new(epoch, number), seq);
-                let reason = format_reason(reason, detail);
-                self.record_model_result(ReportedModel { name, version, digest, at, outcome, reason, received_ms });
+                let (code, reason) = code_and_text(reason, &detail);
+                self.record_model_result(ReportedModel {
+                    name,
+                    version,
+                    digest,
+                    at,
+                    outcome,
+                    code,
+                    reason,
+                    received_ms,
+                });
             }
             ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
                 self.detect_lost_record(seq, outcome);
                 if outcome == Outcome::Fallback && reason == ConfigFailureReason::SlotDamaged.code() {
                     self.lost = self.lost.max(Some(AssignmentNumber::new(epoch, number)));
                 }
-                let reason = format_reason(reason, detail);
-                let result = AssignmentResult { epoch, number, seq, outcome, reason, received_ms };
+                let (code, reason) = code_and_text(reason, &detail);
+                let result = AssignmentResult { epoch, number, seq, outcome, code, reason, received_ms };
                 // A result for another number must not replace the result that the rollout is waiting for.
                 if assigned == Some(number) && self.decided.as_ref().is_none_or(|earlier| result.replaces(earlier)) {
                     self.decided = Some(result);
                 }
             }
             ReportBody::Refused { reason, detail } => {
-                self.rejected = Some(RejectedMessage { reason: format_reason(reason, detail), received_ms });
+                let (code, reason) = code_and_text(reason, &detail);
+                self.rejected = Some(RejectedMessage { code, reason, received_ms });
             }
         }
     }
@@ -541,10 +557,13 @@ impl ReportedState {
         const MODEL: usize = 6 * ITEM;
         let lanes: usize = self.lanes.iter().map(|lane| lane.name.len() + ITEM).sum();
         let models: usize = self.models.iter().map(|model| model.name.as_str().len() + MODEL).sum();
-        let results: usize =
-            self.model_results.iter().map(|result| result.name.as_str().len() + result.reason.len() + 2 * ITEM).sum();
-        let reasons = self.decided.as_ref().map_or(0, |decided| decided.reason.len())
-            + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
+        let results: usize = self
+            .model_results
+            .iter()
+            .map(|result| result.name.as_str().len() + result.code.len() + result.reason.len() + 2 * ITEM)
+            .sum();
+        let reasons = self.decided.as_ref().map_or(0, |decided| decided.code.len() + decided.reason.len())
+            + self.rejected.as_ref().map_or(0, |refused| refused.code.len() + refused.reason.len());
         let health = self.health.as_ref().map_or(0, |health| health.bytes()) + 4 * ITEM * self.parts.len();
         let alerts = self.alerts.as_ref().map_or(0, |alerts| alerts.status.bytes());
         let of_lane = |lane: &LaneProgress| {
@@ -629,9 +648,10 @@ fn verdict(outcome: Outcome) -> Option<Verdict> {
     }
 }
 
-fn format_reason(code: String, detail: String) -> String {
+fn code_and_text(code: String, detail: &str) -> (String, String) {
     let separator = if code.is_empty() || detail.is_empty() { "" } else { ": " };
-    sanitize(format!("{code}{separator}{detail}"))
+    let text = sanitize(format!("{code}{separator}{detail}"));
+    (sanitize_name(code), text)
 }
 
 /// Truncates untrusted text to [`TEXT_MAX`] bytes and replaces control characters with spaces.

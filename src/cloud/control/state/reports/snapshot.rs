@@ -106,6 +106,7 @@ impl From<AssignmentResult> for format::AssignmentResult {
             number: result.number,
             seq: result.seq,
             outcome: result.outcome,
+            code: result.code,
             reason: result.reason,
             received_ms: result.received_ms,
         }
@@ -119,6 +120,7 @@ impl From<format::AssignmentResult> for AssignmentResult {
             number: saved.number,
             seq: saved.seq,
             outcome: saved.outcome,
+            code: saved.code,
             reason: saved.reason,
             received_ms: saved.received_ms,
         }
@@ -133,6 +135,7 @@ impl From<ReportedModel> for format::ReportedModel {
             digest: model.digest,
             at: model.at,
             outcome: model.outcome,
+            code: model.code,
             reason: model.reason,
             received_ms: model.received_ms,
         }
@@ -147,6 +150,7 @@ impl From<format::ReportedModel> for ReportedModel {
             digest: saved.digest,
             at: saved.at,
             outcome: saved.outcome,
+            code: saved.code,
             reason: saved.reason,
             received_ms: saved.received_ms,
         }
@@ -155,13 +159,13 @@ impl From<format::ReportedModel> for ReportedModel {
 
 impl From<RejectedMessage> for format::RejectedMessage {
     fn from(message: RejectedMessage) -> Self {
-        Self { reason: message.reason, received_ms: message.received_ms }
+        Self { code: message.code, reason: message.reason, received_ms: message.received_ms }
     }
 }
 
 impl From<format::RejectedMessage> for RejectedMessage {
     fn from(saved: format::RejectedMessage) -> Self {
-        Self { reason: saved.reason, received_ms: saved.received_ms }
+        Self { code: saved.code, reason: saved.reason, received_ms: saved.received_ms }
     }
 }
 

@@ -21,9 +21,15 @@ impl ReportedState {
         epoch: u64,
         assigned: Option<&Assignment>,
     ) -> impl Iterator<Item = GatewayVerdict> + use<> {
-        let report =
-            |number, verdict, reason| GatewayVerdict { gateway: gateway.clone(), number, model: None, verdict, reason };
-        let success = |number| report(number, Verdict::Success, String::new());
+        let report = |number, verdict, code, reason| GatewayVerdict {
+            gateway: gateway.clone(),
+            number,
+            model: None,
+            verdict,
+            code,
+            reason,
+        };
+        let success = |number| report(number, Verdict::Success, String::new(), String::new());
         let mut verdicts = Vec::new();
         let mut failed_number = None;
         if let Some(decided) = self.decided.as_ref().filter(|decided| decided.epoch == epoch) {
@@ -35,7 +41,12 @@ impl ReportedState {
                 }
                 Some(Verdict::Failure) => {
                     failed_number = Some(decided.number);
-                    verdicts.push(report(decided.number, Verdict::Failure, decided.reason.clone()));
+                    verdicts.push(report(
+                        decided.number,
+                        Verdict::Failure,
+                        decided.code.clone(),
+                        decided.reason.clone(),
+                    ));
                 }
                 None => {}
             }
@@ -61,7 +72,14 @@ impl ReportedState {
             let mode = result.mode();
             let verdict = if mode.is_some() { Verdict::Success } else { Verdict::Failure };
             let model = Some(VerdictModel { name: result.name.clone(), version: result.version, mode });
-            Some(GatewayVerdict { gateway: gateway.clone(), number, model, verdict, reason: result.reason.clone() })
+            Some(GatewayVerdict {
+                gateway: gateway.clone(),
+                number,
+                model,
+                verdict,
+                code: result.code.clone(),
+                reason: result.reason.clone(),
+            })
         })
     }
 
@@ -82,7 +100,7 @@ impl AssignmentResult {
 
     /// Returns whether this is a fallback after which the gateway tries the same documents again by itself.
     pub fn is_temporary(&self) -> bool {
-        self.outcome == Outcome::Fallback && !self.reason.starts_with(ConfigFailureReason::LinkLost.code())
+        self.outcome == Outcome::Fallback && self.code != ConfigFailureReason::LinkLost.code()
     }
 
     /// Returns whether this result takes the place of `earlier`.

@@ -144,6 +144,9 @@ pub struct GatewayVerdict {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<VerdictModel>,
     pub verdict: Verdict,
+    /// The code that the gateway has given for this failure, if any. It may be that of a later release.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub code: String,
     /// Human-readable explanation for operators.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
@@ -312,7 +315,9 @@ impl EventKind {
                 check_gateways(gateways)
             }
             Self::Reported { reports } if reports.len() > BATCH_MAX => Err(InvalidEventError::Batch(reports.len())),
-            Self::Reported { reports } => reports.iter().try_for_each(|report| check_reason(&report.reason)),
+            Self::Reported { reports } => {
+                reports.iter().try_for_each(|report| check_reason(&report.code).and(check_reason(&report.reason)))
+            }
             Self::Paused { reason, .. } | Self::Aborted { reason, .. } => check_reason(reason),
             Self::Begun { id } if id.is_empty() || id.len() > ID_BYTES_MAX => Err(InvalidEventError::Id),
             _ => Ok(()),

@@ -282,7 +282,7 @@ impl Rollout {
     /// That says nothing about the release, so it must not stop the others. Only the last member fails.
     pub fn skip_if_newer(&mut self, report: &GatewayVerdict) -> bool {
         let is_release = self.target.model().is_some_and(|model| model.name.as_str() == release::NAME);
-        let runs_newer = is_release && report.verdict == Verdict::Failure && report.reason.starts_with(release::OLDER);
+        let runs_newer = is_release && report.verdict == Verdict::Failure && report.code == release::OLDER;
         if !runs_newer || self.member_count == 1 || !self.would_count(report) {
             return false;
         }

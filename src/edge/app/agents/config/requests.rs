@@ -25,7 +25,7 @@ use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::EdgeConfig;
-use tidegate_config::{ConfigErrors, layers, settings};
+use tidegate_config::{ConfigErrors, LocalSource, layers, settings};
 use tidegate_downlink::agent::ConfigStore;
 use tidegate_downlink::link::Link;
 use tidegate_downlink::trial::ConfigSource;
@@ -377,8 +377,8 @@ async fn effective_configuration(
         let local_origin = local.current().source_of(&key);
         let origin = match document.as_ref().and_then(|document| document.source_in(running, &key)) {
             // A document overrides the local file, but no environment variable.
-            Some(layer) if local_origin != "variable" => layer,
-            _ => local_origin.to_owned(),
+            Some(layer) if local_origin != LocalSource::Variable => layer,
+            _ => local_origin.name().to_owned(),
         };
         rows.push([key, value, origin]);
     }

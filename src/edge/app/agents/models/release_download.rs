@@ -1,7 +1,7 @@
 //! Downloads an assigned release, checks that its program runs on this machine, and makes it the candidate.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use super::steps::{Download, StepContext};
@@ -64,12 +64,8 @@ enum ReleaseError {
     Unpack { version: Version, source: io::Error },
     #[error("version {version} does not run on this {} gateway: it calls itself {found}", release::processor())]
     OtherVersion { version: Version, found: Build },
-    #[error(
-        "version {version} does not run on this {} gateway: {}",
-        release::processor(),
-        .error.without_path(.file)
-    )]
-    DoesNotRun { version: Version, file: PathBuf, error: VersionQueryError },
+    #[error("version {version} does not run on this {} gateway: {error}", release::processor())]
+    DoesNotRun { version: Version, error: VersionQueryError },
 }
 
 /// The failure of `PROGRAM --version`.
@@ -154,7 +150,7 @@ impl<'c> ReleaseDownload<'c> {
         let error = match query_build(&file).await {
             Ok(found) if found == build => return Ok(hash),
             Ok(found) => ReleaseError::OtherVersion { version, found },
-            Err(error) => ReleaseError::DoesNotRun { version, file, error },
+            Err(error) => ReleaseError::DoesNotRun { version, error: error.without_path() },
         };
         self.upgrades.prune().await;
         Err(error.into())
@@ -213,9 +209,12 @@ impl From<ReleaseError> for FetchError {
 }
 
 impl VersionQueryError {
-    /// Returns the message with "it" in place of the program's `file`, whose name is only a hash.
-    fn without_path(&self, file: &Path) -> String {
-        self.to_string().replace(&file.display().to_string(), "it")
+    /// Calls the program "it", because the name of its file is only a hash.
+    fn without_path(self) -> Self {
+        match self {
+            Self::Command(error) => Self::Command(error.with_program_name("it")),
+            Self::Output(_) => self,
+        }
     }
 }
 

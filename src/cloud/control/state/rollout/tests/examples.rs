@@ -59,7 +59,14 @@ fn report(state: &mut Rollouts, now: u64, most: usize, verdict: Verdict) {
         .take(most)
         .map(|n| {
             let number = state.assignment(n).unwrap().number;
-            GatewayVerdict { gateway: n.clone(), number, model: None, verdict, reason: "unhealthy".into() }
+            GatewayVerdict {
+                gateway: n.clone(),
+                number,
+                model: None,
+                verdict,
+                code: String::new(),
+                reason: "unhealthy".into(),
+            }
         })
         .collect();
     lead(state, now, EventKind::Reported { reports }).unwrap();
@@ -477,7 +484,14 @@ fn rollout_history_limit_does_not_evict_rollout_that_new_gateways_still_join() {
 
 /// Reports `verdict` from one gateway for assignment `number`.
 fn says(state: &mut Rollouts, number: u64, verdict: Verdict) {
-    let report = GatewayVerdict { gateway: gateway(1), number, model: None, verdict, reason: String::new() };
+    let report = GatewayVerdict {
+        gateway: gateway(1),
+        number,
+        model: None,
+        verdict,
+        code: String::new(),
+        reason: String::new(),
+    };
     assert!(state.is_changed_by(&report), "{number} {verdict:?}");
     lead(state, 0, EventKind::Reported { reports: vec![report.clone()] }).unwrap();
     assert!(!state.is_changed_by(&report));
@@ -576,8 +590,14 @@ fn rollout_counts_gateway_reporting_both_success_and_failure_as_failed() {
         let gateway = state.outstanding().next().unwrap().clone();
         let number = state.assignment(&gateway).unwrap().number;
         let say = |state: &mut Rollouts, number, verdict| {
-            let report =
-                GatewayVerdict { gateway: gateway.clone(), number, model: None, verdict, reason: String::new() };
+            let report = GatewayVerdict {
+                gateway: gateway.clone(),
+                number,
+                model: None,
+                verdict,
+                code: String::new(),
+                reason: String::new(),
+            };
             lead(state, 0, EventKind::Reported { reports: vec![report] }).unwrap()
         };
         assert_eq!(say(&mut state, number - 1, Verdict::Failure), 1, "it is sent the newer one again");

@@ -66,8 +66,14 @@ fn says(state: &mut Rollouts, gateway: &GatewayName, model: Option<&ModelAssignm
     let mode = |model: &ModelAssignment| (verdict == Verdict::Success).then_some(model.mode);
     let said =
         |model: &ModelAssignment| VerdictModel { name: model.name.clone(), version: model.version, mode: mode(model) };
-    let report =
-        GatewayVerdict { gateway: gateway.clone(), number, model: model.map(said), verdict, reason: String::new() };
+    let report = GatewayVerdict {
+        gateway: gateway.clone(),
+        number,
+        model: model.map(said),
+        verdict,
+        code: String::new(),
+        reason: String::new(),
+    };
     assert!(state.is_changed_by(&report), "{report:?}");
     lead(state, EventKind::Reported { reports: vec![report.clone()] }).unwrap();
     assert!(!state.is_changed_by(&report));
@@ -103,7 +109,14 @@ fn model_rollout_does_not_count_document_success_report_as_model_success() {
     for (version, mode) in [(1, Some(Mode::Active)), (2, Some(Mode::Active)), (3, Some(Mode::Shadow)), (1, None)] {
         let said = Some(VerdictModel { name: shadow.name.clone(), version, mode });
         let verdict = if mode.is_some() { Verdict::Success } else { Verdict::Failure };
-        let report = GatewayVerdict { gateway: one.clone(), number, model: said, verdict, reason: String::new() };
+        let report = GatewayVerdict {
+            gateway: one.clone(),
+            number,
+            model: said,
+            verdict,
+            code: String::new(),
+            reason: String::new(),
+        };
         assert!(!state.is_changed_by(&report), "{report:?}");
         lead(&mut state, EventKind::Reported { reports: vec![report] }).unwrap();
     }

@@ -50,8 +50,14 @@ fn rollout_scales_to_a_hundred_thousand_gateways() {
         assert_eq!(exposed.len(), members * percent / 100);
         for gateway in exposed {
             let number = state.assignment(&gateway).unwrap().number;
-            let report =
-                GatewayVerdict { gateway, number, model: None, verdict: Verdict::Success, reason: String::new() };
+            let report = GatewayVerdict {
+                gateway,
+                number,
+                model: None,
+                verdict: Verdict::Success,
+                code: String::new(),
+                reason: String::new(),
+            };
             apply(&mut state, now, EventKind::Reported { reports: vec![report] });
         }
         now += 600_000;

@@ -302,7 +302,14 @@ impl World {
             let verdict = |works| if works { Verdict::Success } else { Verdict::Failure };
             let number = assignment.number;
             let reason = "not-connected".to_owned();
-            let report = GatewayVerdict { gateway: name.clone(), number, model: None, verdict: verdict(works), reason };
+            let report = GatewayVerdict {
+                gateway: name.clone(),
+                number,
+                model: None,
+                verdict: verdict(works),
+                code: String::new(),
+                reason,
+            };
             gateway.last = vec![report.clone()];
             for model in &assignment.models {
                 let works = model_works(model, name);
@@ -325,7 +332,14 @@ impl World {
         let model = Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None });
         let number = assigned.number;
         let reason = "alarms".to_owned();
-        let report = GatewayVerdict { gateway: name.clone(), number, model, verdict: Verdict::Failure, reason };
+        let report = GatewayVerdict {
+            gateway: name.clone(),
+            number,
+            model,
+            verdict: Verdict::Failure,
+            code: String::new(),
+            reason,
+        };
         self.append(Author::Controller { term, name: author }, EventKind::Reported { reports: vec![report] });
     }
 
