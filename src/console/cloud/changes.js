@@ -164,7 +164,8 @@ function details(what) {
     return (Array.isArray(value) ? value.map((part) => plain(part)) : fields).join(separator) || "none";
   };
   try {
-    return plain(JSON.parse(what), "; ");
+    const request = JSON.parse(what);
+    return typeof request === "object" ? plain(request, "; ") : what;
   } catch {
     return what;
   }

@@ -11,7 +11,8 @@ use crate::state::ControlState;
 use crate::state::layers::{self, LayerChange};
 use crate::state::reports::{ReportedState, sanitize};
 use crate::state::rollout::{
-    Assignment, BATCH_MAX, EventKind, GatewayName, GatewayVerdict, RolloutId, Stack, Verdict, VerdictModel,
+    Assignment, BATCH_MAX, EventKind, GatewayName, GatewayVerdict, RolloutId, Stack, VERDICTS_MAX, Verdict,
+    VerdictModel,
 };
 use tidegate_config::layers::Labels;
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -121,7 +122,7 @@ impl ReportProcessor {
             }
         }
         verdicts.retain(|verdict| state.rollouts.is_changed_by(verdict));
-        let reported = verdicts.chunks(BATCH_MAX).map(|reports| EventKind::Reported { reports: reports.to_vec() });
+        let reported = verdicts.chunks(VERDICTS_MAX).map(|reports| EventKind::Reported { reports: reports.to_vec() });
         reported.chain(missing.into_events()).collect()
     }
 

@@ -137,9 +137,12 @@ pub const ROLLOUTS_MAX: usize = 64;
 /// Maximum number of rollouts in memory, including those that serve late joiners. Each group's layer needs one.
 pub const STANDING_MAX: usize = 1024;
 
-/// Maximum number of gateways or reports in one event. With the longest names and reasons, the event still fits a 1 MiB
-/// message.
+/// Maximum number of gateways or reports in one event.
 pub const BATCH_MAX: usize = 1_000;
+
+/// The controller writes at most this many reports in one event. With the longest names, codes and reasons, the event
+/// still fits a 1 MiB message.
+pub const VERDICTS_MAX: usize = 900;
 
 /// Maximum length of a gateway or rollout ID, in bytes.
 pub const ID_BYTES_MAX: usize = 128;
