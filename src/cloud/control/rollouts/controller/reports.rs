@@ -11,7 +11,8 @@ use crate::state::ControlState;
 use crate::state::layers::{self, LayerChange};
 use crate::state::reports::{ReportedState, sanitize};
 use crate::state::rollout::{
-    Assignment, BATCH_MAX, EventKind, GatewayName, GatewayVerdict, RolloutId, Stack, Verdict, VerdictModel,
+    Assignment, BATCH_MAX, EventKind, GatewayName, GatewayVerdict, RolloutId, Stack, VERDICTS_MAX, Verdict,
+    VerdictModel,
 };
 use tidegate_config::layers::Labels;
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -121,7 +122,7 @@ impl ReportProcessor {
             }
         }
         verdicts.retain(|verdict| state.rollouts.is_changed_by(verdict));
-        let reported = verdicts.chunks(BATCH_MAX).map(|reports| EventKind::Reported { reports: reports.to_vec() });
+        let reported = verdicts.chunks(VERDICTS_MAX).map(|reports| EventKind::Reported { reports: reports.to_vec() });
         reported.chain(missing.into_events()).collect()
     }
 
@@ -184,6 +185,8 @@ impl ReportProcessor {
             number: assignment.number,
             model,
             verdict: Verdict::Failure,
+            // The code of the rejection is about the message, and says nothing about a model in it.
+            code: String::new(),
             reason: sanitize(format!("refused: {}", rejected.reason)),
         };
         let mut failures = vec![failure(None)];
@@ -296,7 +299,7 @@ fn is_recovering(state: &ControlState, gateway: &GatewayName, reported: &Reporte
 /// Returns whether a verdict on a model counts. A gateway that cannot store models reports all of them as failed, and
 /// then only the model of its rollout counts.
 fn is_counted(state: &ControlState, verdict: &GatewayVerdict) -> bool {
-    if !verdict.reason.starts_with(MODELS_NOT_STORED) {
+    if verdict.code != MODELS_NOT_STORED {
         return true;
     }
     let Some(rolled_out) = state.rollouts.model_of(&verdict.gateway) else { return false };
