@@ -35,6 +35,11 @@ def memory(process):
     return round(anonymous * 1024 / 1e6, 1), round(resident * 1024 / 1e6, 1), threads
 
 
+def written(process):
+    """Returns the bytes that a process has sent to the disks."""
+    return int(rig.read(f"/proc/{process.pid}/io").split("\nwrite_bytes:")[1].split()[0])
+
+
 def size(pattern):
     return sum(os.path.getsize(path) for path in glob.glob(pattern, recursive=True) if os.path.isfile(path))
 

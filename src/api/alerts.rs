@@ -8,7 +8,7 @@ use tidegate_common::event::pattern::matches;
 use tidegate_config::fleet_rules::UNHEALTHY_RULE;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_fleet::problem::ProblemCode;
-use tidegate_readings::rules::Severity;
+use tidegate_readings::rules::{Episode, Observation, Severity};
 
 /// Response of `GET /v1/alerts`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -35,14 +35,23 @@ pub struct OpenAlert {
     pub is_silenced: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Alert {
     #[serde(flatten)]
     pub key: Key,
     pub severity: Severity,
+    pub facts: Facts,
+    /// One line for people, with today's names and the newest value. Its words may change with any release.
     pub summary: String,
+    /// The summary without the names of device and gateway.
+    pub finding: String,
+    /// The name that people have given to the device, or else its ID.
+    pub device_name: String,
     pub state: State,
+    /// The reason, for people, if the server has stopped watching it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unwatched_because: Option<String>,
     /// Whether a change of its rule or tables has ended it. The rule still watches the series.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rule_changed: bool,
@@ -62,6 +71,27 @@ pub struct Alert {
     pub labels: BTreeMap<String, String>,
 }
 
+/// The facts from which an alert is worded. The server's file of alerts has them in this form too.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "AlertFacts"))]
+#[serde(tag = "kind", rename_all = "kebab-case")]
+pub enum Facts {
+    /// The last start or end that the gateway has sent.
+    Episode { episode: Box<Episode> },
+    /// The gateway's last report is `for_ms` old.
+    Offline { for_ms: i64 },
+    /// The gateway has not reported since the server was restored.
+    Unheard,
+    /// The gateway has joined `for_ms` ago.
+    NeverReported { for_ms: i64 },
+    /// The audit lacks this many of the gateway's events.
+    Gap { missing: u64 },
+    /// The alert's `series` has the problem's code and subject. `text` is for people.
+    Problem { text: String },
+    /// Something that has no end to report, such as a test.
+    Note { text: String },
+}
+
 impl Alert {
     /// The label that tells the alert of a late episode from a live one with the same key, also at a receiver.
     pub const LATE_LABEL: &str = "tidegate_late";
@@ -71,13 +101,17 @@ impl Alert {
         self.labels.contains_key(Self::LATE_LABEL)
     }
 
-    /// Returns an alert without a summary and labels.
-    pub fn firing(key: Key, severity: Severity, since_ms: i64) -> Self {
+    /// Returns an alert that has no labels, and is not worded yet.
+    pub fn firing(key: Key, severity: Severity, facts: Facts, since_ms: i64) -> Self {
         Self {
             key,
             severity,
+            facts,
             summary: String::new(),
+            finding: String::new(),
+            device_name: String::new(),
             state: State::Firing,
+            unwatched_because: None,
             is_rule_changed: false,
             since_ms,
             until_ms: None,
@@ -87,6 +121,11 @@ impl Alert {
             groups: Vec::new(),
             labels: BTreeMap::new(),
         }
+    }
+
+    /// Returns an alert that only serves to ask who would get it.
+    pub fn for_routing(key: Key, severity: Severity) -> Self {
+        Self::firing(key, severity, Facts::Note { text: String::new() }, 0)
     }
 
     pub fn is_routed_to(&self, receiver: &Receiver) -> bool {
@@ -127,6 +166,10 @@ pub struct Key {
 }
 
 impl Key {
+    pub fn of_episode(gateway: &str, Episode { rule, device, series, .. }: &Episode) -> Self {
+        Self { rule: rule.clone(), gateway: gateway.to_owned(), device: device.clone(), series: series.clone() }
+    }
+
     /// Returns the name of the receiver or recipient, if the alert says that it fails.
     pub fn failing_destination(&self) -> Option<&str> {
         if self.gateway.is_empty() { ProblemCode::ReceiverFailing.subject_in(&self.series) } else { None }
@@ -173,7 +216,9 @@ pub struct EpisodeView {
     #[serde(flatten)]
     pub key: Key,
     pub severity: Severity,
-    /// The finding with which it began, such as "temp is -5 °C, above -15".
+    /// The one with which it began.
+    pub observation: Observation,
+    /// The observation in words, such as "temp is -5 °C, above -15".
     pub summary: String,
     pub state: State,
     /// Whether it was found in readings that arrived late.

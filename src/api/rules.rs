@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use tidegate_config::receivers::Receiver;
-use tidegate_readings::rules::{Episode, Rule, Severity};
+use tidegate_readings::rules::{Rule, Severity, WordedEpisode};
 
 /// Maximum number of gateways that one list names.
 pub const NAMED_MAX: usize = 10;
@@ -200,7 +200,7 @@ pub struct RuleOutcome {
 pub struct PastEpisode {
     pub gateway: String,
     pub duration_ms: i64,
-    pub episode: Episode,
+    pub episode: WordedEpisode,
 }
 
 impl GatewayNames {

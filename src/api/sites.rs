@@ -35,8 +35,7 @@ pub struct Site {
     pub has_health: bool,
     /// Whether the gateway has a local alert rule, or has confirmed the current ones of the fleet.
     pub has_rules: bool,
-    /// One short sentence for each problem of the gateway.
-    pub problems: Vec<String>,
+    pub problems: Vec<SiteProblem>,
     /// Number of alerts that fire, including silenced ones.
     pub firing: usize,
     /// The three most severe of them. Their summaries have the newest values.
@@ -65,4 +64,13 @@ pub struct DeviceCounts {
     pub total: u32,
     /// Those whose readings are overdue, or that were declared dead.
     pub stale: u32,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct SiteProblem {
+    /// Its code and subject, which its alert has as `series`. Null if it raises no alert.
+    pub id: Option<String>,
+    /// A short sentence for people.
+    pub summary: String,
 }

@@ -185,13 +185,10 @@ const whole = timeFormat({ dateStyle: "medium", timeStyle: "long" });
 const dated = timeFormat({ dateStyle: "medium", timeStyle: "medium" });
 
 /**
- * Rewrites the times in a text of the server or a gateway, which are in UTC, in `timeZone`.
- * @param {string} text
+ * Formats a time (milliseconds or RFC 3339) with its date, as plain text.
+ * @param {number | string} at
  */
-export const localTimes = (text) =>
-  text.replace(/\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g, (time) =>
-    Date.parse(time) ? dated(Date.parse(time)) : time,
-  );
+export const dateAndTime = (at) => dated(new Date(at));
 
 /** Names the time zone in #zone. */
 export const showTimeZone = () => show($("zone"), `Times in ${timeZone.replaceAll("_", " ")}`);

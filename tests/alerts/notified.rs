@@ -12,8 +12,7 @@ use crate::support::keys::key;
 use crate::support::receiver::Receiver;
 use crate::support::running_time::RunningTime;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
-use tidegate_cloud_config::time_zone::with_local_times;
-use tidegate_common::event::Timestamp;
+use tidegate_cloud_config::time_zone::local_time;
 
 pub const WARM: &str = "[[alert]]\nname = \"warm\"\nseries = \"temp\"\nabove = -15\n";
 
@@ -58,9 +57,9 @@ fn thaw_and_flood_during_an_outage_are_notified_once_afterward() {
     receiver.wait_line("WARNING flood: cellar on press-7");
     receiver.wait_line("RESOLVED flood: attic on press-7");
     let line = receiver.wait_line("freezer");
-    let [from, to] = [200, 50].map(|ago| Timestamp::from_unix_ms(start_ms - ago * MINUTE_MS));
+    let [from, to] = [200, 50].map(|ago| local_time(start_ms - ago * MINUTE_MS, &jiff::tz::TimeZone::system()));
     assert!(line.starts_with("RESOLVED warm (was warning)"), "{line}");
-    let times = with_local_times(&format!("(from {from} to {to})"), &jiff::tz::TimeZone::system());
+    let times = format!("(from {from} to {to})");
     assert!(line.contains(&format!("the worst value was -3 {times}")), "{line}");
 
     site.wait(0, "/v1/alerts", |alerts| alerts["receivers"][0]["waiting"] == 0);

@@ -9,8 +9,7 @@ use std::time::Instant;
 
 use super::audience::Audience;
 use super::engine::{Findings, Gateways};
-use super::message::to_whole_second;
-use tidegate_api::alerts::Key;
+use tidegate_api::alerts::{Facts, Key};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::text::{escape, shorten};
 use tidegate_config::EPISODES_LANE;
@@ -20,7 +19,7 @@ use tidegate_fleet::problem::{Problem, ProblemCode, Severity};
 use tidegate_readings::rules::{Rule, When};
 use tidegate_store::lane_monitor::LaneMonitor;
 
-const SUMMARY_BYTES_MAX: usize = 500;
+const TEXT_BYTES_MAX: usize = 500;
 
 #[derive(Clone)]
 pub struct Conditions {
@@ -46,6 +45,7 @@ pub struct Situation<'s> {
     /// `None` while this process does not receive all reports.
     pub gateways: Option<&'s Gateways>,
     pub server: &'s ProblemList,
+    pub unix_ms: i64,
 }
 
 /// The result of the last attempt to read the stored episodes.
@@ -84,7 +84,7 @@ impl Conditions {
     pub(super) fn check(&self, rule: &Rule, situation: &Situation<'_>) -> Option<Findings> {
         match rule.when {
             When::Value | When::Silent | When::Alarm => None,
-            When::Offline => Some(offline_gateways(rule, situation.gateways?)),
+            When::Offline => Some(offline_gateways(rule, situation.gateways?, situation.unix_ms)),
             When::Unhealthy => Some(problems(rule, situation)),
             When::Gap => self.audit_gaps(rule, situation.gateways?),
         }
@@ -105,22 +105,21 @@ impl Conditions {
         }
         let mut findings = Findings::default();
         for (id, missing) in missing_by_gateway {
-            let summary = format!("{id}: {missing} of its events are missing; run \"tidegate audit {id}\"");
-            findings.add(rule, gateways.get(&id), gateway_key(rule, &id), one_line(&summary));
+            findings.add(rule, gateways.get(&id), gateway_key(rule, &id), Facts::Gap { missing });
         }
         Some(findings)
     }
 }
 
-pub(super) fn offline_gateways(rule: &Rule, gateways: &Gateways) -> Findings {
+pub(super) fn offline_gateways(rule: &Rule, gateways: &Gateways, now_ms: i64) -> Findings {
     let mut findings = Findings::default();
     for (id, gateway) in gateways.iter().filter(|(_, gateway)| !gateway.is_online) {
-        let summary = match gateway.last_seen_ms {
-            Some(seen_ms) => format!("{id} is offline; its last report is from {}", to_whole_second(seen_ms)),
-            None if gateway.is_unheard => format!("{id} has not reported since the server was restored"),
-            None => format!("{id} joined at {}, and has never reported", to_whole_second(gateway.joined_ms)),
+        let facts = match gateway.last_seen_ms {
+            Some(seen_ms) => Facts::Offline { for_ms: now_ms.saturating_sub(seen_ms) },
+            None if gateway.is_unheard => Facts::Unheard,
+            None => Facts::NeverReported { for_ms: now_ms.saturating_sub(gateway.joined_ms) },
         };
-        findings.add(rule, Some(gateway), gateway_key(rule, id), summary);
+        findings.add(rule, Some(gateway), gateway_key(rule, id), facts);
     }
     findings
 }
@@ -133,7 +132,7 @@ pub(super) fn problems(rule: &Rule, situation: &Situation<'_>) -> Findings {
             if problem.severity == Severity::Critical {
                 findings.critical.insert(key.clone());
             }
-            findings.add(rule, Some(gateway), key, one_line(&format!("{id}: {}", problem.text())));
+            findings.add(rule, Some(gateway), key, problem_facts(problem));
         }
         // A full report may have left problems out.
         if !gateway.is_online || gateway.lacks_health || gateway.problems.len() >= PROBLEMS_MAX {
@@ -155,7 +154,7 @@ fn add_server(findings: &mut Findings, rule: &Rule, server: &ProblemList) {
         if matches!(problem.code, ProblemCode::Damage | ProblemCode::DamageHealed) {
             findings.immediate.insert(key.clone());
         }
-        findings.add(rule, None, key, one_line(&problem.text()));
+        findings.add(rule, None, key, problem_facts(problem));
     }
     findings.unknown_of_server = server.unknown.iter().map(|id| escape(id).to_string()).collect();
 }
@@ -169,6 +168,6 @@ fn problem_key(rule: &Rule, gateway: &str, problem: &Problem) -> Key {
     Key { series: escape(&problem.id()).to_string(), ..gateway_key(rule, gateway) }
 }
 
-fn one_line(summary: &str) -> String {
-    shorten(&escape(summary), SUMMARY_BYTES_MAX).into_owned()
+fn problem_facts(problem: &Problem) -> Facts {
+    Facts::Problem { text: shorten(&escape(&problem.text()), TEXT_BYTES_MAX).into_owned() }
 }

@@ -6,7 +6,6 @@ use std::ops::Range;
 use super::{Alerts, intake};
 use tidegate_api::alerts::{AckRequest, Acknowledgment, Alert, EpisodeList, EpisodeView, Key, State};
 use tidegate_common::event::pattern::matches;
-use tidegate_common::sys::text::truncate;
 use tidegate_config::EPISODES_LANE;
 use tidegate_readings::rules::{Episode, EpisodeState};
 use tidegate_store::stored::scan::{Scan, Selection, StoredEvents};
@@ -19,7 +18,6 @@ const LOOK_AHEAD_MS: i64 = 3660 * 86_400_000;
 const READ_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of episodes in a list, and in the note of one acknowledgment.
 const EPISODES_MAX: usize = 20_000;
-const TEXT_BYTES_MAX: usize = 256;
 
 /// The IDs of episodes, by gateway.
 pub type EpisodeIds = BTreeMap<String, Vec<String>>;
@@ -40,10 +38,10 @@ impl Alerts {
     pub fn acknowledged_episodes(&self, request: &AckRequest) -> EpisodeIds {
         let engine = self.engine();
         let is_acknowledged =
-            |(_, alert): &(u64, &Alert)| alert.acknowledged_by.is_some() && request.selects(&alert.key);
+            |(_, alert): &(&Episode, &Alert)| alert.acknowledged_by.is_some() && request.selects(&alert.key);
         let mut ids = EpisodeIds::new();
-        for (id, alert) in engine.firing_episodes().filter(is_acknowledged).take(EPISODES_MAX) {
-            ids.entry(alert.key.gateway.clone()).or_default().push(format!("{id:016x}"));
+        for (episode, alert) in engine.firing_episodes().filter(is_acknowledged).take(EPISODES_MAX) {
+            ids.entry(alert.key.gateway.clone()).or_default().push(episode.id.clone());
         }
         ids
     }
@@ -51,10 +49,10 @@ impl Alerts {
     /// Only the episodes that fire have their acknowledgments. Blocks on disk I/O.
     pub fn episodes(&self, stored: &StoredEvents, query: &EpisodeQuery<'_>) -> EpisodeList {
         let mut found = Episodes::new();
-        for (id, alert) in self.engine().firing_episodes() {
+        for (episode, alert) in self.engine().firing_episodes() {
             let Key { gateway, device, .. } = &alert.key;
             if query.gateways.is_none_or(|all| all.contains(&gateway.as_str())) && matches(query.devices, device) {
-                let view = view_of_alert(id, alert);
+                let view = view_of_alert(alert, episode);
                 found.insert((gateway.clone(), view.id.clone()), view);
             }
         }
@@ -80,7 +78,7 @@ fn add_stored(found: &mut Episodes, stored: &StoredEvents, query: &EpisodeQuery<
     let losses = stored.scan_lane(EPISODES_LANE, scan, |stored| {
         let episode = intake::episode_of(stored.event).filter(|episode| matches(query.devices, &episode.device));
         let Some(episode) = episode else { return Ok(()) };
-        let view = view_of_episode(stored.event.gateway().to_string(), &episode);
+        let view = view_of_episode(&stored.event.gateway(), &episode.bounded());
         let id = (view.key.gateway.clone(), view.id.clone());
         if view.since_ms >= range_ms.end || view.until_ms.is_some_and(|until_ms| until_ms < range_ms.start) {
             found.remove(&id);
@@ -103,12 +101,13 @@ fn add_stored(found: &mut Episodes, stored: &StoredEvents, query: &EpisodeQuery<
     missing
 }
 
-/// Takes the finding from an episode's start, and the rest from its end. They can come in any order.
+/// Takes the observation from an episode's start, and the rest from its end. They can come in any order.
 fn merge(known: &mut EpisodeView, other: EpisodeView) {
     if other.until_ms.is_some() {
-        let summary = std::mem::take(&mut known.summary);
-        *known = EpisodeView { summary, acknowledgment: known.acknowledgment.take(), ..other };
+        let EpisodeView { observation, summary, acknowledgment, .. } = known.clone();
+        *known = EpisodeView { observation, summary, acknowledgment, ..other };
     } else if known.until_ms.is_some() {
+        known.observation = other.observation;
         known.summary = other.summary;
     } else {
         // An alert that flaps has the start of its first episode.
@@ -117,18 +116,13 @@ fn merge(known: &mut EpisodeView, other: EpisodeView) {
 }
 
 /// A stored start alone does not show that the episode still fires.
-fn view_of_episode(gateway: String, episode: &Episode) -> EpisodeView {
-    let bounded = |text: &str| truncate(text, TEXT_BYTES_MAX).to_owned();
+fn view_of_episode(gateway: &str, episode: &Episode) -> EpisodeView {
     EpisodeView {
-        id: bounded(&episode.id),
-        key: Key {
-            rule: bounded(&episode.rule),
-            gateway,
-            device: bounded(&episode.device),
-            series: bounded(&episode.series),
-        },
+        id: episode.id.clone(),
+        key: Key::of_episode(gateway, episode),
         severity: episode.severity,
-        summary: bounded(&episode.summary),
+        observation: episode.observation.clone(),
+        summary: episode.observation.describe(&episode.series, None),
         state: if episode.state == EpisodeState::Resolved { State::Resolved } else { State::Unwatched },
         is_late: episode.is_late,
         since_ms: episode.since.unix_ms(),
@@ -138,17 +132,12 @@ fn view_of_episode(gateway: String, episode: &Episode) -> EpisodeView {
     }
 }
 
-fn view_of_alert(id: u64, alert: &Alert) -> EpisodeView {
+fn view_of_alert(alert: &Alert, episode: &Episode) -> EpisodeView {
     EpisodeView {
-        id: format!("{id:016x}"),
-        key: alert.key.clone(),
-        severity: alert.severity,
-        summary: alert.summary.clone(),
         state: State::Firing,
-        is_late: alert.is_late(),
         since_ms: alert.since_ms,
         until_ms: None,
-        worst: None,
         acknowledgment: alert.acknowledged_by.clone().map(|by| Acknowledgment { by, at_ms: None }),
+        ..view_of_episode(&alert.key.gateway, episode)
     }
 }

@@ -166,7 +166,8 @@ mod tests {
     #[test]
     fn times_of_an_episode_follow_the_correction_of_its_event() {
         let episode = json!({
-            "id": "00ff", "rule": "warm", "severity": "info", "device": "d", "state": "firing", "summary": "",
+            "id": "00ff", "rule": "warm", "severity": "info", "device": "d", "state": "firing",
+            "observation": { "kind": "sign-of-life" },
             "since": "1970-01-01T00:09:00Z",
         });
         let line = json!({

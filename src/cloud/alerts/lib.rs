@@ -402,7 +402,7 @@ impl Alerts {
         let rules = self.engine().rules().to_vec();
         let intake = self.health().intake.clone();
         let server = (conditions.list_problems)();
-        let situation = Situation { gateways: gateways.as_ref(), server: &server };
+        let situation = Situation { gateways: gateways.as_ref(), server: &server, unix_ms: self.now().unix_ms };
         let results: Vec<_> =
             rules.iter().filter_map(|rule| Some((rule, conditions.check(rule, &situation)?))).collect();
         let is_storing = conditions.is_storing_episodes();

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::engine::Notice;
 use tidegate_api::alerts::{Alert, State};
-use tidegate_cloud_config::time_zone::with_local_times;
+use tidegate_cloud_config::time_zone::local_time;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::text::shorten;
@@ -76,11 +76,6 @@ pub fn count_fitting(format: NotifyFormat, notices: &[Notice]) -> usize {
     fitting.count()
 }
 
-/// Drops the milliseconds, for a time that people read.
-pub fn to_whole_second(unix_ms: i64) -> Timestamp {
-    Timestamp::from_unix_ms(unix_ms - unix_ms.rem_euclid(1000))
-}
-
 fn rfc3339(unix_ms: i64) -> String {
     Timestamp::from_unix_ms(unix_ms).to_string()
 }
@@ -112,22 +107,19 @@ fn heading(notice: &Notice) -> String {
 
 /// Returns the summary with the times.
 fn description(Notice { alert, audience, .. }: &Notice) -> String {
-    let since = to_whole_second(alert.since_ms);
+    let local = |unix_ms| local_time(unix_ms, &audience.zone);
+    let since = local(alert.since_ms);
     let mut times = match alert.until_ms {
-        Some(until_ms) => format!("from {since} to {}", to_whole_second(until_ms)),
+        Some(until_ms) => format!("from {since} to {}", local(until_ms)),
         None => format!("since {since}"),
     };
     if alert.episodes > 1 {
         times = format!("{} times {times}", alert.episodes);
     }
     if let Some(stale_since_ms) = alert.stale_since_ms {
-        times += &format!("; last known at {}, because the gateway is offline", to_whole_second(stale_since_ms));
+        times += &format!("; last known at {}, because the gateway is offline", local(stale_since_ms));
     }
-    with_local_times(&format!("{} ({times})", alert.summary), &audience.zone)
-}
-
-fn summary(notice: &Notice) -> String {
-    with_local_times(&notice.alert.summary, &notice.audience.zone)
+    format!("{} ({times})", alert.summary)
 }
 
 fn most_urgent(notices: &[Notice]) -> Option<&Notice> {
@@ -171,7 +163,7 @@ fn encode_header(text: &str) -> String {
 /// Names the most urgent alert, and counts the others.
 fn subject(notices: &[Notice]) -> String {
     let Some(first) = most_urgent(notices) else { return String::new() };
-    let line = format!("{}: {}", heading(first), summary(first));
+    let line = format!("{}: {}", heading(first), first.alert.summary);
     let line = shorten(&line, SUBJECT_BYTES_MAX);
     if notices.len() == 1 { line.into_owned() } else { format!("{line} (and {} more)", notices.len() - 1) }
 }
@@ -265,9 +257,9 @@ fn labels(alert: &Alert) -> Map<String, Value> {
 }
 
 fn annotations(notice: &Notice) -> Map<String, Value> {
-    let summary = summary(notice);
     let description = description(notice);
-    let texts = [("summary", &*summary), ("description", &*description), ("state", notice.alert.state.text())];
+    let texts =
+        [("summary", &*notice.alert.summary), ("description", &*description), ("state", notice.alert.state.text())];
     texts.into_iter().map(|(name, text)| (name.to_owned(), json!(text))).collect()
 }
 
@@ -283,14 +275,14 @@ fn common_entries(mut maps: impl Iterator<Item = Map<String, Value>>) -> Map<Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_api::alerts::Key;
+    use tidegate_api::alerts::{Facts, Key};
 
     #[test]
     fn chat_message_stays_within_the_limit_and_mentions_nobody() {
         let receiver = Receiver { format: NotifyFormat::Chat, ..Receiver::default() };
         for repeats in [1, 20, 1000] {
-            let summary = "<!here> @channel ".repeat(repeats);
-            let notice = Notice::sample(Alert { summary, ..Alert::firing(Key::default(), Severity::Info, 0) });
+            let text = "<!here> @channel ".repeat(repeats);
+            let notice = Notice::sample(Alert::firing(Key::default(), Severity::Info, Facts::Note { text }, 0));
             let notices = vec![notice; NOTICES_MAX];
             let count = count_fitting(receiver.format, &notices);
             let body: Value = serde_json::from_str(&Message::new(&receiver, &notices[..count], 0).body).unwrap();

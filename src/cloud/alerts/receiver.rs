@@ -18,7 +18,7 @@ use super::destination::{Outcome, Outcomes, destinations_of, error_of};
 use super::email::{self, Attempt, EmailError};
 use super::engine::Notice;
 use super::message::{Message, SAMPLE_RULE};
-use tidegate_api::alerts::{Alert, Key, ReceiverView};
+use tidegate_api::alerts::{Alert, Facts, Key, ReceiverView};
 use tidegate_common::net::proxy::{ProxyRule, ProxySettingError};
 use tidegate_common::security::tls::{self, TlsError};
 use tidegate_common::sys::blocking::spawn_blocking;
@@ -107,9 +107,9 @@ pub async fn send(receiver: &Receiver, notices: &[Notice], attempt: Attempt, now
 
 /// Sends a sample alert in the name of `operator` to each receiver, and returns the results.
 pub async fn send_samples(receivers: &[Receiver], audience: &Audience, operator: &str, now_ms: i64) -> SampleResults {
-    let alert = Alert::firing(Key { rule: SAMPLE_RULE.into(), ..Key::default() }, Severity::Info, now_ms);
-    let summary = format!("Tidegate's alerts arrive here; {operator} has sent this sample");
-    let mut notice = Notice::sample(Alert { summary, ..alert });
+    let key = Key { rule: SAMPLE_RULE.into(), ..Key::default() };
+    let text = format!("Tidegate's alerts arrive here; {operator} has sent this sample");
+    let mut notice = Notice::sample(Alert::firing(key, Severity::Info, Facts::Note { text }, now_ms));
     notice.audience = audience.clone();
     let sample = [notice];
     let results = join_all(receivers.iter().map(|receiver| send_sample(receiver, &sample, now_ms))).await;

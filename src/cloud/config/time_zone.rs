@@ -28,17 +28,9 @@ impl ValueType for ZoneName {
     }
 }
 
-/// Rewrites each time in `text` from the form "2027-01-04T06:30:00Z" to "2027-01-04 07:30:00 CET".
-pub fn with_local_times(text: &str, zone: &TimeZone) -> String {
-    let rewrite = |word: &str| {
-        let time = word.trim_end_matches([',', ';', ')', '"']);
-        match time.parse::<Timestamp>() {
-            Ok(parsed) if time.ends_with('Z') => {
-                let local = parsed.to_zoned_datetime(zone.clone());
-                format!("{}{}", local.strftime("%Y-%m-%d %H:%M:%S %Z"), &word[time.len()..])
-            }
-            _ => word.to_owned(),
-        }
-    };
-    text.split(' ').map(rewrite).collect::<Vec<_>>().join(" ")
+/// Formats a time such as "2027-01-04 07:30:00 CET".
+pub fn local_time(unix_ms: i64, zone: &TimeZone) -> String {
+    let nearest = if unix_ms < 0 { Timestamp::MIN } else { Timestamp::MAX };
+    let time = Timestamp::from_millisecond(unix_ms).unwrap_or(nearest);
+    time.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string()
 }

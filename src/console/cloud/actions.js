@@ -1,6 +1,6 @@
 // What the pages share to make changes: a dialog that asks first, and requests to a gateway.
 
-import { $, Refused, ask, h, hint, localTimes, show } from "./common.js";
+import { $, Refused, ask, h, hint, show } from "./common.js";
 
 export const again = () => dispatchEvent(new Event("again"));
 
@@ -78,7 +78,7 @@ export const notes = (...all) =>
   h(
     "ul",
     { class: "troubles" },
-    all.filter(Boolean).map((text) => h("li", { class: "warn" }, typeof text === "string" ? localTimes(text) : text)),
+    all.filter(Boolean).map((text) => h("li", { class: "warn" }, text)),
   );
 
 /**

@@ -1,6 +1,6 @@
 // Alerts with their silences.
 
-import { ago, ask, h, localTimes, moment, number, show, state, table } from "./common.js";
+import { ago, ask, h, moment, number, show, state, table } from "./common.js";
 import {
   FOR_OPERATORS,
   again,
@@ -117,7 +117,7 @@ export function alerts(view) {
           alert.stale_since_ms !== null && [", last known ", ago(alert.stale_since_ms)],
         ],
         about(alert),
-        localTimes(alert.summary),
+        alert.summary,
         h("span", { class: "name" }, ago(alert.since_ms)),
         ...ifMayChange(h("div", { class: "actions" }, actions(alert))),
       ],
@@ -133,7 +133,7 @@ export function alerts(view) {
     const recent = all.recent
       .toSorted((a, b) => (b.until_ms ?? b.since_ms) - (a.until_ms ?? a.since_ms))
       .slice(0, 30)
-      .map((alert) => [moment(alert.until_ms ?? alert.since_ms), alert.rule, mark(alert), localTimes(alert.summary)]);
+      .map((alert) => [moment(alert.until_ms ?? alert.since_ms), alert.rule, mark(alert), alert.summary]);
     show(
       page,
       receiverNotes(all.receivers),

@@ -1,6 +1,6 @@
 // The page of changes: the operator log and the rollout log, in plain words.
 
-import { $, ask, count, h, hint, localTimes, moment, show, state, table } from "./common.js";
+import { $, ask, count, h, hint, moment, show, state, table } from "./common.js";
 import { link } from "./actions.js";
 
 /** Number of entries of each log that the page shows. */
@@ -108,7 +108,7 @@ function requestRow({ at, by, from, request, status, what }) {
   return [
     moment(at),
     [by, h("div", { class: "soft" }, from)],
-    [inWords(request), what && h("div", { class: "soft" }, localTimes(details(what)))],
+    [inWords(request), what && h("div", { class: "soft" }, details(what))],
     result,
   ];
 }

@@ -3,7 +3,7 @@
 // A page is a function (view, parts, query) that builds the static layout and returns {look, stop, everyMs}. `look` is
 // called periodically with the cloud's status to fetch and render data; `stop` is called when the user leaves the page.
 
-import { $, Freshness, ask, duration, h, localTimes, repeat, show, showTimeZone, state } from "./common.js";
+import { $, Freshness, ask, duration, h, repeat, show, showTimeZone, state } from "./common.js";
 import { loadNames } from "./actions.js";
 import { alerts } from "./alerts.js";
 import { compare } from "./compare.js";
@@ -64,7 +64,7 @@ function troubles(status, error) {
       severity === "warning" ? { class: "warn" } : {},
       state(MARKS[severity], code),
       ` for ${duration(lasted_s)}: ${summary}`,
-      detail && `: ${localTimes(detail)}`,
+      detail && `: ${detail}`,
     ),
   );
   if (status.control.reading && !found.length) {

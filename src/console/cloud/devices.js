@@ -9,7 +9,6 @@ import {
   duration,
   h,
   hint,
-  localTimes,
   moment,
   number,
   serverNow,
@@ -415,7 +414,7 @@ function firing(alert) {
       state(STATE_KINDS[severity], severity),
       ` ${rule}${alert.is_silenced ? " (silenced)" : ""}, since `,
       moment(alert.since_ms),
-      `: ${localTimes(alert.summary.replace(/^.*? on .*?: /, ""))}`,
+      `: ${alert.finding}`,
     ),
     by ? h("b", {}, `acknowledged by ${by}`) : button("ack", "Acknowledge", { ...FOR_OPERATORS, "data-alert": key }),
   );

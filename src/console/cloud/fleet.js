@@ -1,6 +1,6 @@
 // The paginated list of gateways, the dialog that adds one, and the forecast.
 
-import { $, ago, ask, duration, figure, h, localTimes, moment, number, section, show, state, table } from "./common.js";
+import { $, ago, ask, duration, figure, h, moment, number, section, show, state, table } from "./common.js";
 import { FOR_ADMINS, again, button, confirm, field, link, onAction } from "./actions.js";
 
 /** Gateways per page. */
@@ -28,7 +28,7 @@ export function presence({ standing, present, last_seen_at, problems, stopped, d
 export const problems = (gateway, withDetail) =>
   (gateway.present ? gateway.problems : (gateway.health?.problems ?? [])).map((problem) => {
     const { severity, summary, lasted_s } = problem;
-    const detail = withDetail && problem.detail ? `: ${localTimes(problem.detail)}` : "";
+    const detail = withDetail && problem.detail ? `: ${problem.detail}` : "";
     if (!gateway.present) return line("off", `When last seen: ${summary}`, detail);
     return line(
       severity !== "warning" ? "bad" : "warn",

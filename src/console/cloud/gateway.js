@@ -11,7 +11,7 @@ import {
   figure,
   h,
   hint,
-  localTimes,
+  dateAndTime,
   moment,
   number,
   rawEvents,
@@ -55,7 +55,7 @@ const QUESTIONS = {
       h(
         "pre",
         { class: "lines", tabindex: "0" },
-        localTimes(text).trimEnd().split("\n").slice(-300).reverse().join("\n") || "Nothing was logged within a day.",
+        text.trimEnd().split("\n").slice(-300).reverse().map(logLine).join("\n") || "Nothing was logged within a day.",
       ),
   ],
   settings: [
@@ -71,11 +71,20 @@ const QUESTIONS = {
   ],
 };
 
+/**
+ * Shows the first field of a log's line, which is its time, in the page's time zone.
+ * @param {string} line
+ */
+function logLine(line) {
+  const [time, ...rest] = line.split(" ");
+  return time.endsWith("Z") && Date.parse(time) ? [dateAndTime(time), ...rest].join(" ") : line;
+}
+
 /** @param {Finding} found */
 const finding = (found) => [
   found.check,
   state({ ok: "ok", warning: "warn" }[found.level] ?? "bad", found.level),
-  [localTimes(found.what), found.remedy && h("div", { class: "soft" }, found.remedy)],
+  [found.what, found.remedy && h("div", { class: "soft" }, found.remedy)],
 ];
 
 /** @type {OpenPage} */

@@ -1,6 +1,6 @@
 // The start page: is anything wrong, and where? It shows the sites, worst first, and then the server.
 
-import { ago, ask, count, facts, h, hint, localTimes, number, show, state } from "./common.js";
+import { ago, ask, count, facts, h, hint, number, show, state } from "./common.js";
 import { FOR_ADMINS, again, button, link, notes, onAction } from "./actions.js";
 import { EXAMPLE } from "./device-list.js";
 import { addGateway } from "./fleet.js";
@@ -108,7 +108,7 @@ function sitesSection({ items, states, unknown }, server) {
 function siteRow(site) {
   const { gateway, alerts, firing } = site;
   // A problem becomes an alert after some minutes.
-  const problems = site.problems.filter((problem) => !alerts.some(({ summary }) => summary.includes(problem)));
+  const problems = site.problems.filter(({ id }) => !alerts.some(({ device, series }) => !device && series === id));
   const further = firing - alerts.length;
   return h(
     "li",
@@ -118,25 +118,22 @@ function siteRow(site) {
     h(
       "ul",
       { class: "findings" },
-      alerts.map((alert) => siteAlert(alert, site)),
+      alerts.map(siteAlert),
       further > 0 && h("li", {}, h("a", { href: "#/alerts" }, count(further, "more alert"))),
-      problems.length > 0 && h("li", { class: "brief" }, problems.join(" · ")),
+      problems.length > 0 && h("li", { class: "brief" }, problems.map(({ summary }) => summary).join(" · ")),
       h("li", { class: "soft" }, knowledge(site)),
     ),
   );
 }
 
-/**
- * @param {Api["OpenAlert"]} alert
- * @param {Api["Site"]} site
- */
-function siteAlert(alert, site) {
+/** @param {Api["OpenAlert"]} alert */
+function siteAlert(alert) {
   const { gateway, device, series } = alert;
   const href = device
     ? `#/devices/${encodeURIComponent(device)}?${new URLSearchParams({ gateway, series })}`
     : `#/gateways/${encodeURIComponent(gateway)}`;
   // The row has the site's name already.
-  return alertLine(alert, href, alert.summary.replace(` on ${site.name}: `, ": "));
+  return alertLine(alert, href, device ? `${alert.device_name}: ${alert.finding}` : alert.summary);
 }
 
 /** @param {Api["OpenAlert"]} alert */
@@ -157,7 +154,7 @@ function alertLine(alert, href, summary) {
   return h(
     "li",
     { class: alert.severity },
-    h("a", { href, class: "brief" }, localTimes(summary)),
+    h("a", { href, class: "brief" }, summary),
     h("small", { class: "soft" }, remarks),
   );
 }

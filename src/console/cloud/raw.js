@@ -1,6 +1,6 @@
 // Raw events, which a gateway keeps behind its summaries: how far back they reach, and the dialog that fetches them.
 
-import { ask, bytes, count, localTimes, moment, serverNow } from "./common.js";
+import { ask, bytes, count, dateAndTime, moment, serverNow } from "./common.js";
 import { answerOf, askGateway, confirm } from "./actions.js";
 
 /** @param {number | null} since */
@@ -54,8 +54,8 @@ export function fetchRaw({ gateway: name, from_ms, to_ms }) {
 /** @param {RawRange} range */
 function measured({ events, bytes: size, since_ms: since, state }) {
   if (!events) {
-    const oldest = since === null ? "" : ` Its oldest one arrived at ${new Date(since).toISOString()}.`;
-    throw new Error(localTimes(`The gateway has no raw events of this time, or they have expired.${oldest}`));
+    const oldest = since === null ? "" : ` Its oldest one arrived at ${dateAndTime(since)}.`;
+    throw new Error(`The gateway has no raw events of this time, or they have expired.${oldest}`);
   }
   if (state === "delivered") throw new Error("These events were fetched already.");
   return [`About ${count(events, "event")}, or ${bytes(size)} before compression. `, reach(since)];

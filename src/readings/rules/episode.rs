@@ -5,11 +5,16 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
+use super::observation::{Observation, UNIT_BYTES_MAX, bound, quantity};
 use super::rule::Severity;
 use tidegate_common::event::Timestamp;
 
 /// The type of the events whose data is an [`Episode`].
 pub const EVENT_TYPE: &str = "tidegate.episode";
+
+const ID_BYTES_MAX: usize = 16;
+const RULE_BYTES_MAX: usize = 32;
+const NAME_BYTES_MAX: usize = 256;
 
 /// The time from a condition's start to its end. Unknown fields from newer releases are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,9 +35,9 @@ pub struct Episode {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub series: String,
     pub state: EpisodeState,
-    /// Whether a change of its rule or tables has ended it. The rule still watches the series.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_rule_changed: bool,
+    /// Set if the state is `unwatched`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub close_reason: Option<CloseReason>,
     /// The time of the first bad reading, or of the last reading before a silence.
     #[cfg_attr(feature = "testing", schemars(with = "String"))]
     pub since: Timestamp,
@@ -40,8 +45,8 @@ pub struct Episode {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "testing", schemars(with = "Option<String>"))]
     pub until: Option<Timestamp>,
-    /// One line without the device, such as "temp is -5 °C, above -15".
-    pub summary: String,
+    /// For a late episode, this is its worst reading.
+    pub observation: Observation,
     /// The number that was furthest beyond the limit so far, after scaling. For an alarm, it is the highest score.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worst: Option<Number>,
@@ -58,6 +63,30 @@ pub enum EpisodeState {
     Resolved,
     /// The rule was changed, or it or the device was removed. Nobody knows whether the condition has ended.
     Unwatched,
+}
+
+/// The reason for which an episode has ended, although its condition was not seen to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum CloseReason {
+    /// The rule or its tables have changed. It still watches the series.
+    RuleChanged,
+    RuleRemoved,
+    DeviceRemoved,
+    /// A reason of a later release.
+    #[serde(other)]
+    Unknown,
+}
+
+/// An episode for a page or a panel.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct WordedEpisode {
+    #[serde(flatten)]
+    pub episode: Episode,
+    /// One line for people, such as "temp is -5 °C, above -15". Its words may change with any release.
+    pub summary: String,
 }
 
 /// The error of the gateway's clock, once the gateway has learned the true time.
@@ -85,6 +114,40 @@ impl Episode {
         self.state == EpisodeState::Firing
     }
 
+    pub fn worst_number(&self) -> Option<f64> {
+        self.worst.as_ref()?.as_f64()
+    }
+
+    /// Returns one line without the device. It calls the series by its `label`, if there is one.
+    pub fn describe(&self, label: Option<&str>) -> String {
+        let observed = self.observation.describe(&self.series, label);
+        if self.is_late {
+            return format!("{observed}, in the worst of the readings that arrived late");
+        }
+        if let Some(reason) = self.close_reason {
+            return format!("{}; before, {observed}", reason.text());
+        }
+        match self.worst_number().filter(|_| !self.is_open()) {
+            Some(worst) => format!("{observed}; the worst value was {}", quantity(worst, self.unit.as_deref())),
+            None => observed,
+        }
+    }
+
+    /// Returns a copy whose texts are short and printable, whatever a gateway has sent.
+    #[must_use]
+    pub fn bounded(&self) -> Self {
+        let mut episode = self.clone();
+        bound(&mut episode.id, ID_BYTES_MAX);
+        bound(&mut episode.rule, RULE_BYTES_MAX);
+        bound(&mut episode.device, NAME_BYTES_MAX);
+        bound(&mut episode.series, NAME_BYTES_MAX);
+        if let Some(unit) = &mut episode.unit {
+            bound(unit, UNIT_BYTES_MAX);
+        }
+        episode.observation.bound_texts();
+        episode
+    }
+
     /// Corrects the times that a wrong clock gave. The gateway has moved the time of this episode's event from
     /// `original` to `corrected`.
     ///
@@ -96,5 +159,22 @@ impl Episode {
                 *time = Timestamp::from_unix_ms(time.unix_ms() + shift_ms);
             }
         }
+    }
+}
+
+impl CloseReason {
+    fn text(self) -> &'static str {
+        match self {
+            Self::RuleChanged => "ended, because the rule or its tables have changed",
+            Self::RuleRemoved => "no longer watched, because the rule was removed, or no longer selects it",
+            Self::DeviceRemoved => "no longer watched, because the device was removed",
+            Self::Unknown => "no longer watched",
+        }
+    }
+}
+
+impl From<Episode> for WordedEpisode {
+    fn from(episode: Episode) -> Self {
+        Self { summary: episode.describe(None), episode }
     }
 }

@@ -266,7 +266,6 @@ impl Span {
                 state: EpisodeState::Resolved,
                 since: Timestamp::from_unix_ms(self.since_ms),
                 until: Some(Timestamp::from_unix_ms(self.until_ms)),
-                summary: format!("{}, in the worst of the readings that arrived late", episode.summary),
                 ..episode
             });
         }

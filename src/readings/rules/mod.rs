@@ -10,13 +10,13 @@
 //! - A late reading neither begins nor ends a live episode of its series.
 //! - No device can use up the memory or the episodes of another. [`Limit`] says what was left out.
 
-pub use self::episode::{EVENT_TYPE, Episode, EpisodeState, TimeCorrection};
+pub use self::episode::{CloseReason, EVENT_TYPE, Episode, EpisodeState, TimeCorrection, WordedEpisode};
 pub use self::evaluator::{Arrival, Evaluator};
 pub use self::lapse::Lapse;
 pub use self::limits::Limit;
+pub use self::observation::{Observation, ObservedValue, quantity};
 pub use self::rule::{Labels, RULES_MAX, Rule, RuleError, Severity, When, has_labels};
 pub use self::rule_set::{GatewayFacts, RuleSet};
-pub use self::watched_series::quantity;
 
 mod episode;
 mod evaluator;
@@ -25,6 +25,7 @@ mod late;
 mod lateness;
 mod life;
 mod limits;
+mod observation;
 mod rule;
 mod rule_set;
 mod sample;

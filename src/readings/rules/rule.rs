@@ -276,7 +276,7 @@ impl Rule {
     pub fn describe(&self) -> String {
         let mut text = self.describe_condition();
         if self.when != When::Alarm && self.duration_ms() > 0 {
-            text += &format!(" for {}", self.describe_duration());
+            text += &format!(" for {}", describe_duration(self.duration_ms()));
         }
         if let Some(hysteresis) = self.hysteresis {
             text += &format!(", hysteresis {hysteresis}");
@@ -293,14 +293,6 @@ impl Rule {
             text += &format!(", {name}={value}");
         }
         text
-    }
-
-    /// Returns `for` in the largest unit that divides it, as in "90min".
-    pub(super) fn describe_duration(&self) -> String {
-        let ms = self.duration_ms();
-        let units = [("d", 1440 * MINUTE_MS), ("h", 60 * MINUTE_MS), ("min", MINUTE_MS), ("s", 1000)];
-        let (unit, unit_ms) = units.into_iter().find(|(_, unit_ms)| ms % unit_ms == 0).unwrap_or(("ms", 1));
-        format!("{}{unit}", ms / unit_ms)
     }
 
     fn describe_condition(&self) -> String {
@@ -341,4 +333,11 @@ pub fn has_labels(patterns: &Labels, sources: &[&Labels]) -> bool {
     patterns.iter().all(|(name, pattern)| {
         sources.iter().find_map(|labels| labels.get(name)).is_some_and(|value| matches(pattern, value))
     })
+}
+
+/// Returns a duration in the largest unit that divides it, as in "90min".
+pub(super) fn describe_duration(ms: i64) -> String {
+    let units = [("d", 1440 * MINUTE_MS), ("h", 60 * MINUTE_MS), ("min", MINUTE_MS), ("s", 1000)];
+    let (unit, unit_ms) = units.into_iter().find(|(_, unit_ms)| ms % unit_ms == 0).unwrap_or(("ms", 1));
+    format!("{}{unit}", ms / unit_ms)
 }

@@ -10,6 +10,7 @@ use super::lapse::Cadence;
 use super::late::{Finding, Order, Span, Upload};
 use super::lateness::Pace;
 use super::limits::EndAllowance;
+use super::observation::Observation;
 use super::rule::When;
 use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample};
@@ -78,7 +79,7 @@ struct SavedCondition {
 enum SavedStage {
     Pending { held_ms: i64 },
     Firing,
-    Ending { until_ms: i64, summary: String },
+    Ending { until_ms: i64, observation: Observation },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -231,7 +232,7 @@ impl From<&Condition> for SavedCondition {
         let stage = match stage {
             Stage::Pending { held_ms } => SavedStage::Pending { held_ms },
             Stage::Firing => SavedStage::Firing,
-            Stage::Ending { until_ms, summary } => SavedStage::Ending { until_ms, summary },
+            Stage::Ending { until_ms, observation } => SavedStage::Ending { until_ms, observation },
         };
         Self { when, stage, episode, witness: witness.map(Into::into) }
     }
@@ -242,7 +243,7 @@ impl From<SavedCondition> for Condition {
         let stage = match stage {
             SavedStage::Pending { held_ms } => Stage::Pending { held_ms },
             SavedStage::Firing => Stage::Firing,
-            SavedStage::Ending { until_ms, summary } => Stage::Ending { until_ms, summary },
+            SavedStage::Ending { until_ms, observation } => Stage::Ending { until_ms, observation },
         };
         Self { when, stage, episode, witness: witness.map(Into::into) }
     }

@@ -96,7 +96,13 @@ impl Gateway {
         let minute = |time: Timestamp| (time.unix_ms() - START_MS) / MINUTE_MS;
         let line = |episode: Episode| {
             let until = episode.until.map(|until| minute(until).to_string()).unwrap_or_default();
-            format!("{} {:?} {}-{until}: {}", episode.device, episode.state, minute(episode.since), episode.summary)
+            format!(
+                "{} {:?} {}-{until}: {}",
+                episode.device,
+                episode.state,
+                minute(episode.since),
+                episode.describe(None)
+            )
         };
         self.evaluator.take_transitions().into_iter().map(line).collect()
     }

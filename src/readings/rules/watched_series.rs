@@ -11,17 +11,17 @@ use std::ops::RangeInclusive;
 
 use serde_json::Number;
 
-use super::episode::{Episode, EpisodeState, TimeCorrection};
+use super::episode::{CloseReason, Episode, EpisodeState, TimeCorrection};
 use super::lapse::Cadence;
 use super::late::Upload;
 use super::limits::{CONDITIONS, EndAllowance, Limit};
+use super::observation::{Observation, ObservedValue, quantity};
 use super::rule::{Rule, When};
 use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample, Verdict, excess};
-use crate::series::{ALARM_PREFIX, Definition, SeriesKey, SeriesTables, Value};
+use crate::series::{Definition, SeriesKey, SeriesTables, Value};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::hex::to_hex;
-use tidegate_common::sys::text::escape;
 
 const ID_BYTES: usize = 8;
 /// Time within which a scored event and its alarm both arrive. A gateway drops an alarm that has waited for a second.
@@ -66,7 +66,7 @@ pub(super) enum Stage {
     Firing,
     Ending {
         until_ms: i64,
-        summary: String,
+        observation: Observation,
     },
 }
 
@@ -309,30 +309,11 @@ impl Condition {
         match self.stage {
             Stage::Pending { .. } => scope.release(),
             Stage::Firing => {
-                let summary = format!("{}; before, {}", reason.text(), self.episode.summary);
-                let episode = Episode { is_rule_changed: reason == CloseReason::RuleChanged, ..self.episode };
-                scope.finish(episode, EpisodeState::Unwatched, unix_ms, summary);
+                scope.finish(Episode { close_reason: Some(reason), ..self.episode }, EpisodeState::Unwatched, unix_ms);
             }
-            Stage::Ending { until_ms, summary } => {
-                scope.finish(self.episode, EpisodeState::Resolved, until_ms, summary)
+            Stage::Ending { until_ms, observation } => {
+                scope.finish(Episode { observation, ..self.episode }, EpisodeState::Resolved, until_ms);
             }
-        }
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CloseReason {
-    RuleChanged,
-    RuleRemoved,
-    DeviceRemoved,
-}
-
-impl CloseReason {
-    fn text(self) -> &'static str {
-        match self {
-            Self::RuleChanged => "ended, because the rule or its tables have changed",
-            Self::RuleRemoved => "no longer watched, because the rule was removed, or no longer selects it",
-            Self::DeviceRemoved => "no longer watched, because the device was removed",
         }
     }
 }
@@ -358,9 +339,9 @@ impl Scope<'_> {
         self.ledger.conditions -= 1;
     }
 
-    fn finish(&mut self, episode: Episode, state: EpisodeState, until_ms: i64, summary: String) {
+    fn finish(&mut self, episode: Episode, state: EpisodeState, until_ms: i64) {
         let until = Some(Timestamp::from_unix_ms(until_ms));
-        self.totals.transitions.push(Episode { state, until, summary, ..episode });
+        self.totals.transitions.push(Episode { state, until, ..episode });
         self.release();
     }
 }
@@ -397,28 +378,28 @@ impl Step<'_, '_> {
                 self.scope.release();
             }
             (Verdict::Marginal, Some(true)) => {
-                let summary = format!("{}, which is still within the hysteresis", self.describe(sample));
+                let observation = Observation::Value(ObservedValue { is_marginal: true, ..self.observe_value(sample) });
                 if let Some(condition) = self.conditions.get_mut(&self.rule.name) {
-                    condition.episode.summary = summary;
+                    condition.episode.observation = observation;
                     condition.witness = Some(sample.clone());
                 }
             }
-            (Verdict::Normal, Some(true)) => self.end(&sample.at, self.describe(sample)),
+            (Verdict::Normal, Some(true)) => self.end(&sample.at, Observation::Value(self.observe_value(sample))),
         }
     }
 
     /// Records a bad value or an alarm.
     fn raise(&mut self, sample: &Sample) {
-        if !self.conditions.contains_key(&self.rule.name) && !self.begin(&sample.at) {
+        let observation = self.observe_violation(sample);
+        if !self.conditions.contains_key(&self.rule.name) && !self.begin(&sample.at, observation.clone()) {
             return;
         }
-        let summary = self.describe_violation(sample);
         let unit = self.unit(sample).map(str::to_owned);
         let number = sample.value(&self.definition).number();
         let rule = self.rule;
         let Some(condition) = self.conditions.get_mut(&rule.name) else { return };
         let episode = &mut condition.episode;
-        episode.summary = summary;
+        episode.observation = observation;
         if sample.missed_unit(rule).is_none() {
             if episode.unit.is_some() && episode.unit != unit {
                 episode.worst = None;
@@ -438,37 +419,32 @@ impl Step<'_, '_> {
 
     fn end_silence(&mut self, sample: &Sample) {
         if self.conditions.contains_key(&self.rule.name) {
-            let summary =
-                if self.scope.series.is_empty() { "the device sends again".to_owned() } else { self.describe(sample) };
-            self.end(&sample.at, summary);
+            let observation = if self.scope.series.is_empty() {
+                Observation::SignOfLife
+            } else {
+                Observation::Value(self.observe_value(sample))
+            };
+            self.end(&sample.at, observation);
         }
     }
 
     /// Acts on a deadline that has passed.
     fn expire(&mut self, heard: &Moment) {
-        let duration = self.rule.describe_duration();
+        let for_ms = self.rule.duration_ms();
         match self.conditions.get(&self.rule.name).map(|condition| condition.stage.clone()) {
             Some(Stage::Pending { .. }) => self.fire(),
-            Some(Stage::Firing) => self.end(heard, format!("the model has raised no alarm for {duration}")),
-            Some(Stage::Ending { until_ms, summary }) => self.finish_if_allowed(until_ms, summary),
+            Some(Stage::Firing) => self.end(heard, Observation::NoAlarm { for_ms }),
+            Some(Stage::Ending { until_ms, observation }) => self.finish_if_allowed(until_ms, observation),
             None => {
-                if !self.begin(heard) {
-                    return;
+                if self.begin(heard, Observation::Silence { for_ms }) {
+                    self.fire();
                 }
-                let summary = match self.scope.series {
-                    "" => format!("the device has sent nothing for {duration}"),
-                    series => format!("{} has had no value for {duration}", escape(series)),
-                };
-                if let Some(condition) = self.conditions.get_mut(&self.rule.name) {
-                    condition.episode.summary = summary;
-                }
-                self.fire();
             }
         }
     }
 
     /// Adds a pending condition whose cause is the reading at `cause`. Returns `false` if there is no room.
-    fn begin(&mut self, cause: &Moment) -> bool {
+    fn begin(&mut self, cause: &Moment, observation: Observation) -> bool {
         if !self.scope.reserve() {
             return false;
         }
@@ -483,10 +459,10 @@ impl Step<'_, '_> {
             device: device.to_owned(),
             series: series.to_owned(),
             state: EpisodeState::Firing,
-            is_rule_changed: false,
+            close_reason: None,
             since: Timestamp::from_unix_ms(cause.shown_ms),
             until: None,
-            summary: String::new(),
+            observation,
             worst: None,
             unit: None,
         };
@@ -504,56 +480,51 @@ impl Step<'_, '_> {
     }
 
     /// Records that the condition was seen to end. One that is ending already keeps its earlier time.
-    fn end(&mut self, at: &Moment, mut summary: String) {
+    fn end(&mut self, at: &Moment, observation: Observation) {
         let Some(Condition { stage: Stage::Firing, episode, .. }) = self.conditions.get(&self.rule.name) else {
             return;
         };
-        if let Some(worst) = episode.worst.as_ref().and_then(Number::as_f64) {
-            summary += &format!("; the worst value was {}", quantity(worst, episode.unit.as_deref()));
-        }
         // A clock may have been set back in between. A time of the gateway's stays, because it can still be corrected.
         let until_ms = if at.shows_own_time() { at.shown_ms.max(episode.since.unix_ms()) } else { at.shown_ms };
-        self.finish_if_allowed(until_ms, summary);
+        self.finish_if_allowed(until_ms, observation);
     }
 
-    fn finish_if_allowed(&mut self, until_ms: i64, summary: String) {
+    fn finish_if_allowed(&mut self, until_ms: i64, observation: Observation) {
         let Some(mut condition) = self.conditions.remove(&self.rule.name) else { return };
         if self.scope.ledger.allowance.take(self.scope.now_ms) {
-            self.scope.finish(condition.episode, EpisodeState::Resolved, until_ms, summary);
+            self.scope.finish(Episode { observation, ..condition.episode }, EpisodeState::Resolved, until_ms);
         } else {
             self.scope.report(Limit::Flapping);
-            condition.stage = Stage::Ending { until_ms, summary };
+            condition.stage = Stage::Ending { until_ms, observation };
             self.conditions.insert(self.rule.name.clone(), condition);
         }
     }
 
-    /// Returns a line such as "temp is -18 °C".
-    fn describe(&self, sample: &Sample) -> String {
+    fn observe_value(&self, sample: &Sample) -> ObservedValue {
         let is_boolean = matches!(sample.text.as_str(), "true" | "false");
-        let value = match sample.value(&self.definition) {
-            Value::Number(number) if !is_boolean => quantity(number, self.unit(sample)),
-            _ => escape(&sample.text).into_owned(),
-        };
-        format!("{} is {value}", escape(self.scope.series))
+        match sample.value(&self.definition) {
+            Value::Number(number) if !is_boolean => {
+                let unit = self.unit(sample).map(str::to_owned);
+                ObservedValue { value: quantity(number, None), unit, ..ObservedValue::default() }
+            }
+            _ => ObservedValue { value: sample.text.clone(), ..ObservedValue::default() },
+        }
     }
 
-    fn describe_violation(&self, sample: &Sample) -> String {
+    fn observe_violation(&self, sample: &Sample) -> Observation {
         if self.rule.when == When::Alarm {
-            let model = self.scope.series.trim_start_matches(ALARM_PREFIX);
             let score = sample.number.map_or_else(|| sample.text.clone(), |score| quantity(round_score(score), None));
-            return escape(&format!("model {model} raised an alarm with the score {score}")).into_owned();
+            return Observation::Alarm { score };
         }
         if let Some(former) = sample.missed_unit(self.rule) {
-            let unit = sample.unit.as_deref().unwrap_or_default();
-            let finding = format!("{} has changed its unit from {former} to {unit}", self.scope.series);
-            return format!("{}; change it back, or set the rule's limits or the series' unit", escape(&finding));
+            return Observation::UnitChanged { from: former.to_owned(), to: sample.unit.clone().unwrap_or_default() };
         }
-        let finding = self.describe(sample);
-        match (sample.value(&self.definition).number(), self.rule.above, self.rule.below) {
-            (Some(number), Some(limit), _) if number > limit => format!("{finding}, above {limit}"),
-            (Some(number), _, Some(limit)) if number < limit => format!("{finding}, below {limit}"),
-            _ => finding,
+        let mut observed = self.observe_value(sample);
+        if let Some(number) = sample.value(&self.definition).number() {
+            observed.above = self.rule.above.filter(|limit| number > *limit).and_then(Number::from_f64);
+            observed.below = self.rule.below.filter(|limit| number < *limit).and_then(Number::from_f64);
         }
+        Observation::Value(observed)
     }
 
     fn unit<'u>(&'u self, sample: &'u Sample) -> Option<&'u str> {
@@ -603,15 +574,4 @@ fn is_worse(rule: &Rule, number: f64, worst: Option<&Number>) -> bool {
 /// Rounds to four significant digits, for people. The alarm's event keeps the exact score.
 fn round_score(score: f64) -> f64 {
     format!("{score:.3e}").parse().unwrap_or(score)
-}
-
-/// Formats a number with its unit, such as "-18 °C".
-pub fn quantity(number: f64, unit: Option<&str>) -> String {
-    // Without an exponent, 1e300 would take 300 digits.
-    let is_ordinary = number == 0.0 || (1e-6..1e15).contains(&number.abs());
-    let digits = if is_ordinary { number.to_string() } else { format!("{number:e}") };
-    match unit {
-        Some(unit) => format!("{digits} {}", escape(unit)),
-        None => digits,
-    }
 }

@@ -96,17 +96,25 @@ pub fn reported(transitions: &[Value]) -> (Endings, BTreeSet<String>) {
     let mut started = BTreeSet::new();
     let mut ended = BTreeSet::new();
     for episode in transitions {
-        let [id, rule, device, summary] =
-            ["id", "rule", "device", "summary"].map(|key| episode[key].as_str().unwrap().to_owned());
+        let [id, rule, device] = ["id", "rule", "device"].map(|key| episode[key].as_str().unwrap().to_owned());
+        assert!(episode.get("summary").is_none(), "a sentence has crossed the link: {episode}");
         if episode["state"] == "firing" {
             started.insert(id);
             continue;
         }
         assert!(episode["state"] == "resolved" && started.contains(&id), "{episode}");
         if ended.insert(id) {
-            endings.entry((rule, device)).or_default().push(summary);
+            endings.entry((rule, device)).or_default().push(ending_of(episode));
         }
     }
     assert_eq!(started, ended);
     (endings, ended)
+}
+
+fn ending_of(episode: &Value) -> String {
+    let ending = format!("temp is {}", episode["observation"]["value"].as_str().unwrap());
+    match episode["worst"].as_f64() {
+        Some(worst) => format!("{ending}; the worst value was {worst}"),
+        None => ending,
+    }
 }

@@ -9,6 +9,7 @@ use tidegate_api::routes::Operation;
 use tidegate_api::rules::{DryRun, DryRunRequest, PastEpisode, RuleOutcome};
 use tidegate_common::event::Timestamp;
 use tidegate_readings::rules::Rule;
+use tidegate_readings::rules::WordedEpisode;
 
 pub fn run(cloud: &CloudClient, rules: Vec<Rule>) -> Result<(), CliError> {
     let result: DryRun = cloud.post_once(Operation::DryRunRules, &DryRunRequest { rules })?;
@@ -30,9 +31,10 @@ fn outcome_row(RuleOutcome { rule, episodes, devices, total_ms, .. }: &RuleOutco
 }
 
 fn episode_row(PastEpisode { gateway, duration_ms, episode }: &PastEpisode, names: &Names) -> Vec<String> {
+    let WordedEpisode { episode, summary } = episode;
     let lasted = duration(*duration_ms) + if episode.is_open() { " so far" } else { "" };
     let since = time(episode.since.unix_ms());
-    vec![episode.rule.clone(), names.name_of(gateway), episode.device.clone(), since, lasted, episode.summary.clone()]
+    vec![episode.rule.clone(), names.name_of(gateway), episode.device.clone(), since, lasted, summary.clone()]
 }
 
 fn time(unix_ms: i64) -> String {

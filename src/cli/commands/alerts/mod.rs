@@ -19,7 +19,7 @@ use tidegate_api::alerts::{
 };
 use tidegate_api::routes::Operation;
 use tidegate_api::rules::{CoverageView, Flaw};
-use tidegate_cloud_config::time_zone::with_local_times;
+use tidegate_cloud_config::time_zone::local_time;
 use tidegate_common::event::Timestamp;
 
 pub const AFTER: &str = "\
@@ -140,7 +140,7 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
             let AddedSilence { silence, warnings } = at.client()?.post_once(Operation::AddSilence, &request)?;
             print_cloud_warnings(&warnings);
             let Silence { id, until_ms, .. } = silence;
-            format!("silenced until {}; to end that: tidegate alerts unsilence {id}\n", local(&time(until_ms)))
+            format!("silenced until {}; to end that: tidegate alerts unsilence {id}\n", local(until_ms))
         }
         Some(AlertsCommand::Unsilence { id, at }) => {
             at.client()?.change::<Silence>(Operation::RemoveSilence.at(&[id]))?;
@@ -156,7 +156,7 @@ pub fn run(args: &AlertsArgs) -> Result<(), CliError> {
 fn describe_ack(AckResult { acknowledged, items }: &AckResult) -> String {
     let mut out = format!("acknowledged: {acknowledged}; the receivers still hear of the end\n");
     for alert in items {
-        out += &format!("  {}: {}\n", alert.key.rule, local(&alert.summary));
+        out += &format!("  {}: {}\n", alert.key.rule, alert.summary);
     }
     if *acknowledged > items.len() {
         out += &format!("  and {} more\n", acknowledged - items.len());
@@ -180,9 +180,9 @@ fn time(unix_ms: i64) -> String {
     Timestamp::from_unix_ms(unix_ms / 1000 * 1000).to_string()
 }
 
-/// Puts the times in `text` into this machine's zone.
-fn local(text: &str) -> String {
-    with_local_times(text, &TimeZone::system())
+/// Formats a time in this machine's zone.
+fn local(unix_ms: i64) -> String {
+    local_time(unix_ms, &TimeZone::system())
 }
 
 fn list(alerts: &AlertsView) -> String {
@@ -214,12 +214,12 @@ fn alert_row(OpenAlert { alert, is_silenced }: &OpenAlert) -> Vec<String> {
         state += &format!(", last known {}", ago(Some(&time(known_ms))));
     }
     let key = alert.key.clone();
-    vec![key.rule, state, ago(Some(&time(alert.since_ms))), key.gateway, key.device, local(&alert.summary)]
+    vec![key.rule, state, ago(Some(&time(alert.since_ms))), key.gateway, key.device, alert.summary.clone()]
 }
 
 fn silence_row(silence: &Silence) -> Vec<String> {
     let Silence { id, rule, gateway, device, until_ms, reason, .. } = silence.clone();
-    vec![id, rule, gateway, device, local(&time(until_ms)), reason]
+    vec![id, rule, gateway, device, local(until_ms), reason]
 }
 
 fn receiver_row(receiver: &ReceiverView) -> Vec<String> {

@@ -135,7 +135,7 @@ impl Rig {
         let mut check = Check::new(&mut self.engine, &self.gateways, now);
         check.close_unwatched();
         for rule in rules.iter().filter(|rule| rule.when == When::Offline) {
-            check.reconcile(rule, offline_gateways(rule, &self.gateways));
+            check.reconcile(rule, offline_gateways(rule, &self.gateways, now.unix_ms));
         }
         self.engine.advance(&self.gateways, now);
         self.notify();

@@ -5,12 +5,11 @@
 use super::record::{Cause, EpisodeSource, Record};
 use super::table::GatewayTable;
 use super::{Engine, Gateways, Now};
-use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_api::alerts::{Alert, Facts, Key, State};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
-use tidegate_common::sys::text::{escape, shorten, truncate};
 use tidegate_control::views::problems::GatewayCondition;
 use tidegate_fleet::problem::ProblemCode;
-use tidegate_readings::rules::{Episode, EpisodeState, Rule};
+use tidegate_readings::rules::{CloseReason, Episode, EpisodeState, Rule};
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 /// Time for which a new alert waits for others to be sent with, and for its own end.
@@ -23,11 +22,6 @@ pub const OPEN_AFTER_MS: i64 = 5000;
 pub const CLOSE_AFTER_MS: i64 = 60_000;
 /// Under a wrong clock, the events wait up to 30 s for the true time. A status does not, and may say "since 1970".
 const OPEN_WITH_WRONG_CLOCK_AFTER_MS: i64 = 60_000;
-
-const RULE_BYTES_MAX: usize = 32;
-const NAME_BYTES_MAX: usize = 256;
-const SUMMARY_BYTES_MAX: usize = 600;
-const UNIT_BYTES_MAX: usize = 32;
 
 /// One event of the lane `episodes`, whose sender has proved to be `gateway`.
 #[derive(Clone, Debug)]
@@ -50,20 +44,16 @@ struct CheckedEpisode {
 
 impl CheckedEpisode {
     fn of(gateway: &str, episode: &Episode) -> Option<Self> {
-        let bounded = |text: &str, bytes_max| truncate(&escape(truncate(text, bytes_max)), bytes_max).to_owned();
         let id = u64::from_str_radix(&episode.id, 16).ok()?;
-        let key = Key {
-            rule: bounded(&episode.rule, RULE_BYTES_MAX),
-            gateway: gateway.to_owned(),
-            device: bounded(&episode.device, NAME_BYTES_MAX),
-            series: bounded(&episode.series, NAME_BYTES_MAX),
-        };
-        if key.rule.is_empty() {
+        if episode.rule.is_empty() {
             return None;
         }
-        let summary = format!("{} on {gateway}: {}", key.device, shorten(&escape(&episode.summary), SUMMARY_BYTES_MAX));
-        let unit = episode.unit.as_deref().map(|unit| bounded(unit, UNIT_BYTES_MAX));
-        Some(Self { id, key, episode: Episode { summary, unit, ..episode.clone() } })
+        let episode = episode.bounded();
+        Some(Self { id, key: Key::of_episode(gateway, &episode), episode })
+    }
+
+    fn facts(&self) -> Facts {
+        Facts::Episode { episode: Box::new(self.episode.clone()) }
     }
 }
 
@@ -96,11 +86,11 @@ impl Engine {
         }
     }
 
-    /// Returns the alerts of the episodes that fire, with the episodes' IDs.
-    pub fn firing_episodes(&self) -> impl Iterator<Item = (u64, &Alert)> {
+    /// Returns the episodes that fire, with their alerts.
+    pub fn firing_episodes(&self) -> impl Iterator<Item = (&Episode, &Alert)> {
         let records = self.saved.tables.values().flat_map(GatewayTable::records);
-        records.filter(|record| record.is_firing()).filter_map(|record| match &record.cause {
-            Cause::Episode(source) => Some((source.id, &record.alert)),
+        records.filter(|record| record.is_firing()).filter_map(|record| match &record.alert.facts {
+            Facts::Episode { episode } => Some((&**episode, &record.alert)),
             _ => None,
         })
     }
@@ -118,7 +108,8 @@ impl Engine {
 
     fn open_episode(&mut self, checked: &CheckedEpisode, seq: u64, gateway: &GatewayCondition, wait_ms: i64, now: Now) {
         let CheckedEpisode { id, key, episode } = checked;
-        let mut alert = self.new_alert(key.clone(), episode.severity, Some(gateway), episode.since.unix_ms());
+        let mut alert =
+            self.new_alert(key.clone(), episode.severity, checked.facts(), Some(gateway), episode.since.unix_ms());
         if episode.is_late {
             alert.labels.insert(Alert::LATE_LABEL.to_owned(), "true".to_owned());
         }
@@ -130,7 +121,7 @@ impl Engine {
             worst: None,
             missing_since_ms: None,
         };
-        self.fire(Alert { summary: episode.summary.clone(), ..alert }, Cause::Episode(source), wait_ms, now);
+        self.fire(alert, Cause::Episode(source), wait_ms, now);
     }
 
     /// Improves a start that came from a status, or from a clock that was corrected only later.
@@ -154,8 +145,9 @@ impl Engine {
         let state = if episode.state == EpisodeState::Resolved { State::Resolved } else { State::Unwatched };
         let until_ms = episode.until.map_or(at_ms, |until| until.unix_ms()).max(record.alert.since_ms);
         record.end(state, until_ms, now);
-        record.alert.summary.clone_from(&episode.summary);
-        record.alert.is_rule_changed = state == State::Unwatched && episode.is_rule_changed;
+        record.alert.facts = checked.facts();
+        record.alert.is_rule_changed =
+            state == State::Unwatched && episode.close_reason == Some(CloseReason::RuleChanged);
         add_worst(record, episode);
         let ended = record.alert.clone();
         self.note_change(ended);
@@ -251,7 +243,7 @@ fn reason_to_close(source: &EpisodeSource, gateway: &GatewayCondition) -> Option
 fn is_sent_again(table: &mut GatewayTable, checked: &CheckedEpisode) -> bool {
     let CheckedEpisode { key, episode, .. } = checked;
     let times_ms = (episode.since.unix_ms(), episode.until.map(|until| until.unix_ms()));
-    let worst = episode.worst.as_ref().and_then(serde_json::Number::as_f64).map(|worst| [worst; 2]);
+    let worst = episode.worst_number().map(|worst| [worst; 2]);
     let is_equal = |record: &Record| {
         record.alert.key == *key
             && (record.alert.since_ms, record.alert.until_ms) == times_ms
@@ -265,15 +257,9 @@ fn firing_record<'t>(table: &'t mut GatewayTable, checked: &CheckedEpisode) -> O
     table.of_device(&checked.key.device).iter_mut().find(|record| record.is_firing() && has_id(record))
 }
 
-/// The gateway's summary has the worst value of the last episode. This adds those of the earlier ones.
 fn add_worst(record: &mut Record, episode: &Episode) {
     let Cause::Episode(source) = &mut record.cause else { return };
-    let Some(worst) = episode.worst.as_ref().and_then(serde_json::Number::as_f64) else { return };
+    let Some(worst) = episode.worst_number() else { return };
     let [low, high] = source.worst.map_or([worst; 2], |[low, high]| [low.min(worst), high.max(worst)]);
     source.worst = Some([low, high]);
-    if low < high {
-        let unit = episode.unit.as_deref().map(|unit| format!(" {unit}")).unwrap_or_default();
-        // `{:?}` writes a huge number with an exponent.
-        record.alert.summary += &format!("; over all episodes, the worst values were {low:?} to {high:?}{unit}");
-    }
 }

@@ -6,7 +6,7 @@ use super::episodes::{CLOSE_AFTER_MS, is_watched};
 use super::record::{Cause, Record};
 use super::table::{PER_DEVICE_MAX, PER_GATEWAY_MAX};
 use super::{Engine, Gateways, Now};
-use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_api::alerts::{Alert, Facts, Key, State};
 use tidegate_control::views::problems::GatewayCondition;
 use tidegate_readings::rules::{Rule, Severity, When, has_labels};
 
@@ -27,8 +27,8 @@ pub struct Check<'c> {
 /// The result of checking one rule.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// The alerts whose condition holds now, with their summaries.
-    pub active: BTreeMap<Key, String>,
+    /// The alerts whose condition holds now, with their facts.
+    pub active: BTreeMap<Key, Facts>,
     /// The gateways whose condition cannot be known now. Their firing alerts stay as they are.
     pub unknown: BTreeSet<String>,
     /// The same for the server's problems, by the series of their alerts.
@@ -51,9 +51,9 @@ pub struct PendingAlert {
 
 impl Findings {
     /// Adds an active alert, unless `rule` does not watch its gateway.
-    pub fn add(&mut self, rule: &Rule, gateway: Option<&GatewayCondition>, key: Key, summary: String) {
+    pub fn add(&mut self, rule: &Rule, gateway: Option<&GatewayCondition>, key: Key, facts: Facts) {
         if selects(rule, &key.gateway, gateway) {
-            self.active.insert(key, summary);
+            self.active.insert(key, facts);
         }
     }
 
@@ -89,8 +89,8 @@ impl<'c> Check<'c> {
                 ended.push(record.alert.clone());
                 continue;
             }
-            if let Some(summary) = findings.active.remove(key) {
-                record.alert.summary = summary;
+            if let Some(facts) = findings.active.remove(key) {
+                record.alert.facts = facts;
                 continue;
             }
             let gateway = gateways.get(&key.gateway);
@@ -108,10 +108,10 @@ impl<'c> Check<'c> {
             let is_unchecked = findings.lacks_gateways && !key.gateway.is_empty();
             key.rule != rule.name || is_unchecked || findings.active.contains_key(key)
         });
-        for (key, summary) in findings.active {
+        for (key, facts) in findings.active {
             let wait_ms = if findings.immediate.contains(&key) { 0 } else { rule.duration_ms() };
             let is_critical = findings.critical.contains(&key);
-            self.raise(rule, key, summary, wait_ms, is_critical);
+            self.raise(rule, key, facts, wait_ms, is_critical);
         }
     }
 
@@ -149,7 +149,7 @@ impl<'c> Check<'c> {
     }
 
     /// Notes that the condition of `key` holds. The alert fires once it has been pending for `wait_ms`.
-    fn raise(&mut self, rule: &Rule, key: Key, summary: String, wait_ms: i64, is_critical: bool) {
+    fn raise(&mut self, rule: &Rule, key: Key, facts: Facts, wait_ms: i64, is_critical: bool) {
         let Self { gateways, now, .. } = *self;
         let pending = self.engine.pending.remove(&key);
         let since_ms = pending.as_ref().map_or(now.elapsed_ms, |pending| pending.since_ms);
@@ -158,8 +158,8 @@ impl<'c> Check<'c> {
         let is_overdue = critical_since_ms.is_some_and(|since_ms| now.elapsed_ms - since_ms >= CRITICAL_WAIT_MS_MAX);
         let pending_ms = now.elapsed_ms - since_ms;
         let severity = if is_critical { Severity::Critical } else { rule.severity };
-        let alert = self.engine.new_alert(key.clone(), severity, gateways.get(&key.gateway), now.unix_ms - pending_ms);
-        let alert = Alert { summary, ..alert };
+        let alert =
+            self.engine.new_alert(key.clone(), severity, facts, gateways.get(&key.gateway), now.unix_ms - pending_ms);
         if pending_ms >= wait_ms || is_overdue {
             self.engine.fire(alert, Cause::Condition(rule.when), 0, now);
         } else {
@@ -175,17 +175,18 @@ impl<'c> Check<'c> {
         let mut ended = Vec::new();
         for (gateway, table) in &mut self.engine.saved.tables {
             let Some(drops) = table.drops else { continue };
-            let summary = format!(
-                "{gateway}: {} alerts were dropped, because a gateway can have {PER_GATEWAY_MAX} and a device \
+            let text = format!(
+                "{} alerts were dropped, because a gateway can have {PER_GATEWAY_MAX} and a device \
                  {PER_DEVICE_MAX} that fire or wait for a receiver; narrow the rules, or fix the receiver",
                 drops.count
             );
+            let facts = Facts::Problem { text };
             let is_about_limit = |record: &&mut Record| record.is_firing() && matches!(record.cause, Cause::Limit);
             let Some(record) = table.of_device("").iter_mut().find(is_about_limit) else {
-                begun.push((gateway.clone(), summary));
+                begun.push((gateway.clone(), facts));
                 continue;
             };
-            record.alert.summary = summary;
+            record.alert.facts = facts;
             if now.elapsed_ms - drops.last_ms > DROPS_QUIET_MS {
                 record.end(State::Resolved, now.unix_ms, now);
                 ended.push(record.alert.clone());
@@ -195,10 +196,11 @@ impl<'c> Check<'c> {
         for alert in ended {
             self.engine.note_change(alert);
         }
-        for (gateway, summary) in &begun {
+        for (gateway, facts) in &begun {
             let key = Key { rule: DROPPED_RULE.to_owned(), gateway: gateway.clone(), ..Key::default() };
-            let alert = self.engine.new_alert(key, Severity::Critical, gateways.get(gateway), now.unix_ms);
-            self.engine.fire(Alert { summary: summary.clone(), ..alert }, Cause::Limit, 0, now);
+            let alert =
+                self.engine.new_alert(key, Severity::Critical, facts.clone(), gateways.get(gateway), now.unix_ms);
+            self.engine.fire(alert, Cause::Limit, 0, now);
         }
         begun.into_iter().map(|(gateway, _)| gateway).collect()
     }

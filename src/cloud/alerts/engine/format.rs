@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use tidegate_api::alerts::Facts;
 use tidegate_config::receivers::Receiver;
 use tidegate_readings::rules::{Rule, Severity, When};
 use tidegate_store::stored::follow::Bookmark;
@@ -67,8 +68,10 @@ pub struct Alert {
     pub device: String,
     pub series: String,
     pub severity: Severity,
-    pub summary: String,
+    pub facts: Facts,
     pub state: State,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unwatched_because: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rule_changed: bool,
     pub since_ms: i64,

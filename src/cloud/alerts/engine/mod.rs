@@ -24,7 +24,7 @@ use self::table::GatewayTable;
 pub use self::wording::Courses;
 use self::wording::Wording;
 use crate::destination::{destinations_of, receiver_name};
-use tidegate_api::alerts::{AckRequest, Alert, Key, OpenAlert, Silence, State};
+use tidegate_api::alerts::{AckRequest, Alert, Facts, Key, OpenAlert, Silence, State};
 use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_config::receivers::Receiver;
 use tidegate_control::state::descriptions::Descriptions;
@@ -388,11 +388,18 @@ impl Engine {
     }
 
     /// Returns an alert that begins to fire. Its labels never change, because receivers tell alerts apart by them.
-    fn new_alert(&self, key: Key, severity: Severity, gateway: Option<&GatewayCondition>, since_ms: i64) -> Alert {
+    fn new_alert(
+        &self,
+        key: Key,
+        severity: Severity,
+        facts: Facts,
+        gateway: Option<&GatewayCondition>,
+        since_ms: i64,
+    ) -> Alert {
         let mut labels = gateway.map(|gateway| gateway.labels.clone()).unwrap_or_default();
         labels.extend(labels::of_device(&self.device_labels, &key.gateway, &key.device).clone());
         let groups = gateway.map(|gateway| gateway.groups.clone()).unwrap_or_default();
-        Alert { groups, labels, ..Alert::firing(key, severity, since_ms) }
+        Alert { groups, labels, ..Alert::firing(key, severity, facts, since_ms) }
     }
 
     /// Lets `alert` fire, either as a new record or by continuing one that flaps. The first notification waits for

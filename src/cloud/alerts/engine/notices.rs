@@ -6,9 +6,10 @@ use std::cmp::Reverse;
 
 use super::record::{Delivery, Record, SentState};
 use super::table::GatewayTable;
+use super::wording::Wording;
 use super::{Engine, Now};
 use crate::audience::Audience;
-use tidegate_api::alerts::{Alert, Key, State};
+use tidegate_api::alerts::{Alert, Facts, Key, State};
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_readings::rules::Severity;
 
@@ -54,6 +55,7 @@ struct Rank {
 impl Notice {
     /// Returns a notice that stands for no record.
     pub fn sample(alert: Alert) -> Self {
+        let alert = Wording::default().named(alert);
         Self { alert, audience: Audience::default(), is_known_to_fire: false, rejections: 0, covered: Vec::new() }
     }
 
@@ -220,12 +222,12 @@ fn rejections(record: &Record, receiver: &str) -> u32 {
 fn sum_up(records: &[&Record], first: &Alert) -> Alert {
     let gateway = first.key.gateway.clone();
     let firing = records.iter().filter(|record| record.is_firing()).count();
-    let summary = format!(
-        "{gateway}: {} more alerts are not listed, of which {firing} fire and {} have ended; run \"tidegate alerts\"",
+    let text = format!(
+        "{} more alerts are not listed, of which {firing} fire and {} have ended; run \"tidegate alerts\"",
         records.len(),
         records.len() - firing
     );
     let severity = records.iter().map(|record| record.alert.severity).max().unwrap_or(first.severity);
     let key = Key { rule: FLOOD_RULE.to_owned(), gateway, ..Key::default() };
-    Alert { summary, ..Alert::firing(key, severity, first.since_ms) }
+    Alert::firing(key, severity, Facts::Note { text }, first.since_ms)
 }

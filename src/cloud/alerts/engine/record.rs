@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use super::Now;
-use super::wording::resolution;
 use tidegate_api::alerts::{Alert, State};
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_readings::rules::When;
@@ -112,15 +111,12 @@ impl Record {
             self.alert.acknowledged_by = None;
         }
         self.alert.state = State::Firing;
-        self.alert.summary = next.summary;
+        self.alert.facts = next.facts;
         self.alert.episodes = self.alert.episodes.saturating_add(1);
         self.changed_ms = now.elapsed_ms;
     }
 
     pub fn end(&mut self, state: State, until_ms: i64, now: Now) {
-        if state == State::Resolved {
-            self.alert.summary = resolution(self);
-        }
         self.alert.state = state;
         self.alert.until_ms = Some(until_ms);
         self.alert.stale_since_ms = None;
@@ -129,7 +125,7 @@ impl Record {
 
     /// Ends an alert of which nobody knows whether its condition is over.
     pub fn end_unwatched(&mut self, reason: &str, now: Now) {
-        self.alert.summary = format!("{}; no longer watched, because {reason}", self.alert.summary);
+        self.alert.unwatched_because = Some(reason.to_owned());
         self.end(State::Unwatched, now.unix_ms, now);
     }
 

@@ -128,7 +128,8 @@ impl From<&Alert> for format::Alert {
             device: alert.key.device.clone(),
             series: alert.key.series.clone(),
             severity: alert.severity,
-            summary: alert.summary.clone(),
+            facts: alert.facts.clone(),
+            unwatched_because: alert.unwatched_because.clone(),
             state: alert.state.into(),
             is_rule_changed: alert.is_rule_changed,
             since_ms: alert.since_ms,
@@ -144,19 +145,18 @@ impl From<&Alert> for format::Alert {
 
 impl From<format::Alert> for Alert {
     fn from(saved: format::Alert) -> Self {
+        let key = Key { rule: saved.rule, gateway: saved.gateway, device: saved.device, series: saved.series };
         Self {
-            key: Key { rule: saved.rule, gateway: saved.gateway, device: saved.device, series: saved.series },
-            severity: saved.severity,
-            summary: saved.summary,
+            unwatched_because: saved.unwatched_because,
             state: saved.state.into(),
             is_rule_changed: saved.is_rule_changed,
-            since_ms: saved.since_ms,
             until_ms: saved.until_ms,
             episodes: saved.episodes,
             stale_since_ms: saved.stale_since_ms,
             acknowledged_by: saved.acknowledged_by,
             groups: saved.groups,
             labels: saved.labels,
+            ..Self::firing(key, saved.severity, saved.facts, saved.since_ms)
         }
     }
 }

@@ -12,7 +12,7 @@ use tidegate_config::receivers::NotifyFormat;
 use tidegate_control::state::reports::ReportedAlerts;
 use tidegate_fleet::alerts::AlertStatus;
 use tidegate_fleet::problem::{self, Problem, ProblemCode};
-use tidegate_readings::rules::{Episode, EpisodeState, When};
+use tidegate_readings::rules::{Episode, EpisodeState, Observation, ObservedValue, When};
 
 use State::{Firing, Resolved, Unwatched};
 
@@ -28,6 +28,10 @@ struct Rig {
     server: ProblemList,
     now: Now,
     last_seq: u64,
+}
+
+fn observation_of(value: &str) -> Observation {
+    Observation::Value(ObservedValue { value: value.to_owned(), ..ObservedValue::default() })
 }
 
 impl Rig {
@@ -77,8 +81,10 @@ impl Rig {
         engine.heal(gateways, true, *now);
         for rule in engine.rules().to_vec() {
             let findings = match rule.when {
-                When::Offline => offline_gateways(&rule, gateways),
-                When::Unhealthy => conditions::problems(&rule, &Situation { gateways: Some(gateways), server }),
+                When::Offline => offline_gateways(&rule, gateways, now.unix_ms),
+                When::Unhealthy => {
+                    conditions::problems(&rule, &Situation { gateways: Some(gateways), server, unix_ms: now.unix_ms })
+                }
                 _ => continue,
             };
             Check::new(engine, gateways, *now).reconcile(&rule, findings);
@@ -93,14 +99,14 @@ impl Rig {
             rule: "warm".into(),
             is_local: false,
             is_late: false,
-            is_rule_changed: false,
+            close_reason: None,
             severity: Severity::Warning,
             device: "d".into(),
             series: "temp".into(),
             state,
             since: now,
             until: (state != EpisodeState::Firing).then_some(now),
-            summary: "temp is high".into(),
+            observation: observation_of("high"),
             worst: Some(id.into()),
             unit: None,
         }
@@ -574,9 +580,26 @@ fn texts_of_a_gateway_are_bounded_and_stay_on_one_line() {
     let episode = Episode { is_local: true, ..rig.episode(1, EpisodeState::Firing) };
     rig.apply(
         "g",
-        Episode { rule: text.clone(), device: text.clone(), series: text.clone(), summary: text, ..episode },
+        Episode {
+            rule: text.clone(),
+            device: text.clone(),
+            series: text.clone(),
+            observation: observation_of(&text),
+            ..episode
+        },
     );
     let Alert { key, summary, .. } = rig.deliver(GROUP_WAIT_MS, 1).remove(0);
     let all = [key.rule, key.device, key.series, summary].concat();
     assert!(all.len() < 1500 && !all.contains(['\n', '\u{202e}']), "{all}");
+}
+
+#[test]
+fn renaming_a_gateway_changes_no_text_that_only_looks_like_its_id() {
+    let mut rig = Rig::new();
+    rig.gateway().name = Some("Mill".into());
+    let episode = rig.episode(1, EpisodeState::Firing);
+    rig.apply("g", Episode { device: "lamp on g: 2".into(), observation: observation_of("on, above 3"), ..episode });
+    let alert = rig.deliver(GROUP_WAIT_MS, 1).remove(0);
+    assert_eq!(alert.summary, "lamp on g: 2 on Mill: temp is on, above 3");
+    assert_eq!(alert.finding, "temp is on, above 3");
 }

@@ -1,28 +1,26 @@
 //! Words an alert for people at the moment when it is shown or sent: with today's names, and the newest value. `[pure]`
 //!
-//! A record keeps the summary with which it began or ended. That starts with "DEVICE on ID: ", with the gateway's
-//! ID, or with neither if the alert is about the cloud.
+//! Architecture invariant: records keep only [`Facts`], and no code reads the sentences that are made here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::record::{Cause, Record};
-use super::values::{ReportedValue, ago};
+use super::record::{Cause, EpisodeSource, Record};
+use super::values::{ValueUpdate, ago, duration};
 use super::{Gateways, Now};
 use crate::audience::Audience;
-use tidegate_api::alerts::{Alert, Key};
-use tidegate_common::sys::text::{escape, shorten};
+use tidegate_api::alerts::{Alert, Facts, Key, State};
+use tidegate_common::sys::text::escape;
 use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_control::state::reports::ReportedAlerts;
 use tidegate_history::course::Course;
-use tidegate_readings::rules::{When, quantity};
+use tidegate_readings::rules::{Episode, Observation, quantity};
 use tidegate_readings::series::{SeriesKey, SeriesTables};
 
 /// The label with a device's name.
 const NAME_LABEL: &str = "name";
 /// A first notification within this time needs no remark on the age of its value.
 const FRESH_MS: i64 = 60_000;
-const REPORTED_BYTES_MAX: usize = 700;
 
 /// The course of each alert's series, by the alert's key and start.
 pub type Courses = BTreeMap<(Key, i64), Course>;
@@ -61,101 +59,113 @@ impl Wording {
         };
     }
 
-    /// Describes an episode as the gateway's last status has it. A gateway sends one at least daily.
-    fn describe_reported(&self, gateway: &str, id: u64, now_ms: i64) -> Option<String> {
-        let ReportedAlerts { status, received_ms } = self.reports.get(gateway)?;
-        let episode = status.open.iter().find(|episode| u64::from_str_radix(&episode.id, 16) == Ok(id))?;
-        let age = ago(i64::try_from(*received_ms).ok()?, now_ms);
-        let mut text = format!("{} (as the gateway reported {age})", episode.summary);
-        if let Some(worst) = episode.worst.as_ref().and_then(serde_json::Number::as_f64) {
-            text += &format!("; the worst so far is {}", quantity(worst, episode.unit.as_deref()));
-        }
-        Some(shorten(&escape(&text), REPORTED_BYTES_MAX).into_owned())
-    }
-
     /// Returns the alert of `record` as people get it. `is_news` is set for a first notification.
     pub(super) fn worded(&self, record: &Record, is_news: bool, now: Now) -> Alert {
-        let mut alert = record.alert.clone();
-        if let Some(summary) = self.with_newest_value(record, is_news, now) {
-            alert.summary = summary;
-        }
-        self.named(alert)
-    }
-
-    /// Puts the names that people have given to the gateway, the device and the series into the summary.
-    pub fn named(&self, mut alert: Alert) -> Alert {
-        let Key { gateway, device, series, .. } = &alert.key;
-        let gateway_name = self.gateway_names.get(gateway).unwrap_or(gateway);
-        if let Some(finding) = finding_of(&alert) {
-            let device_name = labels::of_device(&self.device_labels, gateway, device).get(NAME_LABEL).unwrap_or(device);
-            let finding = match self.tables.definition(SeriesKey { gateway, device, series }).label {
-                Some(label) if !series.is_empty() => relabel(finding, series, &escape(label)),
-                _ => finding.to_owned(),
-            };
-            alert.summary = format!("{} on {gateway_name}: {finding}", escape(device_name));
-        } else if let Some(rest) = alert.summary.strip_prefix(gateway.as_str()) {
-            alert.summary = format!("{gateway_name}{rest}");
-        }
-        alert
-    }
-
-    /// Returns `None` if the summary can stay as it is.
-    fn with_newest_value(&self, record: &Record, is_news: bool, now: Now) -> Option<String> {
-        let Cause::Episode(source) = &record.cause else { return None };
-        let Alert { key, since_ms, .. } = &record.alert;
-        let finding = finding_of(&record.alert).filter(|_| record.is_firing())?;
-        let reported = ReportedValue::parse(finding, &key.series)?;
-        let fired_for_ms = now.elapsed_ms - record.changed_ms;
-        let course = self.courses.get(&(key.clone(), *since_ms)).filter(|course| {
-            let is_newer = course.newest.at_ms >= now.unix_ms - fired_for_ms;
-            if reported.is_part_of(course) {
-                // A death leaves the time of the last reading, which can be the one that fired.
-                is_newer || reported.is_confirmed_by(course) || (!course.newest.has_value && !is_news)
+        let mut finding = self.describe(&record.alert);
+        if let (Cause::Episode(source), Facts::Episode { episode }) = (&record.cause, &record.alert.facts) {
+            if record.is_firing() {
+                finding = self.describe_newest(record, episode, is_news, now).unwrap_or(finding);
             } else {
-                is_newer && !source.is_local
+                finding.extend(describe_worst_values(source, episode));
+            }
+        }
+        self.with_names(record.alert.clone(), finding)
+    }
+
+    /// Words an alert from its facts alone.
+    pub fn named(&self, alert: Alert) -> Alert {
+        let finding = self.describe(&alert);
+        self.with_names(alert, finding)
+    }
+
+    fn with_names(&self, alert: Alert, finding: String) -> Alert {
+        let Key { gateway, device, .. } = &alert.key;
+        let gateway_name = escape(self.gateway_names.get(gateway).unwrap_or(gateway));
+        let device_name = labels::of_device(&self.device_labels, gateway, device).get(NAME_LABEL).unwrap_or(device);
+        let device_name = escape(device_name).into_owned();
+        let summary = match alert.facts {
+            Facts::Episode { .. } => format!("{device_name} on {gateway_name}: {finding}"),
+            Facts::Offline { .. } | Facts::Unheard | Facts::NeverReported { .. } => format!("{gateway_name} {finding}"),
+            _ if gateway.is_empty() => finding.clone(),
+            _ => format!("{gateway_name}: {finding}"),
+        };
+        Alert { summary, finding, device_name, ..alert }
+    }
+
+    fn describe(&self, Alert { key, facts, state, unwatched_because, .. }: &Alert) -> String {
+        let is_resolved = *state == State::Resolved;
+        let finding = match facts {
+            Facts::Episode { episode } => episode.describe(self.label(key)),
+            Facts::Offline { .. } | Facts::Unheard | Facts::NeverReported { .. } if is_resolved => {
+                "is online again".to_owned()
+            }
+            Facts::Offline { for_ms } => format!("is offline; its last report is {} old", duration(*for_ms)),
+            Facts::Unheard => "has not reported since the server was restored".to_owned(),
+            Facts::NeverReported { for_ms } => format!("joined {} ago, and has never reported", duration(*for_ms)),
+            Facts::Gap { .. } if is_resolved => "its audit has no open gap any more".to_owned(),
+            Facts::Gap { missing } => {
+                format!("{missing} of its events are missing; run \"tidegate audit {}\"", escape(&key.gateway))
+            }
+            Facts::Problem { text } if is_resolved => match key.failing_destination() {
+                Some(name) => format!("the receiver {name} works again"),
+                None => format!("this problem is over: \"{text}\""),
+            },
+            Facts::Problem { text } | Facts::Note { text } => text.clone(),
+        };
+        match unwatched_because {
+            Some(reason) => format!("{finding}; no longer watched, because {reason}"),
+            None => finding,
+        }
+    }
+
+    /// Describes a firing episode by its newest value. Returns `None` if there is nothing to add to its start.
+    fn describe_newest(&self, record: &Record, episode: &Episode, is_news: bool, now: Now) -> Option<String> {
+        let Observation::Value(observed) = &episode.observation else { return None };
+        let Alert { key, since_ms, .. } = &record.alert;
+        let fired_for_ms = now.elapsed_ms - record.changed_ms;
+        let update = self.courses.get(&(key.clone(), *since_ms)).map(|course| ValueUpdate { observed, course });
+        let update = update.filter(|update| {
+            let newest = &update.course.newest;
+            let is_newer = newest.at_ms >= now.unix_ms - fired_for_ms;
+            if update.is_in_history() {
+                // A death leaves the time of the last reading, which can be the one that fired.
+                is_newer || update.is_confirmed() || (!newest.has_value && !is_news)
+            } else {
+                is_newer && !episode.is_local
             }
         });
-        if is_news && fired_for_ms < FRESH_MS && course.is_none_or(|course| reported.is_all_of(course)) {
+        if is_news && fired_for_ms < FRESH_MS && update.as_ref().is_none_or(ValueUpdate::adds_only_age) {
             return None;
         }
-        let newer = match course {
-            Some(course) => Some(format!("{} {}", key.series, reported.updated(course, now.unix_ms))),
-            None => self.describe_reported(&key.gateway, source.id, now.unix_ms),
-        };
-        let finding = newer.unwrap_or_else(|| format!("{finding} (when it fired; no newer value is known)"));
-        Some(format!("{} on {}: {finding}", key.device, key.gateway))
-    }
-}
-
-/// Returns the summary for a record whose condition was seen to end. A gateway words the end of an episode itself.
-pub fn resolution(Record { alert, cause, .. }: &Record) -> String {
-    let summary = &alert.summary;
-    let gateway = &alert.key.gateway;
-    if let Some(name) = alert.key.failing_destination() {
-        return format!("the receiver {name} works again");
-    }
-    match (cause, summary.split_once(": ").filter(|_| !alert.key.gateway.is_empty())) {
-        (Cause::Episode(_), _) => summary.clone(),
-        (Cause::Condition(When::Offline), _) => format!("{gateway} is online again"),
-        (Cause::Condition(When::Gap), _) => format!("{gateway}: its audit has no open gap any more"),
-        (_, Some((subject, problem))) => format!("{subject}: this problem is over: \"{problem}\""),
-        (_, None) => format!("this problem is over: \"{summary}\""),
-    }
-}
-
-/// Returns the summary without "DEVICE on ID: ", if the alert is about a device.
-fn finding_of(Alert { key, summary, .. }: &Alert) -> Option<&str> {
-    summary.strip_prefix(&format!("{} on {}: ", key.device, key.gateway))
-}
-
-/// Replaces the name of the series where it first begins a clause.
-fn relabel(finding: &str, series: &str, label: &str) -> String {
-    for (at, _) in finding.match_indices(series) {
-        let before = &finding[..at];
-        let after = &finding[at + series.len()..];
-        if (at == 0 || before.trim_end().ends_with([',', ':', ';'])) && after.starts_with(' ') {
-            return format!("{before}{label}{after}");
+        let label = self.label(key);
+        if let Some(update) = update {
+            return Some(format!("{} {}", escape(label.unwrap_or(&key.series)), update.describe(now.unix_ms)));
         }
+        let at_start = || format!("{} (when it fired; no newer value is known)", episode.describe(label));
+        Some(self.describe_reported(key, &episode.id, now.unix_ms).unwrap_or_else(at_start))
     }
-    finding.to_owned()
+
+    /// Describes an episode as the gateway's last status has it. A gateway sends one at least daily.
+    fn describe_reported(&self, key: &Key, id: &str, now_ms: i64) -> Option<String> {
+        let ReportedAlerts { status, received_ms } = self.reports.get(&key.gateway)?;
+        let episode = status.open.iter().find(|episode| episode.id == id)?.bounded();
+        let age = ago(i64::try_from(*received_ms).ok()?, now_ms);
+        let mut text = format!("{} (as the gateway reported {age})", episode.describe(self.label(key)));
+        if let Some(worst) = episode.worst_number() {
+            text += &format!("; the worst so far is {}", quantity(worst, episode.unit.as_deref()));
+        }
+        Some(text)
+    }
+
+    fn label(&self, Key { gateway, device, series, .. }: &Key) -> Option<&str> {
+        self.tables.definition(SeriesKey { gateway, device, series }).label
+    }
+}
+
+/// Returns a clause for an alert that has flapped, because its last episode knows only its own worst value.
+fn describe_worst_values(source: &EpisodeSource, last: &Episode) -> Option<String> {
+    let [low, high] = source.worst.filter(|[low, high]| low < high && !last.is_open())?;
+    let unit = last.unit.as_deref().map(|unit| format!(" {unit}")).unwrap_or_default();
+    // `{:?}` writes a huge number with an exponent.
+    Some(format!("; over all episodes, the worst values were {low:?} to {high:?}{unit}"))
 }

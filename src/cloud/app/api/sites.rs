@@ -94,6 +94,7 @@ fn state_of(site: &Site, worst_alert: Option<Severity>, is_in_doubt: bool) -> Si
 mod tests {
     use super::*;
     use tidegate_api::sites::DeviceCounts;
+    use tidegate_api::sites::SiteProblem;
 
     fn healthy(name: &str) -> Site {
         Site {
@@ -115,7 +116,10 @@ mod tests {
             (Site { has_health: false, ..healthy("a") }, SiteState::Unknown),
             (Site { devices: Some(DeviceCounts::default()), ..healthy("a") }, SiteState::Unknown),
             (Site { devices: Some(DeviceCounts { total: 2, stale: 1 }), ..healthy("a") }, SiteState::Unknown),
-            (Site { problems: vec!["The disk is full".to_owned()], ..healthy("a") }, SiteState::Warning),
+            (
+                Site { problems: vec![SiteProblem { id: None, summary: "Full".into() }], ..healthy("a") },
+                SiteState::Warning,
+            ),
         ] {
             assert_eq!(state_of(&site, None, false), state, "{site:?}");
         }

@@ -304,13 +304,10 @@ impl<'r> Lists<'r> {
         }
         let nobody = if self.episodes.has_all_acknowledgments { "not acknowledged" } else { "unknown" };
         for (row, episode) in (1..).zip(&self.episodes.items) {
-            let EpisodeView { key, summary, acknowledgment, .. } = episode;
+            let EpisodeView { key, observation, acknowledgment, .. } = episode;
             let site = self.names.name_of(&key.gateway);
             let label = labels.get(&[&key.gateway, &key.device, &key.series]);
-            let finding = match label.zip(summary.strip_prefix(&format!("{} ", key.series))) {
-                Some((label, rest)) => format!("{label} {rest}"),
-                None => summary.clone(),
-            };
+            let finding = observation.describe(&key.series, label.map(|label| label.as_str()));
             let fields = [
                 Field::Text(&site),
                 Field::Text(self.device_name(&key.gateway, &key.device)),

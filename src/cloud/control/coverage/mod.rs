@@ -144,7 +144,7 @@ impl Coverage {
         let mut rules = survey.rules;
         let receivers: Vec<Receiver> = inputs.descriptions.receivers.iter().map(for_any_subject).collect();
         for covered in rules.iter_mut().filter(|covered| covered.rule.enabled && covered.watches.is_empty()) {
-            let alert = Alert::firing(Subject::default().key(&covered.rule), covered.rule.severity, 0);
+            let alert = Alert::for_routing(Subject::default().key(&covered.rule), covered.rule.severity);
             covered.receivers = told_of(alert, &covered.rule, &receivers).into_iter().map(str::to_owned).collect();
         }
         Self { rules, unknown: inputs.unknown.clone().or(outcome.err().map(|error| error.to_string())) }
@@ -285,7 +285,7 @@ impl Survey<'_> {
     fn add_watch(&mut self, index: usize, subject: Subject) {
         let CoverageInputs { descriptions, gateways, .. } = self.inputs;
         let covered = &mut self.rules[index];
-        let mut alert = Alert::firing(subject.key(&covered.rule), covered.rule.severity, 0);
+        let mut alert = Alert::for_routing(subject.key(&covered.rule), covered.rule.severity);
         if let Some(CoveredGateway { profile, .. }) = gateways.get(&subject.gateway) {
             alert.groups.clone_from(&profile.groups);
             alert.labels.clone_from(&profile.labels);

@@ -5,7 +5,7 @@ use super::problems::problems;
 use crate::state::membership::{Gateway, Standing};
 use crate::state::rollout::GatewayName;
 use crate::state::{ControlState, timestamp};
-use tidegate_api::sites::Site;
+use tidegate_api::sites::{Site, SiteProblem};
 
 pub(super) fn all(state: &ControlState, now_ms: u64, present_ms: u64) -> Vec<Site> {
     let mut sites = Vec::new();
@@ -21,8 +21,10 @@ fn site(state: &ControlState, id: &GatewayName, member: &Gateway, now_ms: u64, p
     let reported = state.fleet.get(id);
     let online = reported.filter(|known| member.standing == Standing::Joined && known.is_online(now_ms, present_ms));
     let is_duplicate = member.clones() > 0 || reported.is_some_and(|known| known.has_duplicate_identity(now_ms));
-    let mut summaries: Vec<String> =
-        problems(state, id, now_ms, present_ms).into_iter().map(|problem| problem.summary).collect();
+    let mut listed = Vec::new();
+    for problem in problems(state, id, now_ms, present_ms) {
+        listed.push(SiteProblem { id: Some(problem.id()), summary: problem.summary });
+    }
     for (applies, summary) in [
         (member.needs_approval(), "A machine waits for approval"),
         (is_duplicate, "Several machines use its identity"),
@@ -31,7 +33,7 @@ fn site(state: &ControlState, id: &GatewayName, member: &Gateway, now_ms: u64, p
         (reported.is_some_and(has_failed), "It has reverted or refused an update"),
     ] {
         if applies {
-            summaries.push(summary.to_owned());
+            listed.push(SiteProblem { id: None, summary: summary.to_owned() });
         }
     }
     let has_fleet_rules = state.alert_rules().runs_any_rule(id);
@@ -44,7 +46,7 @@ fn site(state: &ControlState, id: &GatewayName, member: &Gateway, now_ms: u64, p
         last_seen_ms: reported.map(|known| timestamp(known.last_seen_ms).unix_ms()),
         has_health: online.is_some_and(|known| known.has_current_health(now_ms, present_ms)),
         has_rules: has_fleet_rules || alerts.is_some_and(|alerts| alerts.status.local_checksum.is_some()),
-        problems: summaries,
+        problems: listed,
         ..Site::default()
     }
 }

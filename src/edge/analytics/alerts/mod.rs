@@ -43,7 +43,7 @@ use tidegate_fleet::alerts::{AlertStatus, LocalRules};
 use tidegate_fleet::parts::Stamp;
 use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_identity::Authenticator;
-use tidegate_readings::rules::{Episode, RuleSet};
+use tidegate_readings::rules::{Episode, RuleSet, WordedEpisode};
 use tidegate_readings::series::SeriesTables;
 use tidegate_storage::outbox::Outbox;
 
@@ -86,9 +86,9 @@ pub struct AlertsView {
     /// The number of episodes that fire.
     firing: usize,
     /// The first 100 of them, the most urgent first.
-    open: Vec<Episode>,
+    open: Vec<WordedEpisode>,
     /// The last 100 episodes that have ended, the newest first.
-    ended: Vec<Episode>,
+    ended: Vec<WordedEpisode>,
 }
 
 /// A change that the rest of the gateway must follow.
@@ -239,17 +239,19 @@ impl Alerts {
 
     pub fn view(&self) -> AlertsView {
         let mut view = AlertsView::default();
+        let mut open = Vec::new();
+        let mut ended = Vec::new();
         for watcher in self.watchers() {
             let shared = lock(&watcher.shared);
             view.rules += shared.state.evaluator.rules().rules.len();
-            view.open.extend(self.open_episodes(&shared.state));
-            view.ended.extend(shared.state.ended.iter().rev().map(site::with_ordered_times));
+            open.extend(self.open_episodes(&shared.state));
+            ended.extend(shared.state.ended.iter().rev().map(site::with_ordered_times));
         }
-        view.firing = view.open.len();
-        sort_by_urgency(&mut view.open);
-        view.open.truncate(LISTED_MAX);
-        view.ended.sort_by_key(|episode| Reverse(episode.until));
-        view.ended.truncate(LISTED_MAX);
+        view.firing = open.len();
+        sort_by_urgency(&mut open);
+        view.open = open.into_iter().take(LISTED_MAX).map(Into::into).collect();
+        ended.sort_by_key(|episode| Reverse(episode.until));
+        view.ended = ended.into_iter().take(LISTED_MAX).map(Into::into).collect();
         view
     }
 

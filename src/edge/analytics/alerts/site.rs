@@ -14,7 +14,7 @@ use super::Source;
 use tidegate_commands::{Publisher, Retained};
 use tidegate_common::sys::BoxError;
 use tidegate_config::edge::Alert;
-use tidegate_readings::rules::Episode;
+use tidegate_readings::rules::{Episode, WordedEpisode};
 
 /// No client can publish below `$SYS`, so none can forge or clear an episode.
 const TOPIC_ROOT: &str = "$SYS/tidegate/alerts";
@@ -99,7 +99,7 @@ impl Site {
     fn remember(&mut self, episode: &Episode) -> Retained {
         let topic = self.topic(episode);
         self.retained.insert(topic.clone(), episode.id.clone());
-        let shown = with_ordered_times(episode);
+        let shown = WordedEpisode::from(with_ordered_times(episode));
         // Serializing strings and numbers cannot fail.
         message(topic, serde_json::to_vec(&shown).unwrap_or_default().into(), Some("application/json"))
     }
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn shown_episode_never_ends_before_its_start() {
         let json = r#"{"id": "1", "rule": "warm", "severity": "warning", "device": "freezer", "state": "resolved",
-            "since": "2026-12-01T00:00:00Z", "summary": ""}"#;
+            "since": "2026-12-01T00:00:00Z", "observation": {"kind": "sign-of-life"}}"#;
         let episode: Episode = serde_json::from_str(json).unwrap();
         let shown = |until| with_ordered_times(&Episode { until, ..episode.clone() }).until;
         let later = Timestamp::from_unix_ms(episode.since.unix_ms() + 1);

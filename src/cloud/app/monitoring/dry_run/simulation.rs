@@ -225,7 +225,7 @@ impl Totals {
         }
         outcome.episodes += 1;
         outcome.total_ms = outcome.total_ms.saturating_add(duration_ms);
-        outcome.longest.push(PastEpisode { gateway: gateway.to_owned(), duration_ms, episode });
+        outcome.longest.push(PastEpisode { gateway: gateway.to_owned(), duration_ms, episode: episode.into() });
         outcome.longest.sort_by_key(|past| Reverse(past.duration_ms));
         outcome.longest.truncate(LONGEST_MAX);
     }
