@@ -25,7 +25,7 @@ GATEWAYS, DEVICES, RESTART_S, SETTLE_S = 4, 250, 240, 180
 def idle(seconds):
     site, shop = rig.Host(new=True), rig.Host(new=True)
     with shop:
-        standalone = rig.start("standalone", rig.TIDEGATE, "standalone", "--data-dir", "shop")
+        standalone = rig.start("standalone", rig.TIDEGATE, "standalone")
     rig.run("ip", "link", "add", "center", "type", "veth", "peer", "site", "netns", f"/proc/{os.getpid()}/fd/{site.net}")
     bring_up("center", "10.9.0.1")
     server = joined.Server(name="10.9.0.1")
