@@ -415,16 +415,8 @@ impl ReportedState {
             ReportBody::Model { seq, epoch, number, name, version, digest, outcome, reason, detail } => {
                 let at = (AssignmentNumber::new(epoch, number), seq);
                 let (code, reason) = code_and_text(reason, &detail);
-                self.record_model_result(ReportedModel {
-                    name,
-                    version,
-                    digest,
-                    at,
-                    outcome,
-                    code,
-                    reason,
-                    received_ms,
-                });
+                let result = ReportedModel { name, version, digest, at, outcome, code, reason, received_ms };
+                self.record_model_result(result);
             }
             ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
                 self.detect_lost_record(seq, outcome);
