@@ -121,10 +121,7 @@ function ruleRow(status, alerts) {
   ];
   const cells = [
     [h("span", { class: "name" }, rule.name), has_default && remark(is_set ? "default, changed" : "default")],
-    [
-      condition,
-      isLocal && remark(`set in the configuration of ${gatewayList(local_on)}`),
-    ],
+    [condition, isLocal && remark(`set in the configuration of ${gatewayList(local_on)}`)],
     h("b", { class: rule.severity }, rule.severity),
     [watches(status), lacking.count > 0 && h("div", {}, state("busy", `not yet on ${gatewayList(lacking)}`))],
     watched?.count ? told(receivers, alerts) : "–",
