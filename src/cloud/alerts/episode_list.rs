@@ -78,7 +78,7 @@ fn add_stored(found: &mut Episodes, stored: &StoredEvents, query: &EpisodeQuery<
     let losses = stored.scan_lane(EPISODES_LANE, scan, |stored| {
         let episode = intake::episode_of(stored.event).filter(|episode| matches(query.devices, &episode.device));
         let Some(episode) = episode else { return Ok(()) };
-        let view = view_of_episode(&stored.event.gateway(), &episode.bounded());
+        let view = view_of_episode(stored.event.gateway(), &episode.bounded());
         let id = (view.key.gateway.clone(), view.id.clone());
         if view.since_ms >= range_ms.end || view.until_ms.is_some_and(|until_ms| until_ms < range_ms.start) {
             found.remove(&id);
