@@ -25,8 +25,9 @@ pub fn api(broker: &Broker) -> Admin {
 /// Runs `tidegate broker provision` and returns what it printed.
 pub fn provision(config: &CloudConfig, dry_run: bool) -> Result<String, RunError> {
     let mut out = Vec::new();
-    run(&ProvisionArgs { config: None, gateways: None, dry_run, wait: 0 }, config, &mut out)?;
-    let text = String::from_utf8(out).unwrap();
+    let mut warnings = Vec::new();
+    run(&ProvisionArgs { config: None, gateways: None, dry_run, wait: 0 }, config, &mut out, &mut warnings)?;
+    let text = String::from_utf8([warnings, out].concat()).unwrap();
     println!("{text}");
     Ok(text)
 }

@@ -247,7 +247,7 @@ fn provisioning_waits_for_unreachable_cluster_until_timeout() {
     config.pulsar.admin = "http://127.0.0.1:1".into();
     let args = ProvisionArgs { config: None, gateways: None, dry_run: true, wait: 2 };
     let begun = std::time::Instant::now();
-    let error = run(&args, &config, &mut out).unwrap_err();
+    let error = run(&args, &config, &mut out, &mut std::io::stdout()).unwrap_err();
     assert!(begun.elapsed() >= Duration::from_secs(2), "gave up early");
     assert_eq!(error.exit_code(), 75);
     let text = String::from_utf8(out).unwrap();
@@ -373,7 +373,7 @@ fn provisioning_waits_for_freshly_started_cluster_to_initialize() {
     config.pulsar.admin = just_starting(&broker.admin_url(), 2);
     let args = ProvisionArgs { config: None, gateways: None, dry_run: false, wait: 60 };
     let mut out = Vec::new();
-    run(&args, &config, &mut out).unwrap();
+    run(&args, &config, &mut out, &mut std::io::stdout()).unwrap();
     let out = String::from_utf8(out).unwrap();
     assert!(out.contains("\nwaiting for ") && out.contains("done: "), "{out}");
 }
