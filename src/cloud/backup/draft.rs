@@ -106,7 +106,11 @@ impl<'p> Draft<'p> {
     }
 
     pub fn remove_all(&mut self, prefix: &str) {
-        self.entries.retain(|path, _| !path.starts_with(prefix));
+        self.retain(|path| !path.starts_with(prefix));
+    }
+
+    pub fn retain(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.entries.retain(|path, _| is_kept(path));
     }
 
     /// Returns the paths that are new, changed or gone.

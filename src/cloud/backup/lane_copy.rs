@@ -24,7 +24,7 @@ use tidegate_store::stored::inventory::{self, ExpectedFile, Verdict};
 use tidegate_store::stored::{FileError, listing};
 
 /// Number of new files of events in one round. They stay open until the snapshot is written.
-const ROUND_FILES: usize = 100;
+pub const ROUND_FILES: usize = 100;
 
 struct LaneCopier<'c, 'p> {
     draft: &'c mut Draft<'p>,

@@ -196,7 +196,7 @@ impl Rounds {
 
         let prepared = self.history.prepare(&mut draft)?;
         let events = lane_copy::add_all(&mut draft, &self.config)?;
-        let progress = self.history.add(&mut draft, events).max(events).max(prepared);
+        let progress = self.history.add(&mut draft, events)?.max(events).max(prepared);
         let has_new_gaps = draft.description.stale != parent.description.stale
             || draft.description.unfinished != parent.description.unfinished;
         if must_write || has_new_gaps || draft.changes().any(|path| is_of_events(path)) {
@@ -223,5 +223,5 @@ fn has_new_state(draft: &Draft<'_>) -> bool {
 }
 
 fn is_of_events(path: &str) -> bool {
-    path.starts_with(snapshot::SINKS) || path.starts_with(snapshot::UNFINISHED) || path == history_copy::PATH
+    path.starts_with(snapshot::SINKS) || path.starts_with(snapshot::UNFINISHED) || history_copy::is_part(path)
 }

@@ -42,6 +42,8 @@ impl Eraser {
         pending.iter().try_for_each(|erasure| erase(history, erasure))?;
 
         erasure::remove_clean_copy(&history.dir)?;
+        while history.with_database(Database::purge_next)?.is_some() {}
+        history.with_database(Database::commit)?;
         if let Err(error) = history.with_database(|database| ErasureWriter::new(database).write_clean_copy()) {
             let problem = format!("{error}; make sure that its disk has room for a copy of it");
             tracing::warn!(problem, "cannot remove the bytes of erased values from history; retrying");

@@ -12,7 +12,7 @@ use super::batch::Batch;
 use super::database::retention::{TrimCause, TrimRound};
 use super::database::{Database, file};
 use super::erasure::Eraser;
-use super::{History, HistoryError, repair, safekeeping};
+use super::{History, HistoryError, damaged_files, repair, safekeeping};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
@@ -27,9 +27,12 @@ const LIST_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between two searches for devices that were last seen in the future.
 const ARRIVALS_INTERVAL: Duration = Duration::from_secs(60);
 const TRIM_INTERVAL: Duration = Duration::from_secs(3600);
-/// A commit is due after this time, or after this many changed rows.
-const COMMIT_INTERVAL: Duration = Duration::from_secs(600);
-const COMMIT_ROWS: u64 = 200_000;
+/// After a crash, the events of up to this time are read again.
+const COMMIT_INTERVAL: Duration = Duration::from_secs(900);
+/// The upkeep between two polls ends after this many calls that trim, or after closing this many bytes. Either takes a
+/// fraction of a second.
+const TRIMS_PER_POLL: usize = 10;
+const CLOSED_BYTES_PER_POLL: i64 = 16 << 20;
 /// The pause after a round of repairs is this many times as long as the round. Repairs then take a tenth of the time.
 const PAUSE_PER_REPAIR: u32 = 9;
 /// Below this share of its size limit, history keeps values for longer again.
@@ -61,8 +64,10 @@ pub fn run(history: &History, stop: &dyn StopSignal) {
         if let HistoryError::Database(cause) = &error {
             history.note_if_damage(cause);
             // Damage can also show as a value of a wrong type, or as a violated constraint.
-            let is_unexplained =
-                is_first_failure && history.damage.lock().is_none() && !history.safekeeper().is_frozen();
+            let is_unexplained = is_first_failure
+                && history.damage.lock().is_none()
+                && history.damaged_files.lock().is_empty()
+                && !history.safekeeper().is_frozen();
             if is_unexplained && let Err(HistoryError::Database(cause)) = file::connect(&history.dir, u64::MAX) {
                 history.note_if_damage(&cause);
             }
@@ -166,9 +171,10 @@ impl<'f> Follower<'f> {
             self.check_clock()?;
             self.history.lock_progress().problem = None;
             backoff.reset();
-            if is_due(self.trimmed_at, TRIM_INTERVAL) {
-                self.trim(TrimCause::Age)?;
-                self.keep_longer_if_there_is_room()?;
+            self.salvage_damaged_files()?;
+            // A file would otherwise be written again for each part of the round.
+            if self.trim_if_due()? == TrimRound::Finished {
+                self.close_periods()?;
             }
             if self.stop.is_set_within(POLL_INTERVAL) {
                 return self.commit().map(|()| Ending::Stopped);
@@ -191,6 +197,7 @@ impl<'f> Follower<'f> {
                 if self.stop.is_set() {
                     return Ok(());
                 }
+                self.enforce_size_limit()?;
                 last_id = id;
             }
         }
@@ -283,14 +290,17 @@ impl<'f> Follower<'f> {
         }
         self.enforce_size_limit()?;
         let is_urgent = self.history.with_database(|database| Ok(database.needs_commit()))?;
-        if is_urgent || uncommitted_rows > COMMIT_ROWS || self.committed_at.elapsed() > COMMIT_INTERVAL {
+        if is_urgent || self.committed_at.elapsed() > COMMIT_INTERVAL {
             self.commit()?;
         }
         Ok(())
     }
 
     fn enforce_size_limit(&mut self) -> Result<(), HistoryError> {
-        while self.fill_ratio()? > 1.0 {
+        while self.fill_ratio()? > 1.0 && !self.stop.is_set() {
+            if self.history.with_database(Database::close_next)?.is_some() {
+                continue;
+            }
             let has_halved = self.history.with_database(Database::halve_retention)?;
             if !has_halved {
                 break;
@@ -298,9 +308,37 @@ impl<'f> Follower<'f> {
             tracing::info!(
                 "history has reached its size limit; the gateways that use most of it lose their oldest values"
             );
-            self.trim(TrimCause::Size)?;
+            self.trim_for_size()?;
         }
         Ok(())
+    }
+
+    /// Does the next part of a round of trimming.
+    fn trim_if_due(&mut self) -> Result<TrimRound, HistoryError> {
+        if !is_due(self.trimmed_at, TRIM_INTERVAL) {
+            return Ok(TrimRound::Finished);
+        }
+        for _ in 0..TRIMS_PER_POLL {
+            if self.history.with_database(|database| database.trim_next(TrimCause::Age))? == TrimRound::Finished {
+                self.trimmed_at = Some(Instant::now());
+                self.keep_longer_if_there_is_room()?;
+                return Ok(TrimRound::Finished);
+            }
+        }
+        Ok(TrimRound::Unfinished)
+    }
+
+    fn close_periods(&self) -> Result<(), HistoryError> {
+        let mut work_bytes = 0;
+        while work_bytes < CLOSED_BYTES_PER_POLL && !self.stop.is_set() {
+            let Some(bytes) = self.history.with_database(Database::close_next)? else { break };
+            work_bytes += bytes;
+        }
+        Ok(())
+    }
+
+    fn salvage_damaged_files(&self) -> Result<(), HistoryError> {
+        self.history.with_database(|database| Ok(damaged_files::salvage(self.history, database)))?
     }
 
     fn keep_longer_if_there_is_room(&self) -> Result<(), HistoryError> {
@@ -315,9 +353,9 @@ impl<'f> Follower<'f> {
     }
 
     /// Deletes the expired values of all series, unless the follower must stop first.
-    fn trim(&mut self, cause: TrimCause) -> Result<(), HistoryError> {
+    fn trim_for_size(&mut self) -> Result<(), HistoryError> {
         loop {
-            let round = self.history.with_database(|database| database.trim_next(cause))?;
+            let round = self.history.with_database(|database| database.trim_next(TrimCause::Size))?;
             if round == TrimRound::Finished || self.stop.is_set() {
                 break;
             }

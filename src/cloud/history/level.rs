@@ -18,18 +18,42 @@ pub type Buckets = Vec<(i64, Summary)>;
 pub struct Level {
     /// Identifies the level in the database.
     pub id: u8,
+    /// Begins the names of its files.
+    pub name: &'static str,
     pub step_ms: i64,
     /// The longest time for which its buckets are kept. `history.keep_for` and the size limit can shorten it.
     pub kept_ms: i64,
-    /// The number of slots in one row of the database. A row of more than 1,002 bytes takes a further page of 4 KiB, and
-    /// a bucket with many numbers has up to 40 bytes.
+    /// The number of slots in one row. Each commit writes the newest row of every series again, so rows are short.
     pub slots_per_block: i64,
+    /// The length of a period, whose blocks move from the database to a file together.
+    pub period_ms: i64,
 }
 
 impl Level {
-    pub const MINUTES: Self = Self { id: 0, step_ms: MINUTE_MS, kept_ms: 2 * DAY_MS, slots_per_block: 32 };
-    pub const QUARTER_HOURS: Self = Self { id: 1, step_ms: 15 * MINUTE_MS, kept_ms: 31 * DAY_MS, slots_per_block: 24 };
-    pub const HOURS: Self = Self { id: 2, step_ms: 60 * MINUTE_MS, kept_ms: i64::MAX, slots_per_block: 24 };
+    pub const MINUTES: Self = Self {
+        id: 0,
+        name: "minutes",
+        step_ms: MINUTE_MS,
+        kept_ms: 2 * DAY_MS,
+        slots_per_block: 15,
+        period_ms: DAY_MS / 4,
+    };
+    pub const QUARTER_HOURS: Self = Self {
+        id: 1,
+        name: "quarter-hours",
+        step_ms: 15 * MINUTE_MS,
+        kept_ms: 31 * DAY_MS,
+        slots_per_block: 8,
+        period_ms: DAY_MS,
+    };
+    pub const HOURS: Self = Self {
+        id: 2,
+        name: "hours",
+        step_ms: 60 * MINUTE_MS,
+        kept_ms: i64::MAX,
+        slots_per_block: 12,
+        period_ms: 16 * DAY_MS,
+    };
     pub const ALL: [Self; 3] = [Self::MINUTES, Self::QUARTER_HOURS, Self::HOURS];
 
     pub fn slot_at(self, time_ms: i64) -> i64 {
@@ -48,6 +72,20 @@ impl Level {
     /// Returns the number of the block that holds `slot`.
     pub fn block_of(self, slot: i64) -> i64 {
         slot.div_euclid(self.slots_per_block)
+    }
+
+    /// Returns the number of the period that holds the block with this `number`.
+    pub fn period_of(self, number: i64) -> i64 {
+        number.div_euclid(self.blocks_per_period())
+    }
+
+    /// Returns the numbers of the blocks in `period`.
+    pub fn blocks_of(self, period: i64) -> Range<i64> {
+        period * self.blocks_per_period()..(period + 1) * self.blocks_per_period()
+    }
+
+    fn blocks_per_period(self) -> i64 {
+        self.period_ms / (self.step_ms * self.slots_per_block)
     }
 
     /// Returns the buckets of this level for those of a finer one.

@@ -16,6 +16,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use self::axis::AxisError;
+use self::database::periods::DamagedFiles;
 use self::database::{Database, checksum};
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_api::history::Progress;
@@ -34,6 +35,7 @@ pub mod batch;
 mod chart;
 pub mod context;
 pub mod course;
+mod damaged_files;
 mod database;
 mod device;
 pub mod device_counts;
@@ -55,7 +57,7 @@ mod tests;
 mod visibility;
 mod windows;
 
-/// A larger database is opened without reading all of it first, because charts wait meanwhile.
+/// A larger history is opened without reading all of it first, because charts wait meanwhile.
 const VERIFIED_AT_START_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +70,7 @@ pub enum HistoryError {
     Files(#[from] std::io::Error),
     #[error(
         "{} has schema version {version}, but this Tidegate reads only version {}; run the Tidegate that wrote it, or \
-         move the file and its -wal file away to derive history from the stored events",
+         move history.db* and periods/ away to derive history from the stored events",
         path.display(), database::VERSION
     )]
     Version { path: PathBuf, version: i64 },
@@ -108,6 +110,7 @@ pub struct History {
     wanted_tables: Mutex<Option<Arc<SeriesTables>>>,
     /// Describes damage that any thread has found, until the follower has quarantined the database.
     damage: Mutex<Option<String>>,
+    damaged_files: DamagedFiles,
     /// Alive as long as a [`safekeeping::FrozenFile`] is.
     freeze_request: Mutex<Weak<AtomicBool>>,
 }
@@ -125,6 +128,7 @@ impl History {
             progress: Mutex::default(),
             wanted_tables: Mutex::default(),
             damage: Mutex::default(),
+            damaged_files: DamagedFiles::default(),
             freeze_request: Mutex::default(),
         }
     }
@@ -170,7 +174,9 @@ impl History {
     fn open_database(&self) -> Result<(), HistoryError> {
         files::create_dir_durable(&self.dir)
             .map_err(|source| HistoryError::Directory { dir: self.dir.clone(), source })?;
-        let mut database = Database::open(&self.dir, &self.settings, &self.clock, VERIFIED_AT_START_BYTES_MAX)?;
+        let mut database = self.connect(VERIFIED_AT_START_BYTES_MAX)?;
+        damaged_files::find(self, &database, VERIFIED_AT_START_BYTES_MAX)?;
+        damaged_files::salvage(self, &mut database)?;
         erasure::hide_pending(self, &mut database)?;
         self.list_quarantined();
         *self.lock_database() = Some(database);
@@ -186,8 +192,16 @@ impl History {
         if !self.dir.join(safekeeping::FILE).metadata().is_ok_and(|file| file.len() > 0) {
             return Err(checksum::damage("it is missing or empty").into());
         }
-        *database = Some(Database::open(&self.dir, &self.settings, &self.clock, 0)?);
+        *database = Some(self.connect(0)?);
         Ok(())
+    }
+
+    fn connect(&self, verified_bytes_max: u64) -> Result<Database, HistoryError> {
+        let database = Database::open(self, verified_bytes_max)?;
+        if !safekeeping::has_other_database(&self.dir) {
+            database.delete_unlisted_files()?;
+        }
+        Ok(database)
     }
 
     fn list_quarantined(&self) {

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use super::database::Database;
 use super::database::retention::CROWDED_MS;
 use super::database::shares::{ENTRY_BYTES, GatewayShare};
-use super::level::Level;
+use super::level::{DAY_MS, Level};
 use super::{History, HistoryError};
 use tidegate_store::forecast::history::{self as limit, HistoryGrowth};
 use tidegate_store::forecast::{GROWTH_WINDOW_MS_MIN, Growth};
 
 /// Maximum number of gateways that a sentence names.
 const NAMED_MAX: usize = 10;
-/// The size of the database's pages, divided by that of the rows in them.
-const PAGE_OVERHEAD: f64 = 1.3;
+/// The share of their size that blocks keep in a file, until a level has files that tell.
+const USUAL_CLOSING_RATIO: f64 = 0.3;
 
 pub fn cuts(history: &History, gateway: Option<&str>) -> Result<Vec<String>, HistoryError> {
     let now_ms = history.clock.unix_ms();
@@ -51,9 +51,16 @@ pub fn growth(history: &History) -> Result<HistoryGrowth, HistoryError> {
     history.with_database(|database| {
         let kept_ms = longest_kept_ms(database);
         let mut growth = HistoryGrowth { kept_ms, bytes: database.used_bytes()? as f64, ..HistoryGrowth::default() };
+        let mut ratios = [USUAL_CLOSING_RATIO; 3];
+        for (ratio, level) in ratios.iter_mut().zip(Level::ALL) {
+            *ratio = database.shares().closing_ratio(level)?.unwrap_or(*ratio).min(1.0);
+        }
         for (_, share) in database.shares().all()? {
+            for (recent_bytes, ratio) in share.level_bytes.into_iter().zip(ratios) {
+                growth.entry_bytes += recent_bytes as f64 * (1.0 - ratio);
+            }
             growth.entry_bytes += (share.entries * ENTRY_BYTES) as f64;
-            let levels = growth_by_level(&share, kept_ms, now_ms);
+            let levels = growth_by_level(&share, ratios, kept_ms, now_ms);
             growth.gateway_bytes_max.push(levels.iter().map(|level| level.bytes_max).sum::<f64>().round());
             for (sum, level) in growth.levels.iter_mut().zip(levels) {
                 sum.include(level);
@@ -67,15 +74,20 @@ fn longest_kept_ms(database: &Database) -> [i64; 3] {
     Level::ALL.map(|level| database.longest_kept_ms(level))
 }
 
-/// Returns how each level of one gateway would grow without a size limit.
-fn growth_by_level(share: &GatewayShare, longest_kept_ms: [i64; 3], now_ms: i64) -> [Growth; 3] {
+/// Returns how each level of one gateway would grow in files, without a size limit.
+fn growth_by_level(
+    share: &GatewayShare,
+    closing_ratios: [f64; 3],
+    longest_kept_ms: [i64; 3],
+    now_ms: i64,
+) -> [Growth; 3] {
     let age_ms = now_ms.saturating_sub(share.first_ms.unwrap_or(now_ms)).max(GROWTH_WINDOW_MS_MIN);
     let mut levels = [Growth::default(); 3];
     for (index, level) in Level::ALL.into_iter().enumerate() {
-        let bytes = share.level_bytes[index].max(0) as f64 * PAGE_OVERHEAD;
+        let bytes = share.level_bytes[index].max(0) as f64 * closing_ratios[index] + share.closed_bytes[index] as f64;
         let kept_ms = limit::kept_ms(longest_kept_ms[index], share.halvings).unwrap_or(0);
-        // A block is deleted once all of it has expired.
-        let covered_ms = age_ms.min(kept_ms + level.slots_per_block * level.step_ms / 2);
+        // Values expire by whole periods or days.
+        let covered_ms = age_ms.min(kept_ms + level.period_ms.min(DAY_MS) / 2);
         let mut bytes_per_ms = bytes / covered_ms as f64;
         // The finer level follows a change of the rate sooner. Each bucket of this one has at least one of its buckets.
         if let Some(finer) = index.checked_sub(1) {

@@ -3,6 +3,8 @@
 //! A damaged database is quarantined, and a new one is derived from the stored events. The quarantined file is the
 //! record of that [`Loss`], until the backup's copy is back or an operator deletes the file.
 //!
+//! A copy is the database and the files of closed periods that it lists. The backup takes each of those only once.
+//!
 //! Architecture invariant: the backup gets only a verified database, and none that was derived after a loss.
 
 use std::fs;
@@ -11,10 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
+use super::damaged_files::{self, DAMAGED_FILES_MAX};
 use super::database::bookmarks::Bookmarks;
 pub use super::database::file::FILE;
 use super::database::file::{self, LOG_SUFFIX};
-use super::database::{Database, checksum, erasure};
+pub use super::database::period_file::PeriodFile;
+use super::database::{Database, checksum, erasure, periods};
 use super::{History, HistoryError};
 use tidegate_common::sys::{files, quarantine};
 use tidegate_store::stored::{FrameId, StoredFile, listing};
@@ -41,6 +45,8 @@ pub struct Safekeeper<'h> {
 #[derive(Debug)]
 pub struct FrozenFile {
     path: PathBuf,
+    /// The files that it lists, which stay meanwhile too. They are not verified.
+    pub periods: Vec<PeriodFile>,
     /// Set by the follower, which thaws the file once no such reference is left.
     is_frozen: Arc<AtomicBool>,
 }
@@ -66,6 +72,12 @@ impl Loss {
                     delete this file to accept that";
         Self { path, text: text.to_owned(), needs_copy: true }
     }
+
+    fn of_period(path: PathBuf) -> Self {
+        let text = "a file of history was damaged, so charts of its time may have only the events that are still \
+                    stored; if no backup has it, delete this file to accept that";
+        Self { path, text: text.to_owned(), needs_copy: true }
+    }
 }
 
 impl Safekeeper<'_> {
@@ -81,13 +93,32 @@ impl Safekeeper<'_> {
         Ok(frozen)
     }
 
-    /// Reads the whole database. Damage is no error: [`Self::loss`] has it afterward. `pace` gets the bytes that were
+    /// Reads all of history. Damage is no error: [`Self::loss`] has it afterward. `pace` gets the bytes that were
     /// read, and ends the check with `false`.
     pub fn check(&self, pace: &mut dyn FnMut(u64) -> bool) -> Result<(), HistoryError> {
-        match self.verified(CHECK_TIMEOUT, pace) {
-            Err(error) if !self.awaits_copy() => Err(error),
-            _ => Ok(()),
+        let periods = match self.verified(CHECK_TIMEOUT, pace) {
+            Ok(frozen) => frozen.periods,
+            Err(_) if self.awaits_copy() => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        for file in periods {
+            self.check_period(&file, pace)?;
         }
+        Ok(())
+    }
+
+    /// Like [`Self::check`], for one file. Returns whether it is intact.
+    pub fn check_period(&self, file: &PeriodFile, pace: &mut dyn FnMut(u64) -> bool) -> Result<bool, HistoryError> {
+        if file.is_intact(pace)? {
+            return Ok(true);
+        }
+        self.history.with_database(|database| {
+            // A new file may have replaced it.
+            if database.period_files()?.contains(file) {
+                self.history.damaged_files.lock().insert(file.path.clone());
+            }
+            Ok(false)
+        })
     }
 
     pub fn loss(&self) -> Option<Loss> {
@@ -95,7 +126,13 @@ impl Safekeeper<'_> {
         if is_damaged && !has_restored_copy(&self.history.dir) {
             return Some(Loss::of_database(self.history.dir.join(FILE)));
         }
-        recorded_loss(&self.history.dir)
+        // The follower records a loss before it takes the file off this list.
+        let noted = self.history.damaged_files.lock().first().cloned();
+        let noted = noted.filter(|_| !has_restored_copy(&self.history.dir)).map(Loss::of_period);
+        match recorded_loss(&self.history.dir) {
+            Some(loss) if loss.needs_copy => Some(loss),
+            gap => noted.or(gap),
+        }
     }
 
     fn awaits_copy(&self) -> bool {
@@ -103,7 +140,7 @@ impl Safekeeper<'_> {
     }
 
     fn verified(&self, timeout: Duration, pace: &mut dyn FnMut(u64) -> bool) -> Result<FrozenFile, HistoryError> {
-        let frozen = self.request_freeze();
+        let mut frozen = self.request_freeze();
         let started = Instant::now();
         loop {
             let is_frozen = frozen.is_frozen.load(SeqCst);
@@ -131,6 +168,7 @@ impl Safekeeper<'_> {
             Err(checksum::damage("it is missing"))
         };
         outcome.inspect_err(|error| self.history.note_if_damage(error))?;
+        frozen.periods = periods::listed(&file::open_unchanging(&frozen.path)?, &self.history.dir)?;
         Ok(frozen)
     }
 
@@ -138,7 +176,7 @@ impl Safekeeper<'_> {
         let mut request = self.history.freeze_request.lock();
         let is_frozen = request.upgrade().unwrap_or_default();
         *request = Arc::downgrade(&is_frozen);
-        FrozenFile { path: self.history.dir.join(FILE), is_frozen }
+        FrozenFile { path: self.history.dir.join(FILE), periods: Vec::new(), is_frozen }
     }
 
     pub(super) fn is_frozen(&self) -> bool {
@@ -165,19 +203,32 @@ impl Safekeeper<'_> {
     pub(super) fn install_restored_copy(&self) -> Result<(), HistoryError> {
         let restored = self.history.dir.join(RESTORED_FILE);
         // The check at the start finds a copy that cannot be read.
-        if !self.reaches_stored_events(&restored).unwrap_or(false) {
+        let listed = file::open_unchanging(&restored).and_then(|sql| periods::listed(&sql, &self.history.dir));
+        let lacking = damaged_files::only_damaged(listed.unwrap_or_default())?;
+        if !lacking.is_empty() || !self.reaches_stored_events(&restored).unwrap_or(false) {
             let gap = self.history.dir.join(GAP_FILE);
             match quarantined(&self.history.dir, FILE).first() {
                 Some(damaged) => fs::rename(damaged, &gap)?,
                 None => fs::write(&gap, "")?,
             }
-            quarantine::try_keep(&gap, &[], "the backup's history ends before the oldest stored events")?;
+            quarantine::try_keep(
+                &gap,
+                &[],
+                "the backup's history lacks files, or ends before the oldest stored events",
+            )?;
         }
-        quarantined(&self.history.dir, FILE).iter().try_for_each(fs::remove_file)?;
+        lost_files(&self.history.dir).iter().try_for_each(fs::remove_file)?;
+        self.history.damaged_files.lock().clear();
         files::remove_if_exists(&self.history.dir.join(format!("{FILE}{LOG_SUFFIX}")))?;
         files::sync_dir(&self.history.dir)?;
         fs::rename(restored, self.history.dir.join(FILE))?;
         files::sync_dir(&self.history.dir)?;
+        if !lacking.is_empty() {
+            // As ordinary damage, these would ask for the same copy again.
+            let mut database = Database::open(self.history, u64::MAX)?;
+            lacking.iter().try_for_each(|file| database.salvage(file))?;
+            database.commit()?;
+        }
         tracing::info!("history has the backup's copy; it catches up from the stored events");
         Ok(())
     }
@@ -202,14 +253,18 @@ impl Safekeeper<'_> {
     }
 }
 
-/// Checks the database in `dir` while no server uses it, and quarantines it if it is damaged.
+/// Checks the history in `dir` while no server uses it, and quarantines what is damaged.
 pub fn check_stopped(dir: &Path) -> Result<Option<Loss>, HistoryError> {
     if file::is_expected(dir) && !has_restored_copy(dir) {
-        match file::connect(dir, u64::MAX).map(drop) {
+        match file::connect(dir, u64::MAX) {
             Err(HistoryError::Database(error)) if checksum::is_damage(&error) => {
                 file::move_away(dir, &error.to_string())?
             }
-            outcome => outcome?,
+            sql => {
+                for file in damaged_files::only_damaged(periods::listed(&sql?, dir)?)?.iter().take(DAMAGED_FILES_MAX) {
+                    damaged_files::keep(dir, file)?;
+                }
+            }
         }
     }
     Ok(recorded_loss(dir))
@@ -220,16 +275,42 @@ pub fn incoming_path(dir: &Path) -> PathBuf {
     dir.join(INCOMING_FILE)
 }
 
-/// Verifies the file at [`incoming_path`], and hands it to the follower, which need not run yet.
+/// Verifies the file at [`incoming_path`]. Returns the files that it lists, and that are damaged or missing here.
+pub fn check_incoming(dir: &Path) -> Result<Vec<PeriodFile>, HistoryError> {
+    let incoming = incoming_path(dir);
+    file::verify_unchanging(&incoming, &mut |_| true)?;
+    files::create_dir_durable(&dir.join(periods::FOLDER))?;
+    damaged_files::only_damaged(periods::listed(&file::open_unchanging(&incoming)?, dir)?)
+}
+
+/// Hands the checked file at [`incoming_path`] to the follower, which need not run yet.
 pub fn put_back(dir: &Path) -> Result<(), HistoryError> {
     let incoming = incoming_path(dir);
-    if let Err(error) = file::verify_unchanging(&incoming, &mut |_| true) {
-        files::remove_if_exists(&incoming)?;
-        return Err(error.into());
-    }
     fs::File::open(&incoming)?.sync_all()?;
     fs::rename(incoming, dir.join(RESTORED_FILE))?;
     Ok(files::sync_dir(dir)?)
+}
+
+/// Deletes the quarantined files that record `loss`, and others of its kind.
+pub fn accept(dir: &Path, loss: &Loss) -> std::io::Result<()> {
+    let records = if loss.needs_copy { lost_files(dir) } else { quarantined(dir, GAP_FILE) };
+    records.iter().try_for_each(|path| files::remove_if_exists(path))?;
+    files::remove_if_exists(&incoming_path(dir))
+}
+
+/// Returns whether a quarantined database or a copy may list files that the present database does not.
+pub(super) fn has_other_database(dir: &Path) -> bool {
+    is_copy_arriving(dir) || !quarantined(dir, FILE).is_empty()
+}
+
+pub(super) fn is_copy_arriving(dir: &Path) -> bool {
+    // Without a loss, the incoming file is left over from a crash.
+    (incoming_path(dir).exists() && !lost_files(dir).is_empty()) || has_restored_copy(dir)
+}
+
+/// Returns the quarantined files that the backup's copy replaces.
+fn lost_files(dir: &Path) -> Vec<PathBuf> {
+    [quarantined(dir, FILE), damaged_files::quarantined(dir)].concat()
 }
 
 pub(super) fn has_restored_copy(dir: &Path) -> bool {
@@ -249,7 +330,12 @@ fn recorded_loss(dir: &Path) -> Option<Loss> {
     {
         return Some(Loss::of_database(path));
     }
-    let text = "charts may lack the time between the backup's copy of history and the oldest stored events; delete \
+    if !has_restored_copy(dir)
+        && let Some(path) = damaged_files::quarantined(dir).into_iter().next()
+    {
+        return Some(Loss::of_period(path));
+    }
+    let text = "charts may lack times that neither the backup's copy of history nor the stored events have; delete \
                 this file to accept that";
     let path = quarantined(dir, GAP_FILE).into_iter().next()?;
     Some(Loss { path, text: text.to_owned(), needs_copy: false })

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::described::{DescribedHistory, TablesOutcome};
 use tidegate_alerts::{Alerts, Conditions};
-use tidegate_backup::history_copy::{HistoryFile, HistorySource};
+use tidegate_backup::history_copy::{ClosedPeriod, HistoryFile, HistorySource};
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
@@ -21,6 +21,7 @@ use tidegate_control::coverage::CoverageInputs;
 use tidegate_control::{Control, DescriptionsTopic, RequestError};
 use tidegate_history::follower::{self, StopSignal};
 use tidegate_history::known_devices::add_known_devices;
+use tidegate_history::safekeeping::PeriodFile;
 use tidegate_history::{History, HistoryError};
 use tidegate_store::lane_monitor::{LaneMonitor, blocking_problem};
 use tidegate_store::proof;
@@ -117,7 +118,11 @@ impl Monitoring {
         Box::new(move || {
             let Some(history) = &history else { return HistoryFile::Off };
             match history.safekeeper().frozen_copy() {
-                Ok(frozen) => HistoryFile::Frozen { path: frozen.path().to_owned(), guard: Box::new(frozen) },
+                Ok(frozen) => {
+                    let periods =
+                        frozen.periods.iter().map(|file| closed_period(history.clone(), file.clone())).collect();
+                    HistoryFile::Frozen { path: frozen.path().to_owned(), periods, guard: Box::new(frozen) }
+                }
                 Err(HistoryError::Opening) => HistoryFile::Busy,
                 Err(HistoryError::Stopped { .. }) if history.progress().problem.is_none() => HistoryFile::Busy,
                 Err(_) => HistoryFile::Unusable,
@@ -271,5 +276,15 @@ impl StopSignal for BlockingStop {
 
     fn is_set_within(&self, time: Duration) -> bool {
         self.is_set() || self.runtime.block_on(async { timeout(time, self.token.cancelled()).await.is_ok() })
+    }
+}
+
+fn closed_period(history: Arc<History>, file: PeriodFile) -> ClosedPeriod {
+    ClosedPeriod {
+        path: file.path.clone(),
+        bytes: file.bytes,
+        verify: Box::new(move || {
+            history.safekeeper().check_period(&file, &mut |_| true).map_err(std::io::Error::other)
+        }),
     }
 }

@@ -109,7 +109,10 @@ impl<'r, S: Source> StepReader<'r, S> {
 /// Describes the events that history lacks because of damage.
 pub fn missing_in(progress: &Progress) -> Vec<String> {
     // The state of alerts is quarantined in the same directory.
-    let files = progress.quarantined.iter().filter(|file| file.contains(".db.quarantined-"));
+    let files = progress
+        .quarantined
+        .iter()
+        .filter(|file| [".db.quarantined-", ".parquet.quarantined-"].iter().any(|mark| file.contains(mark)));
     let lost = files.map(|file| format!("expired events, whose values were in {file}"));
     progress.missing.iter().cloned().chain(lost).collect()
 }

@@ -13,7 +13,7 @@ use super::copies::BackupCopies;
 use super::{ACCEPT, ScrubError, Scrubber, state_files};
 use tidegate_api::damage::{self, Damage, REPAIR};
 use tidegate_common::sys::{files, quarantine};
-use tidegate_history::safekeeping::{self, Loss};
+use tidegate_history::safekeeping::{self, Loss, PeriodFile};
 use tidegate_store::stored::inventory::{self, ExpectedFile, PutBack};
 
 /// Pause before the backup is asked again for a file that it could not give.
@@ -123,7 +123,7 @@ impl LostFile {
     fn settle(&self, copies: &BackupCopies<'_>, effort: Effort) -> Result<bool, ScrubError> {
         let is_healed = match self {
             Self::Events(expected) => !expected.is_given_up && heal_events(expected, copies)?,
-            Self::History { dir, loss } => loss.needs_copy && heal_history(dir, copies)?,
+            Self::History { dir, loss } => loss.needs_copy && heal_history(dir, loss, copies)?,
         };
         if is_healed || effort != Effort::AcceptLoss {
             return Ok(is_healed);
@@ -131,10 +131,7 @@ impl LostFile {
         match self {
             Self::Events(expected) => inventory::accept_loss(expected)?,
             Self::History { dir, loss } if quarantine::is_quarantined(&loss.path) => {
-                // The database's log was quarantined with it.
-                for path in quarantine::list(dir).iter().filter(|path| path.file_stem() == loss.path.file_stem()) {
-                    files::remove_if_exists(path)?;
-                }
+                safekeeping::accept(dir, loss)?;
             }
             Self::History { .. } => return Ok(false),
         }
@@ -154,17 +151,37 @@ fn heal_events(expected: &ExpectedFile, copies: &BackupCopies<'_>) -> Result<boo
     })
 }
 
-fn heal_history(dir: &Path, copies: &BackupCopies<'_>) -> Result<bool, ScrubError> {
+/// Puts the last copy of the database back, with those of its files that the server lacks.
+fn heal_history(dir: &Path, loss: &Loss, copies: &BackupCopies<'_>) -> Result<bool, ScrubError> {
     let path = dir.join(safekeeping::FILE);
     let incoming = safekeeping::incoming_path(dir);
     let is_healed = copies.offer(&path, |write| {
         write(&mut File::create(&incoming)?)?;
+        for file in safekeeping::check_incoming(dir)? {
+            // History reports a file that no snapshot has.
+            fetch_period(&file, copies)?;
+        }
         safekeeping::put_back(dir)?;
-        damage::healed(&path, "the file was damaged or missing; it is back from the backup");
+        let damaged =
+            if quarantine::is_quarantined(&loss.path) { loss.path.with_extension("") } else { loss.path.clone() };
+        damage::healed(damaged, "the file was damaged or missing; it is back from the backup");
         Ok(true)
     });
     files::remove_if_exists(&incoming)?;
     is_healed
+}
+
+fn fetch_period(file: &PeriodFile, copies: &BackupCopies<'_>) -> Result<(), ScrubError> {
+    let staged = files::staged(&file.path);
+    let fetched = copies.offer(&file.path, |write| {
+        let mut out = File::create(&staged)?;
+        write(&mut out)?;
+        out.sync_all()?;
+        files::install(&file.path)?;
+        Ok(true)
+    });
+    files::remove_if_exists(&staged)?;
+    fetched.map(drop)
 }
 
 fn lost_files(scrubber: &Scrubber, errors: &mut Vec<ScrubError>) -> Vec<LostFile> {

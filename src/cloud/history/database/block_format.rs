@@ -298,11 +298,12 @@ mod tests {
     }
 
     fn encode(bytes: &[u8], buckets: &Buckets) -> Vec<u8> {
-        Block { level: Level::MINUTES, number: 2, bytes }.update(buckets, &mut |_, _, bucket| bucket.clone())
+        Block { level: Level { slots_per_block: 32, ..Level::MINUTES }, number: 2, bytes }
+            .update(buckets, &mut |_, _, bucket| bucket.clone())
     }
 
     fn decode(bytes: &[u8]) -> Buckets {
-        Block { level: Level::MINUTES, number: 2, bytes }.decode(&(0..i64::MAX))
+        Block { level: Level { slots_per_block: 32, ..Level::MINUTES }, number: 2, bytes }.decode(&(0..i64::MAX))
     }
 
     /// Returns the bucket of `slot`, in which each value holds for a millisecond.

@@ -1,29 +1,31 @@
-//! Reads and writes the table `blocks`, which holds the buckets of every series at every level.
+//! Reads and changes the buckets of a series, wherever they lie.
 //!
 //! A *bucket* summarizes one step of time, and its *slot* is the number of that step. The *level* sets the step's
-//! length. One row is a *block*: the buckets of some consecutive slots. It ends with the CRC-32 of its key and its
-//! buckets, so that no chart shows damage that is newer than the last check of the whole database.
+//! length. A *block* has the buckets of some consecutive slots. A block further left hides one with the same number:
+//!
+//! ```text
+//! memory ── commit ─► the table `blocks` ── closing ─► the file of its period
+//! └───────────── recent ───────────────┘               └────── closed ──────┘
+//! ```
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use rusqlite::{Connection, Result, Row, params};
+use bytes::Bytes;
+use rusqlite::Result;
 
+use super::Database;
 use super::block_format::Block;
-use super::{checksum, select_all, select_one};
+use super::periods::ClosedBlocks;
+use super::recent::RecentBlocks;
 use crate::level::{Buckets, Level};
 use tidegate_readings::steps::Summary;
 
-/// Maximum number of blocks in which [`Blocks::last_before`] searches.
-const SEARCHED_BLOCKS_MAX: i64 = 64;
-/// Maximum number of blocks in which [`Blocks::slots_with_numbers`] searches. They hold at least a year of hours.
-const COUNTER_BLOCKS_MAX: i64 = 400;
-/// The size of a row without its buckets.
-const KEY_BYTES: usize = 14;
-const CRC_BYTES: usize = 4;
-/// SQLite's sizes of a page, of the longest row that a table holds whole, and of the least that it holds of a longer one.
-const PAGE_BYTES: usize = 4096;
-const ROW_BYTES_MAX: usize = 1002;
-const LONG_ROW_START_BYTES: usize = 489;
+/// Maximum number of blocks in which a search looks. They hold at least a year of hours.
+const SEARCHED_BLOCKS_MAX: usize = 800;
+
+/// Encoded buckets, by the number of their block.
+pub(super) type BlockMap = BTreeMap<i64, Bytes>;
 
 /// The effects of [`Blocks::merge`].
 pub(super) struct Merged {
@@ -39,76 +41,57 @@ pub enum Side {
     After,
 }
 
-struct StoredBlock {
-    number: i64,
-    bytes: Vec<u8>,
-}
-
 /// The buckets of one series at one level.
 pub struct Blocks<'d> {
-    pub(super) sql: &'d Connection,
-    pub(super) series_id: i64,
-    pub(super) level: Level,
+    pub(super) recent: RecentBlocks<'d>,
+    pub(super) closed: ClosedBlocks<'d>,
+    level: Level,
 }
 
-impl Blocks<'_> {
+impl Side {
+    /// Returns the one of two numbers on this side that a search meets first.
+    pub(super) fn nearer(self, one: Option<i64>, other: Option<i64>) -> Option<i64> {
+        let both = one.into_iter().chain(other);
+        match self {
+            Self::Before => both.max(),
+            Self::After => both.min(),
+        }
+    }
+}
+
+impl<'d> Blocks<'d> {
+    pub(super) fn new(database: &'d Database, series_id: i64, level: Level) -> Self {
+        Self {
+            recent: RecentBlocks { database, series_id, level },
+            closed: ClosedBlocks { database, series_id, level },
+            level,
+        }
+    }
+
     pub fn read(&self, slots: Range<i64>) -> Result<Buckets> {
-        let query = "select number, buckets from blocks
-                     where series = ? and level = ? and number between ? and ? order by number";
-        let mut statement = self.sql.prepare_cached(query)?;
-        let mut rows = statement.query(params![
-            self.series_id,
-            self.level.id,
-            self.level.block_of(slots.start),
-            self.level.block_of(slots.end - 1)
-        ])?;
-        let mut buckets = Buckets::new();
-        while let Some(row) = rows.next()? {
-            let block = self.verified(row)?;
-            buckets.extend(block.decode(&slots));
+        let blocks = self.load(&(self.level.block_of(slots.start)..self.level.block_of(slots.end - 1) + 1))?;
+        let mut buckets = Buckets::with_capacity(blocks.len());
+        for (number, bytes) in blocks {
+            buckets.extend(Block { level: self.level, number, bytes: &bytes }.decode(&slots));
         }
         Ok(buckets)
     }
 
     /// Returns the last bucket before `slot` that `is_wanted`.
     pub fn last_before(&self, slot: i64, is_wanted: impl Fn(&Summary) -> bool) -> Result<Option<(i64, Summary)>> {
-        let query = "select number, buckets from blocks
-                     where series = ? and level = ? and number <= ? order by number desc limit ?";
-        let mut statement = self.sql.prepare_cached(query)?;
-        let mut rows =
-            statement.query(params![self.series_id, self.level.id, self.level.block_of(slot), SEARCHED_BLOCKS_MAX])?;
-        while let Some(row) = rows.next()? {
-            let block = self.verified(row)?;
-            if let Some(found) = block.decode(&(i64::MIN..slot)).into_iter().rfind(|(_, bucket)| is_wanted(bucket)) {
-                return Ok(Some(found));
-            }
-        }
-        Ok(None)
+        Ok(self.search(Side::Before, slot, 1, &is_wanted)?.pop())
     }
 
     /// Returns the slots of up to `count` buckets with numbers on one `side` of `slot`, the nearest first.
     pub fn slots_with_numbers(&self, side: Side, slot: i64, count: usize) -> Result<Vec<i64>> {
-        let (order, searched) = match side {
-            Side::Before => ("number <= ? order by number desc", i64::MIN..slot),
-            Side::After => ("number >= ? order by number", slot + 1..i64::MAX),
-        };
-        let query = format!("select number, buckets from blocks where series = ? and level = ? and {order} limit ?");
-        let mut statement = self.sql.prepare_cached(&query)?;
-        let mut rows =
-            statement.query(params![self.series_id, self.level.id, self.level.block_of(slot), COUNTER_BLOCKS_MAX])?;
-        let mut slots = Vec::new();
-        while slots.len() < count
-            && let Some(row) = rows.next()?
-        {
-            let block = self.verified(row)?;
-            let mut buckets = block.decode(&searched);
-            if side == Side::Before {
-                buckets.reverse();
-            }
-            slots.extend(buckets.iter().filter(|(_, bucket)| bucket.numbers.is_some()).map(|(slot, _)| *slot));
-        }
-        slots.truncate(count);
-        Ok(slots)
+        let found = self.search(side, slot, count, &|bucket| bucket.numbers.is_some())?;
+        Ok(found.into_iter().map(|(slot, _)| slot).collect())
+    }
+
+    pub(super) fn load(&self, numbers: &Range<i64>) -> Result<BlockMap> {
+        let mut blocks = self.closed.read(numbers)?;
+        blocks.append(&mut self.recent.read(numbers)?);
+        Ok(blocks)
     }
 
     /// Merges `added` into the stored buckets.
@@ -135,20 +118,17 @@ impl Blocks<'_> {
     pub(super) fn keep_only(&self, kept_ms: &Range<i64>) -> Result<i64> {
         let slots = self.level.slots_in(kept_ms);
         let earlier_bytes = self.delete(i64::MIN..self.level.block_of(slots.start))?;
+        if kept_ms.end == i64::MAX {
+            return Ok(earlier_bytes);
+        }
         let later_bytes = self.delete(self.level.block_of(slots.end - 1) + 1..i64::MAX)?;
         Ok(earlier_bytes + later_bytes)
     }
 
-    /// Deletes the blocks with these `numbers`. Returns the bytes that this has freed.
+    /// Deletes the blocks with these `numbers`. Returns the bytes that this has freed at once, without those in files.
     pub(super) fn delete(&self, numbers: Range<i64>) -> Result<i64> {
-        let values = params![self.series_id, self.level.id, numbers.start, numbers.end];
-        let query = "select length(buckets) from blocks where series = ? and level = ? and number >= ? and number < ?";
-        let lengths: Vec<u32> = select_all(self.sql, query, values, |row| row.get(0))?;
-        if !lengths.is_empty() {
-            let delete = "delete from blocks where series = ? and level = ? and number >= ? and number < ?";
-            self.sql.prepare_cached(delete)?.execute(values)?;
-        }
-        Ok(lengths.into_iter().map(|length| stored_bytes(length as usize)).sum())
+        self.closed.delete(&numbers)?;
+        self.recent.delete(&numbers)
     }
 
     /// Rewrites each block that has slots of `buckets` once. If a slot has a stored bucket, `combine` gets the slot, that
@@ -158,9 +138,6 @@ impl Blocks<'_> {
         mut buckets: &[(i64, Summary)],
         mut combine: impl FnMut(i64, Summary, &Summary) -> Summary,
     ) -> Result<i64> {
-        let Some((first_slot, _)) = buckets.first() else { return Ok(0) };
-        let mut next_stored = self.first_from(self.level.block_of(*first_slot))?;
-        let mut insert = self.sql.prepare_cached("insert into blocks values (?, ?, ?, ?)")?;
         let mut added_bytes = 0;
         while let Some((first_slot, _)) = buckets.first() {
             let number = self.level.block_of(*first_slot);
@@ -168,69 +145,52 @@ impl Blocks<'_> {
             let (in_block, later) = buckets.split_at(buckets.iter().take_while(|(slot, _)| *slot < end_slot).count());
             buckets = later;
 
-            // A backlog has many new blocks in a row, and needs no search for each of them.
-            if next_stored.as_ref().is_some_and(|stored| stored.number < number) {
-                next_stored = self.first_from(number)?;
+            let recent = self.recent.get(number)?;
+            let mut closed = None;
+            if recent.is_none() {
+                closed = self.closed.read(&(number..number + 1))?.remove(&number);
             }
-            let stored = next_stored.as_ref().filter(|stored| stored.number == number).map(|stored| &*stored.bytes);
-            let block = Block { level: self.level, number, bytes: stored.unwrap_or_default() };
-            let mut bytes = block.update(in_block, &mut combine);
-            bytes.extend(self.crc(number, &bytes));
-            let values = params![self.series_id, self.level.id, number, bytes];
-            added_bytes += stored_bytes(bytes.len());
-            if let Some(stored) = stored {
-                added_bytes -= stored_bytes(stored.len() + CRC_BYTES);
-                let update = "update blocks set buckets = ?4 where series = ?1 and level = ?2 and number = ?3";
-                self.sql.prepare_cached(update)?.execute(values)?;
-            } else {
-                insert.execute(values)?;
-            }
+            let old = recent.as_deref().or(closed.as_deref()).unwrap_or_default();
+            let new = Block { level: self.level, number, bytes: old }.update(in_block, &mut combine);
+            added_bytes += self.recent.set(number, recent.as_deref(), &new)?;
         }
         Ok(added_bytes)
     }
 
-    /// Returns the first block with `number` or a higher one.
-    fn first_from(&self, number: i64) -> Result<Option<StoredBlock>> {
-        let query = "select number, buckets from blocks
-                     where series = ? and level = ? and number >= ? order by number limit 1";
-        let key = params![self.series_id, self.level.id, number];
-        select_one(self.sql, query, key, |row| {
-            let block = self.verified(row)?;
-            Ok(StoredBlock { number: block.number, bytes: block.bytes.to_vec() })
-        })
-    }
-
-    /// Reads a row with the columns `number` and `buckets`.
-    fn verified<'r>(&self, row: &'r Row<'_>) -> Result<Block<'r>> {
-        if let Ok(number) = row.get(0)
-            && let Ok(stored) = row.get_ref(1)?.as_blob()
-            && let Some((bytes, crc)) = stored.split_last_chunk::<CRC_BYTES>()
-            && *crc == self.crc(number, bytes)
+    /// Returns up to `count` buckets on one `side` of `slot`, the nearest first. It reads one period at a time.
+    fn search(&self, side: Side, slot: i64, count: usize, is_wanted: &dyn Fn(&Summary) -> bool) -> Result<Buckets> {
+        let slots = match side {
+            Side::Before => i64::MIN..slot,
+            Side::After => slot + 1..i64::MAX,
+        };
+        let mut found = Buckets::new();
+        let mut next_number = self.level.block_of(slot);
+        let mut searched_blocks = 0;
+        while searched_blocks < SEARCHED_BLOCKS_MAX
+            && let Some(period) = self.nearest_period(side, next_number)?
         {
-            return Ok(Block { level: self.level, number, bytes });
+            let numbers = self.level.blocks_of(period);
+            let mut blocks = self.load(&numbers)?;
+            searched_blocks += blocks.len();
+            while let Some((number, bytes)) = if side == Side::Before { blocks.pop_last() } else { blocks.pop_first() }
+            {
+                let mut buckets = Block { level: self.level, number, bytes: &bytes }.decode(&slots);
+                if side == Side::Before {
+                    buckets.reverse();
+                }
+                found.extend(buckets.into_iter().filter(|(_, bucket)| is_wanted(bucket)));
+                if found.len() >= count {
+                    found.truncate(count);
+                    return Ok(found);
+                }
+            }
+            next_number = if side == Side::Before { numbers.start - 1 } else { numbers.end };
         }
-        Err(checksum::damage("a block has a wrong checksum"))
+        Ok(found)
     }
 
-    fn crc(&self, number: i64, buckets: &[u8]) -> [u8; CRC_BYTES] {
-        let mut hasher = crc32fast::Hasher::new();
-        hasher.update(&self.series_id.to_le_bytes());
-        hasher.update(&self.level.step_ms.to_le_bytes());
-        hasher.update(&number.to_le_bytes());
-        hasher.update(buckets);
-        hasher.finalize().to_le_bytes()
+    fn nearest_period(&self, side: Side, number: i64) -> Result<Option<i64>> {
+        let recent = self.recent.nearest(side, number)?.map(|number| self.level.period_of(number));
+        Ok(side.nearer(recent, self.closed.nearest_period(side, number)?))
     }
-}
-
-/// Returns the bytes that a block of `length` bytes takes in the database.
-///
-/// SQLite keeps the start of a long row in its table, and the rest in pages of their own. See "Cell Payload Overflow" in
-/// its file format.
-pub fn stored_bytes(length: usize) -> i64 {
-    let row_bytes = length + KEY_BYTES;
-    if row_bytes <= ROW_BYTES_MAX {
-        return row_bytes as i64;
-    }
-    let pages = (row_bytes - ROW_BYTES_MAX).div_ceil(PAGE_BYTES);
-    row_bytes.max(LONG_ROW_START_BYTES + pages * PAGE_BYTES) as i64
 }

@@ -72,10 +72,9 @@ impl<'d> ErasureWriter<'d> {
         self.database.delete_unused_gateways()
     }
 
-    /// Commits, and writes a copy of the database that lacks the bytes of deleted rows. Those stay in free pages, in
+    /// Writes a copy of the committed database that lacks the bytes of deleted rows. Those stay in free pages, in
     /// the gaps of other pages, and in the log. A plain `vacuum` would need as much room in memory or in `/tmp`.
     pub fn write_clean_copy(&mut self) -> Result<()> {
-        self.database.commit()?;
         let copy = copy_path(&self.database.dir);
         let written = self.database.sql.execute_batch("commit; pragma wal_checkpoint(truncate)");
         let written = written.and_then(|()| self.database.sql.execute("vacuum into ?", [copy.to_string_lossy()]));
@@ -193,7 +192,10 @@ fn copy_path(dir: &Path) -> PathBuf {
 
 /// Returns a stub at the time of a sample that stays, or `None` if the whole bucket lies in `range_ms`.
 fn stub_of(bucket: &Summary, range_ms: &Range<i64>) -> Option<Summary> {
-    let at_ms = [bucket.first_ms, bucket.last_ms].into_iter().find(|at_ms| !range_ms.contains(at_ms))?;
+    [bucket.first_ms, bucket.last_ms].into_iter().find(|at_ms| !range_ms.contains(at_ms)).map(stub_at)
+}
+
+pub(super) fn stub_at(at_ms: i64) -> Summary {
     let sample = Sample { at_ms, number: None, state: None, has_uncertain_time: false };
-    Some(Summary { is_approximate: true, ..Summary::of(&sample) })
+    Summary { is_approximate: true, ..Summary::of(&sample) }
 }

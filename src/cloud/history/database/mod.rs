@@ -1,10 +1,12 @@
-//! Keeps history in an SQLite database. Every function blocks on disk I/O.
+//! Keeps history in an SQLite database, and its closed periods in Parquet files. Every function blocks on disk I/O.
 //!
 //! One transaction stays open for minutes, and queries use the same connection. SQLite therefore writes a page once for
 //! many readings, which spares an SD card. After a crash, `history::follower` reads the lost readings again from the
 //! stored events.
 
-use std::path::{Path, PathBuf};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rusqlite::config::DbConfig;
@@ -15,16 +17,21 @@ use self::blocks::Blocks;
 use self::bookmarks::Bookmarks;
 use self::catalog::Catalog;
 use self::checksum::UnsavedSum;
+use self::closing::WaitingBlocks;
 use self::deaths::DeviceDeaths;
 use self::file::FILE;
+use self::period_file::PeriodFile;
+use self::periods::{DamagedFiles, FileKey, Readers};
 use self::quota::Quota;
+use self::recent::UnsavedBlocks;
 use self::repairs::Repairs;
 use self::shares::Shares;
 use self::units::SeriesUnits;
-use super::HistoryError;
 use super::level::Level;
+use super::{History, HistoryError, safekeeping};
 use tidegate_cloud_config::history::History as Settings;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
 use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_readings::series::SeriesTables;
 
@@ -34,27 +41,32 @@ pub mod blocks;
 pub mod bookmarks;
 pub mod catalog;
 pub mod checksum;
+mod closing;
 mod deaths;
 pub mod erasure;
 pub mod file;
 mod insert;
+pub mod period_file;
+pub mod periods;
 mod quota;
+pub mod recent;
 pub mod repairs;
 pub mod retention;
+mod salvage;
 pub mod shares;
 mod tables;
 mod units;
 
 /// The version of the schema. A database of another version is left untouched, and history stops. Without
 /// raising it, a later release can add tables and indexes, but no columns.
-pub const VERSION: i64 = 7;
+pub const VERSION: i64 = 8;
 /// Number of series that [`Database::change_tables`] looks at in one call. Queries can run between two calls.
 const SERIES_PER_CHANGE: i64 = 100;
 /// Enough for every statement in this module.
-const CACHED_STATEMENTS: usize = 80;
+const CACHED_STATEMENTS: usize = 100;
 
 /// The columns are explained at [`shares::GatewayShare`], [`catalog::DeviceRow`], [`catalog::SeriesRow`], in
-/// [`block_format`], and at [`repairs::QueuedSeries`].
+/// [`block_format`] and [`periods`], and at [`repairs::QueuedSeries`].
 const SCHEMA: &str = "
 create table gateways (
   name text primary key,
@@ -64,7 +76,10 @@ create table gateways (
   first_ms integer,
   minute_bytes integer not null,
   quarter_hour_bytes integer not null,
-  hour_bytes integer not null
+  hour_bytes integer not null,
+  closed_minute_bytes integer not null,
+  closed_quarter_hour_bytes integer not null,
+  closed_hour_bytes integer not null
 ) without rowid;
 
 create table devices (
@@ -95,12 +110,46 @@ create table series (
 );
 
 create table blocks (
-  series integer,
-  level integer,
-  number integer,
+  level integer not null,
+  series integer not null,
+  number integer not null,
   buckets blob not null,
-  primary key (series, level, number)
+  unique (level, series, number)
+);
+
+create table files (
+  id integer primary key,
+  level integer not null,
+  band integer not null,
+  period integer not null,
+  name text not null,
+  bytes integer not null,
+  crc integer not null,
+  row_bytes integer not null,
+  unique (level, band, period)
+);
+
+create table file_shares (
+  file integer,
+  gateway text,
+  bytes integer not null,
+  first_number integer not null,
+  last_number integer not null,
+  primary key (file, gateway)
 ) without rowid;
+
+create table deletions (
+  file integer,
+  series integer,
+  first_number integer,
+  end_number integer,
+  primary key (file, series, first_number, end_number)
+) without rowid;
+
+create table room (
+  id integer primary key,
+  peak_bytes integer not null
+);
 
 create table activity (
   device integer,
@@ -143,11 +192,12 @@ create table checksum (
   sum integer not null
 );";
 
-/// The cache has 32 MiB, and the log shrinks to 4 MiB after a checkpoint.
+/// The cache has 64 MiB, which holds the last values of about 400,000 series. The log shrinks to 4 MiB after a
+/// checkpoint. Each commit is synced, because files are deleted after it.
 const PRAGMAS: &str = "
 pragma journal_mode = wal;
-pragma synchronous = normal;
-pragma cache_size = -32768;
+pragma synchronous = full;
+pragma cache_size = -65536;
 pragma journal_size_limit = 4194304;
 pragma temp_store = memory";
 
@@ -166,19 +216,35 @@ pub struct Database {
     committed_changes: u64,
     unsaved_sum: UnsavedSum,
     was_frozen: bool,
-    /// Set after a change that a restart could not repeat from the stored events.
-    needs_commit: bool,
+    /// Set after a change that is large, or that a restart could not repeat from the stored events.
+    needs_commit: Cell<bool>,
+    unsaved: RefCell<UnsavedBlocks>,
+    waiting: RefCell<BTreeMap<FileKey, WaitingBlocks>>,
+    readers: RefCell<Readers>,
+    damaged_files: DamagedFiles,
+    /// The files that are no longer listed. They are deleted after the next commit.
+    replaced_files: Vec<PeriodFile>,
+    /// The size of all listed files.
+    file_bytes: i64,
+    /// The most that history has used at any commit, within its limit.
+    peak_bytes: u64,
 }
 
 impl Database {
     /// Verifies a file of up to `verified_bytes_max` first.
-    pub fn open(dir: &Path, settings: &Settings, clock: &Clock, verified_bytes_max: u64) -> Result<Self, HistoryError> {
+    pub fn open(history: &History, verified_bytes_max: u64) -> Result<Self, HistoryError> {
+        let History { dir, settings, clock, damaged_files, .. } = history;
         let sql = file::connect(dir, verified_bytes_max)?;
         sql.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
         // SQLite 3.55 otherwise compiles a statement such as `number >= ?` again for each value.
         sql.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
+        let is_new = !file::has_tables(&sql)?;
+        if is_new {
+            // This must come before anything is written.
+            sql.execute_batch("pragma auto_vacuum = incremental")?;
+        }
         sql.execute_batch(PRAGMAS)?;
-        if !file::has_tables(&sql)? {
+        if is_new {
             sql.execute_batch(&format!(
                 "begin; {SCHEMA} insert into checksum values ({VERSION}, 0); pragma user_version = {VERSION}; commit"
             ))?;
@@ -192,6 +258,9 @@ impl Database {
         let committed_changes = sql.total_changes();
         let quota = load_quota(&sql)?;
         let tables = Arc::new(tables::load(&sql)?);
+        let waiting = RefCell::new(closing::find_waiting(&sql)?);
+        let file_bytes = sql.query_row("select coalesce(sum(bytes), 0) from files", [], |row| row.get(0))?;
+        let peak_bytes: Option<i64> = select_one(&sql, "select peak_bytes from room", [], |row| row.get(0))?;
         Ok(Self {
             sql,
             dir: dir.to_owned(),
@@ -204,7 +273,14 @@ impl Database {
             committed_changes,
             unsaved_sum,
             was_frozen: false,
-            needs_commit: false,
+            needs_commit: Cell::new(false),
+            unsaved: RefCell::default(),
+            waiting,
+            readers: RefCell::default(),
+            damaged_files: damaged_files.clone(),
+            replaced_files: Vec::new(),
+            file_bytes,
+            peak_bytes: peak_bytes.unwrap_or(0).cast_unsigned(),
         })
     }
 
@@ -213,10 +289,20 @@ impl Database {
     /// The caller must first save how far it has read each lane (the bookmarks). Otherwise a restart would count some
     /// readings twice.
     pub fn commit(&mut self) -> Result<()> {
+        self.unsaved.borrow_mut().save(self)?;
+        self.readers.get_mut().clear();
+        self.settle_size()?;
         self.unsaved_sum.save(&self.sql)?;
         self.committed_changes = self.sql.total_changes();
-        self.needs_commit = false;
-        self.sql.execute_batch("commit; begin")
+        self.needs_commit.set(false);
+        self.sql.execute_batch("commit; begin")?;
+        // A copy of the database may still list these files.
+        if !self.was_frozen && !safekeeping::is_copy_arriving(&self.dir) {
+            for file in self.replaced_files.drain(..) {
+                files::remove_if_exists(&file.path).map_err(closing::failed_at(&file.path))?;
+            }
+        }
+        Ok(())
     }
 
     /// Commits, and moves the log into the file. This connection then writes only the log, also when it is closed.
@@ -232,7 +318,7 @@ impl Database {
     }
 
     pub fn needs_commit(&self) -> bool {
-        self.needs_commit
+        self.needs_commit.get()
     }
 
     pub fn uncommitted_rows(&self) -> u64 {
@@ -244,7 +330,7 @@ impl Database {
     }
 
     pub fn blocks(&self, series_id: i64, level: Level) -> Blocks<'_> {
-        Blocks { sql: &self.sql, series_id, level }
+        Blocks::new(self, series_id, level)
     }
 
     pub fn activity(&self, device_id: i64) -> DeviceActivity<'_> {
@@ -263,7 +349,7 @@ impl Database {
     pub fn note_removal(&mut self, gateway: &str, device: &str, at_ms: i64) -> Result<()> {
         if let Some(device) = self.catalog().device(Some(gateway), device)? {
             self.shares().count(gateway, Level::HOURS, self.deaths(device.id).add_removal(at_ms)?)?;
-            self.needs_commit = true;
+            self.needs_commit.set(true);
         }
         Ok(())
     }
@@ -287,7 +373,7 @@ impl Database {
         for (id, names) in &next {
             let [old_markers, new_markers] = [&self.tables, new].map(|tables| tables.definition(names.key()).no_value);
             if old_markers != new_markers {
-                tables::change_markers(&self.sql, *id, old_markers, new_markers)?;
+                tables::change_markers(self, *id, names.key().gateway, old_markers, new_markers)?;
                 return Ok(Some(*id));
             }
         }

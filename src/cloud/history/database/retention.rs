@@ -8,13 +8,12 @@
 //!
 //! Ages count from the retention clock, so a system clock that jumps forward deletes nothing.
 
-use std::fs;
 use std::ops::Range;
 
 use rusqlite::{Result, Row, params};
 
 use super::quota::entries_for;
-use super::{Database, FILE, select_all};
+use super::{Database, select_all};
 use crate::level::{DAY_MS, Level};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::files;
@@ -31,6 +30,8 @@ const SERIES_PER_TRIM: i64 = 500;
 /// Without `history.max_bytes`, the quota grows with the disk only up to this size, which allows four million entries.
 /// One gateway's names would otherwise slow down the lists of all.
 const QUOTA_BYTES_DEFAULT_MAX: u64 = 8 << 30;
+/// The next period needs about as many pages as the last one has freed. More are left over from a backlog.
+const FREE_PER_USED_PAGE_MAX: i64 = 2;
 
 /// Whether a round of trimming has visited every series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +59,12 @@ struct SeriesToTrim {
     gateway: String,
     halvings: i64,
     refused_ms: Option<i64>,
+}
+
+/// The size of the database's pages.
+struct Pages {
+    used_bytes: i64,
+    free_bytes: i64,
 }
 
 impl Database {
@@ -92,17 +99,44 @@ impl Database {
     }
 
     pub fn used_bytes(&self) -> Result<i64> {
-        let query = "select (page_count - freelist_count) * page_size
-                     from pragma_page_count, pragma_freelist_count, pragma_page_size";
-        self.sql.prepare_cached(query)?.query_row([], |row| row.get(0))
+        Ok(self.pages()?.used_bytes + self.unsaved.borrow().growth_bytes + self.file_bytes)
+    }
+
+    /// Like [`Self::used_bytes`], but with the space that only a commit can give back.
+    pub(super) fn disk_bytes(&self) -> Result<u64> {
+        let replaced_bytes: u64 = self.replaced_files.iter().map(|file| file.bytes).sum();
+        Ok((self.used_bytes()? + self.pages()?.free_bytes).cast_unsigned() + replaced_bytes)
     }
 
     /// Returns the size that history may have now.
     pub fn allowed_bytes(&self) -> u64 {
-        let file_bytes = fs::metadata(self.dir.join(FILE)).map_or(0, |file| file.len());
         // Unknown free space sets no limit. The half keeps the sum from overflowing.
         let free_bytes = files::free_bytes(&self.dir).unwrap_or(u64::MAX / 2);
-        limit::allowed_bytes(self.settings.max_bytes, file_bytes, free_bytes)
+        limit::allowed_bytes(self.settings.max_bytes, self.peak_bytes, free_bytes)
+    }
+
+    /// Saves a new peak, and gives the free pages back if they are too many.
+    pub(super) fn settle_size(&mut self) -> Result<()> {
+        let allowed_bytes = self.allowed_bytes();
+        let pages = self.pages()?;
+        if pages.free_bytes > FREE_PER_USED_PAGE_MAX * pages.used_bytes || self.disk_bytes()? > allowed_bytes {
+            // Each row of the result stands for one page.
+            select_all(&self.sql, "pragma incremental_vacuum", [], |_| Ok(()))?;
+        }
+        let bytes = self.used_bytes()?.cast_unsigned().min(allowed_bytes);
+        if bytes > self.peak_bytes {
+            self.peak_bytes = bytes;
+            self.sql.execute("insert or replace into room values (1, ?)", [bytes.cast_signed()])?;
+        }
+        Ok(())
+    }
+
+    fn pages(&self) -> Result<Pages> {
+        let query = "select (page_count - freelist_count) * page_size, freelist_count * page_size
+                     from pragma_page_count, pragma_freelist_count, pragma_page_size";
+        self.sql
+            .prepare_cached(query)?
+            .query_row([], |row| Ok(Pages { used_bytes: row.get(0)?, free_bytes: row.get(1)? }))
     }
 
     /// Halves the time for which the gateways with the most bytes keep their values, and starts a new round of trimming.
@@ -188,9 +222,12 @@ impl Database {
     }
 
     fn delete_old_values(&self, series: &SeriesToTrim, cause: TrimCause, now_ms: i64) -> Result<()> {
-        let kept_ms = |level| -> Range<i64> {
+        let kept_ms = |level: Level| -> Range<i64> {
             let from_ms = self.kept_from_ms(level, series.halvings, now_ms);
-            if cause == TrimCause::Size && series.halvings > 0 {
+            if series.halvings == 0 {
+                // Each step of this bound costs the writing of a file, unless the whole file goes.
+                from_ms - from_ms.rem_euclid(level.period_ms.min(DAY_MS))..i64::MAX
+            } else if cause == TrimCause::Size {
                 from_ms..(self.clock.unix_ms() + 1).saturating_add(now_ms.saturating_sub(from_ms).max(0))
             } else {
                 from_ms..i64::MAX
@@ -247,6 +284,9 @@ impl Database {
 
     pub(super) fn delete_unused_gateways(&mut self) -> Result<()> {
         let deleted_gateways = self.sql.execute("delete from gateways where entries <= 0", [])?;
+        if deleted_gateways > 0 {
+            self.sql.execute("delete from file_shares where gateway not in (select name from gateways)", [])?;
+        }
         self.quota.gateways -= deleted_gateways as i64;
         Ok(())
     }

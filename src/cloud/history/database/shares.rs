@@ -1,4 +1,4 @@
-//! Reads and writes the table `gateways`, which says how much of the database each gateway uses.
+//! Reads and writes the table `gateways`, which says how much of history each gateway uses.
 //!
 //! Architecture invariant: whatever adds or deletes blocks or spans of activity counts their bytes here.
 
@@ -25,8 +25,10 @@ pub struct GatewayShare {
     pub refused_ms: Option<i64>,
     /// The time from which it has values, unless they have expired.
     pub first_ms: Option<i64>,
-    /// The bytes of its blocks, by the ID of their level. The hours include the activity of its devices.
+    /// The bytes of its recent blocks, by the ID of their level. The hours include the activity of its devices.
     pub level_bytes: [i64; 3],
+    /// The same for its part of the files.
+    pub closed_bytes: [i64; 3],
 }
 
 impl Shares<'_> {
@@ -41,10 +43,24 @@ impl Shares<'_> {
     }
 
     pub(super) fn save(&self, gateway: &str, share: &GatewayShare) -> Result<()> {
-        let GatewayShare { entries, halvings, refused_ms, first_ms, level_bytes } = share;
+        let GatewayShare { entries, halvings, refused_ms, first_ms, level_bytes, closed_bytes } = share;
         let [minutes, quarter_hours, hours] = level_bytes;
-        let mut insert = self.sql.prepare_cached("insert or replace into gateways values (?, ?, ?, ?, ?, ?, ?, ?)")?;
-        insert.execute(params![gateway, entries, halvings, refused_ms, first_ms, minutes, quarter_hours, hours])?;
+        let [closed_minutes, closed_quarter_hours, closed_hours] = closed_bytes;
+        let mut insert =
+            self.sql.prepare_cached("insert or replace into gateways values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)")?;
+        insert.execute(params![
+            gateway,
+            entries,
+            halvings,
+            refused_ms,
+            first_ms,
+            minutes,
+            quarter_hours,
+            hours,
+            closed_minutes,
+            closed_quarter_hours,
+            closed_hours
+        ])?;
         Ok(())
     }
 
@@ -58,6 +74,19 @@ impl Shares<'_> {
         }
         Ok(())
     }
+
+    /// Like [`Self::count`], for bytes in a file.
+    pub(super) fn count_closed(&self, gateway: &str, level: Level, bytes: i64) -> Result<()> {
+        let Some(mut share) = self.get(gateway)? else { return Ok(()) };
+        share.closed_bytes[usize::from(level.id)] += bytes;
+        self.save(gateway, &share)
+    }
+
+    /// Returns the size of the files of `level`, divided by what their blocks would take in the database.
+    pub fn closing_ratio(&self, level: Level) -> Result<Option<f64>> {
+        let query = "select total(bytes) / sum(row_bytes) from files where level = ?";
+        self.sql.query_row(query, [level.id], |row| row.get(0))
+    }
 }
 
 impl GatewayShare {
@@ -66,7 +95,7 @@ impl GatewayShare {
     }
 
     pub fn value_bytes(&self) -> i64 {
-        self.level_bytes.iter().sum()
+        self.level_bytes.iter().chain(&self.closed_bytes).sum()
     }
 
     pub fn bytes(&self) -> i64 {
@@ -80,6 +109,7 @@ impl GatewayShare {
             refused_ms: row.get(3)?,
             first_ms: row.get(4)?,
             level_bytes: [row.get(5)?, row.get(6)?, row.get(7)?],
+            closed_bytes: [row.get(8)?, row.get(9)?, row.get(10)?],
         })
     }
 }

@@ -5,9 +5,7 @@
 use rusqlite::types::Type;
 use rusqlite::{Connection, Error, Result};
 
-use super::blocks::Blocks;
-use super::repairs::Repairs;
-use super::select_one;
+use super::{Database, select_one};
 use crate::level::Level;
 use crate::windows;
 use tidegate_readings::series::{Marker, SeriesTables};
@@ -30,25 +28,31 @@ pub(super) fn save(sql: &Connection, tables: &SeriesTables) -> Result<()> {
 }
 
 /// Marks the buckets of a series that can differ between two lists of markers as approximate, and queues their repair.
-pub(super) fn change_markers(sql: &Connection, series_id: i64, old: &[Marker], new: &[Marker]) -> Result<()> {
+pub(super) fn change_markers(
+    database: &Database,
+    series_id: i64,
+    gateway: &str,
+    old: &[Marker],
+    new: &[Marker],
+) -> Result<()> {
     let is_any_removed = old.iter().any(|marker| !new.contains(marker));
     let added: Vec<&Marker> = new.iter().filter(|marker| !old.contains(marker)).collect();
     let is_affected = |bucket: &Summary| {
         (is_any_removed && has_other_than_numbers(bucket)) || added.iter().any(|marker| may_have(bucket, marker))
     };
     for level in Level::ALL {
-        let blocks = Blocks { sql, series_id, level };
+        let blocks = database.blocks(series_id, level);
         let mut affected = blocks.read(ALL_SLOTS)?;
         affected.retain(|(_, bucket)| is_affected(bucket));
         for (_, bucket) in &mut affected {
             bucket.is_approximate = true;
         }
         windows::outdate_markers(affected.iter_mut().map(|(_, bucket)| bucket));
-        blocks.replace(&affected)?;
+        database.shares().count(gateway, level, blocks.replace(&affected)?)?;
         if level == Level::HOURS
             && let Some(((first_slot, _), (last_slot, _))) = affected.first().zip(affected.last())
         {
-            Repairs { sql }.add(series_id, *first_slot..last_slot + 1)?;
+            database.repairs().add(series_id, *first_slot..last_slot + 1)?;
         }
     }
     Ok(())

@@ -18,9 +18,9 @@ const WARNING_MS: i64 = 365 * DAY_MS;
 /// How history would grow without a size limit. The arrays have minutes, quarter hours and hours.
 #[derive(Clone, Debug, Default)]
 pub struct HistoryGrowth {
-    /// The size of the database.
+    /// The size of the database and its files.
     pub bytes: f64,
-    /// The size of its devices and series, without their values.
+    /// The size of its devices and series, and what open periods take beyond their files.
     pub entry_bytes: f64,
     pub kept_ms: [i64; 3],
     pub levels: [Growth; 3],
@@ -29,10 +29,10 @@ pub struct HistoryGrowth {
 }
 
 /// Returns the size that history may have: `history.max_bytes`, and a quarter of the space that nothing else uses.
-pub fn allowed_bytes(bytes_max: Option<u64>, file_bytes: u64, free_bytes: u64) -> u64 {
-    let quarter = (file_bytes + free_bytes) / 4;
-    // The file never shrinks, so its pages stay usable on a disk that others have filled.
-    quarter.max(file_bytes).max(DISK_BYTES_MIN).min(bytes_max.unwrap_or(u64::MAX))
+pub fn allowed_bytes(bytes_max: Option<u64>, peak_bytes: u64, free_bytes: u64) -> u64 {
+    let quarter = (peak_bytes + free_bytes) / 4;
+    // Others who fill the disk take nothing from history, which may be the only copy.
+    quarter.max(peak_bytes).max(DISK_BYTES_MIN).min(bytes_max.unwrap_or(u64::MAX))
 }
 
 /// Returns whether a gateway with `bytes` is cut, if the largest one has `most_bytes`.

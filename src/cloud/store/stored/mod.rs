@@ -40,6 +40,7 @@ pub mod parquet_writer;
 pub mod row;
 pub mod row_range;
 pub mod scan;
+pub mod sealed;
 
 /// A file or folder that cannot be read or written.
 #[derive(Debug, thiserror::Error)]

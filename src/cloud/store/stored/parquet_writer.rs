@@ -1,55 +1,27 @@
 //! Writes sorted rows to a Parquet file, with one row group in memory.
 //!
-//! The statistics of the times, and Bloom filters of gateways and devices, are the index. The `parquet` crate writes no
-//! checksums, so the footer gets those of each row group. Its own lies in a *seal* just before it, where other readers
-//! do not look.
-//!
-//! A file of several row groups has a spare footer at its start, so that a damaged or lost end cannot hide them all:
-//!
-//! ```text
-//! PAR1 | seal, length, compressed footer, unused room | row groups | seal, footer
-//! ```
+//! The statistics of the times, and Bloom filters of gateways and devices, are the index.
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::column::writer::ColumnWriter;
 use parquet::data_type::ByteArray;
 use parquet::errors::ParquetError;
-use parquet::file::metadata::{KeyValue, SortingColumn};
+use parquet::file::metadata::SortingColumn;
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
-use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 use parquet::schema::types::{ColumnPath, Type};
-use serde::{Deserialize, Serialize};
 use strum::VariantArray as _;
 
 use super::row::{Cell, Column, Row, SCHEMA};
+use super::sealed::{SealedWriter, to_io};
 
-/// The key in the footer with the version of the format. A later release raises it only if a reader must not ignore
-/// what that release has added.
-pub const VERSION_KEY: &str = "tidegate.version";
-pub const VERSION: &str = "2";
-
-/// The seal is this mark, and the CRC-32 of what it seals in little-endian order.
-pub const SEAL_MARK: &[u8; 4] = b"TGCK";
-pub const SEAL_BYTES: usize = 8;
-/// A file ends with the length of its footer, and `PAR1`.
-pub const TAIL_BYTES: usize = 8;
-
-/// The offset of the spare footer's seal, which follows `PAR1`.
-pub const SPARE_START: u64 = 4;
 /// The room for the spare footer: this much for each row group, and once more for the schema. A row group takes about
 /// half of it, because its statistics have at most 64 bytes of each name.
 const SPARE_BYTES_PER_GROUP: usize = 1536;
-
-/// The key in the footer whose value is a JSON array with a [`GroupChecksum`] for each row group.
-pub const CHECKSUMS_KEY: &str = "tidegate.checksums";
 
 /// A query for one device reads whole row groups. Smaller ones would make the footer of a fleet's day slow to read.
 const GROUP_ROWS_MAX: usize = if cfg!(test) { 4096 } else { 32_768 };
@@ -59,22 +31,6 @@ const PAGE_BYTES: usize = 512 << 10;
 /// The share of the row groups that a query for one device reads in vain.
 const BLOOM_FALSE_POSITIVES: f64 = 0.0001;
 
-/// The checksums of one row group. It starts `gap` bytes after the previous one, or after the start of the file.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct GroupChecksum {
-    #[serde(default)]
-    pub gap: u64,
-    /// The CRC-32 of its columns, which end at the offset `filters`.
-    pub crc: u32,
-    pub filters: u64,
-    /// The CRC-32 of its Bloom filters, which end at the offset `end`.
-    pub filters_crc: u32,
-    pub end: u64,
-    /// Gives a merge the [`ContentSize`] of its output.
-    #[serde(default)]
-    pub text_bytes: usize,
-}
-
 /// The size of rows before they are encoded, which limits the number of their row groups.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ContentSize {
@@ -83,14 +39,11 @@ pub struct ContentSize {
 }
 
 pub struct ParquetWriter {
-    writer: SerializedFileWriter<File>,
+    writer: SealedWriter,
     /// The rows that have not been written yet, in the order of [`Column`].
     columns: Vec<ColumnBuffer>,
     rows: usize,
     text_bytes: usize,
-    checksums: Vec<GroupChecksum>,
-    /// The room for the spare footer.
-    spare_bytes: usize,
 }
 
 #[derive(Default)]
@@ -124,8 +77,7 @@ impl ParquetWriter {
     pub fn new(file: File, level: i32, size_max: ContentSize) -> io::Result<Self> {
         let mut new = Self::with_schema(file, level, SCHEMA)?;
         if let groups @ 2.. = size_max.groups_max() {
-            new.spare_bytes = (groups + 1) * SPARE_BYTES_PER_GROUP;
-            new.writer.write_all(&vec![0; new.spare_bytes])?;
+            new.writer.reserve_spare_footer((groups + 1) * SPARE_BYTES_PER_GROUP)?;
         }
         Ok(new)
     }
@@ -134,8 +86,8 @@ impl ParquetWriter {
         let schema = parse_message_type(schema).map_err(to_io)?;
         let columns = schema.get_fields().iter().map(|_| ColumnBuffer::default()).collect();
         let properties = properties(&schema, ZstdLevel::try_new(level).map_err(to_io)?);
-        let writer = SerializedFileWriter::new(file, Arc::new(schema), Arc::new(properties)).map_err(to_io)?;
-        Ok(Self { writer, columns, rows: 0, text_bytes: 0, checksums: Vec::new(), spare_bytes: 0 })
+        let writer = SealedWriter::new(file, schema, properties)?;
+        Ok(Self { writer, columns, rows: 0, text_bytes: 0 })
     }
 
     /// Rows must come in the order of [`super::row::compare`].
@@ -154,7 +106,7 @@ impl ParquetWriter {
         }
         self.rows += 1;
         if self.rows >= GROUP_ROWS_MAX || self.text_bytes >= GROUP_TEXT_BYTES_MAX {
-            self.write_group().map_err(to_io)?;
+            self.write_group()?;
         }
         Ok(())
     }
@@ -162,55 +114,15 @@ impl ParquetWriter {
     /// Writes the footer, and returns the file without syncing it.
     pub fn finish(mut self) -> io::Result<File> {
         if self.rows > 0 {
-            self.write_group().map_err(to_io)?;
+            self.write_group()?;
         }
-        let checksums = serde_json::to_string(&self.checksums)?;
-        self.writer.append_key_value_metadata(KeyValue::new(CHECKSUMS_KEY.to_owned(), checksums));
-        self.writer.append_key_value_metadata(KeyValue::new(VERSION_KEY.to_owned(), VERSION.to_owned()));
-        let seal_start = self.writer.bytes_written() as u64;
-        self.writer.write_all(&[0; SEAL_BYTES])?;
-        // Unlike `into_inner`, this keeps the error of the operating system.
-        self.writer.finish().map_err(to_io)?;
-        let file = self.writer.inner();
-        let sealed = read_range(file, seal_start + SEAL_BYTES as u64..file.metadata()?.len())?;
-        file.write_all_at(&seal_of(&sealed), seal_start)?;
-        if self.spare_bytes > 0 {
-            self.write_spare_footer(&sealed[..sealed.len() - TAIL_BYTES])?;
-        }
-        file.try_clone()
+        self.writer.finish()
     }
 
-    fn write_spare_footer(&self, footer: &[u8]) -> io::Result<()> {
-        let compressed = zstd::bulk::compress(footer, zstd::DEFAULT_COMPRESSION_LEVEL)?;
-        let mut spare = seal_of(&compressed);
-        spare.extend_from_slice(&(compressed.len() as u32).to_le_bytes());
-        spare.extend_from_slice(&compressed);
-        // An error would stop compaction for good.
-        if spare.len() > self.spare_bytes {
-            tracing::warn!(bytes = spare.len(), "the spare footer does not fit; the Parquet file has only one footer");
-            return Ok(());
-        }
-        self.writer.inner().write_all_at(&spare, SPARE_START)
-    }
-
-    fn write_group(&mut self) -> Result<(), ParquetError> {
-        let mut group = self.writer.next_row_group()?;
-        for buffer in &mut self.columns {
-            let mut column = group.next_column()?.ok_or_else(|| ParquetError::General("no such column".to_owned()))?;
-            std::mem::take(buffer).write(column.untyped())?;
-            column.close()?;
-        }
-        group.close()?;
-        self.writer.flush()?;
-        let follows_spare = self.checksums.is_empty() && self.spare_bytes > 0;
-        let gap = if follows_spare { SPARE_START + self.spare_bytes as u64 } else { 0 };
-        let start = self.checksums.last().map_or(0, |previous| previous.end) + gap;
-        let end = self.writer.bytes_written() as u64;
-        let columns = self.writer.flushed_row_groups().last().into_iter().flat_map(|group| group.columns());
-        let filters = columns.filter_map(|column| column.bloom_filter_offset()).min().map_or(end, i64::cast_unsigned);
-        let crc = crc_of(self.writer.inner(), start..filters)?;
-        let filters_crc = crc_of(self.writer.inner(), filters..end)?;
-        self.checksums.push(GroupChecksum { gap, crc, filters, filters_crc, end, text_bytes: self.text_bytes });
+    fn write_group(&mut self) -> io::Result<()> {
+        self.writer.write_group(self.text_bytes, &mut |index, column| {
+            std::mem::take(&mut self.columns[index]).write(column)
+        })?;
         self.rows = 0;
         self.text_bytes = 0;
         Ok(())
@@ -236,23 +148,6 @@ impl ColumnBuffer {
             _ => Err(ParquetError::General("no column has this type".to_owned())),
         }
     }
-}
-
-pub(super) fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
-    if range.start > range.end || range.end > file.metadata()?.len() {
-        return Err(io::Error::other("the file ends early"));
-    }
-    let mut bytes = vec![0; (range.end - range.start) as usize];
-    file.read_exact_at(&mut bytes, range.start)?;
-    Ok(bytes)
-}
-
-pub(super) fn seal_of(sealed: &[u8]) -> Vec<u8> {
-    [*SEAL_MARK, crc32fast::hash(sealed).to_le_bytes()].concat()
-}
-
-fn crc_of(file: &File, range: Range<u64>) -> io::Result<u32> {
-    Ok(crc32fast::hash(&read_range(file, range)?))
 }
 
 fn properties(schema: &Type, level: ZstdLevel) -> WriterProperties {
@@ -293,14 +188,6 @@ fn encoding(column: Column) -> Option<Encoding> {
     }
 }
 
-/// Keeps an error of the operating system as it is, so that a full disk is not taken for damage.
-pub(super) fn to_io(error: ParquetError) -> io::Error {
-    match error {
-        ParquetError::External(cause) => cause.downcast().map_or_else(io::Error::other, |cause| *cause),
-        other => io::Error::other(other),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -308,6 +195,7 @@ mod tests {
     use crate::stored::loss::Losses;
     use crate::stored::parquet_reader::ParquetFile;
     use crate::stored::scan::Selection;
+    use crate::stored::sealed::{VERSION, VERSION_KEY};
     use crate::stored::{FileError, FileKind, StoredFile, listing};
 
     /// Writes a file with one row and one more column, as a later release may. Returns the device that is read from it.
@@ -319,7 +207,7 @@ mod tests {
         let schema = SCHEMA.replace('}', "optional int64 later; }");
         let mut writer = ParquetWriter::with_schema(File::create_new(folder.join(&name)).unwrap(), 1, &schema).unwrap();
         // A reader takes the first value of a key.
-        writer.writer.append_key_value_metadata(KeyValue::new(VERSION_KEY.to_owned(), version.to_owned()));
+        writer.writer.add_to_footer(VERSION_KEY, version);
         let mut row = Row::default();
         row.0[Column::Device as usize] = Cell::Text("pump-3");
         writer.push(&row).unwrap();
