@@ -9,7 +9,7 @@ use pulsar::message::proto::ServerError;
 use crate::frame::{Field, next_field};
 use crate::refusal::Refusal;
 use tidegate_common::sys::crc32c::CRC32C;
-use tidegate_pulsar::murmur;
+use tidegate_pulsar::{murmur, names};
 
 /// The magic number in front of an entry's checksum, which is optional.
 const MAGIC_CRC32C: [u8; 2] = [0x0e, 0x01];
@@ -40,6 +40,8 @@ pub struct Metadata {
     pub hash: u16,
     /// The chunk's index, and the number of chunks in its message. Both are 0 for other entries.
     pub chunk: (u32, u32),
+    /// Whether it is one of the server's test writes, which have no data.
+    pub is_probe: bool,
 }
 
 impl Metadata {
@@ -70,6 +72,7 @@ impl Metadata {
     fn parse_with_producer(entry: &[u8]) -> Option<(Self, &[u8])> {
         let (size, rest) = split_checksum(entry).1.split_first_chunk()?;
         let mut fields = rest.get(..u32::from_be_bytes(*size) as usize)?;
+        let has_data = rest.len() > fields.len();
         let mut metadata = Self::default();
         let mut producer = None;
         let mut sequence = 0;
@@ -82,6 +85,7 @@ impl Metadata {
                 (1, Field::Bytes(name)) => producer = Some(name),
                 (2, Field::Number(id)) => sequence = id,
                 (3, Field::Number(time)) => metadata.published_ms = time,
+                (4, Field::Bytes(property)) if !has_data => metadata.is_probe |= marks_probe(property),
                 (6, Field::Bytes(bytes)) => key = Some(bytes),
                 (11, Field::Number(count)) => metadata.batch = Some(count as i32),
                 (17, Field::Number(flag)) => is_base64 = flag != 0,
@@ -111,6 +115,11 @@ impl Metadata {
     pub fn is_unfinished(&self) -> bool {
         self.chunk.0.saturating_add(1) < self.chunk.1
     }
+}
+
+/// `property` is a `KeyValue` of PulsarApi.proto, which starts with its key.
+fn marks_probe(mut property: &[u8]) -> bool {
+    matches!(next_field(&mut property), Some((1, Field::Bytes(key))) if key == names::PROBE.as_bytes())
 }
 
 fn split_checksum(entry: &[u8]) -> (Option<u32>, &[u8]) {

@@ -25,6 +25,9 @@ use window::Lookup;
 /// their way still count. Pulsar pauses for a second too.
 const HANDOVER_TICKS: u8 = 2;
 
+/// Saving a cursor writes more than its probe did, so an idle server does that only about every ten minutes.
+const UNSAVED_PROBES_MAX: u64 = 20;
+
 /// Maximum number of partly acknowledged batches that are remembered. Others are delivered again whole.
 const PARTIAL_BATCHES_MAX: usize = 10_000;
 
@@ -83,6 +86,10 @@ pub struct Subscription<L> {
     partial: BTreeMap<Offset, Vec<i64>>,
     /// Whether the cursor has changed since it was saved.
     pub is_dirty: bool,
+    /// The cursor's floor when it was saved.
+    pub saved_floor: Offset,
+    /// The newest row of entries that are all probes.
+    probes: Range<Offset>,
     /// Messages and bytes sent since the caller reset these counts.
     pub sent: Volume,
 }
@@ -91,6 +98,8 @@ impl<L: Outlet> Subscription<L> {
     pub fn new(cursor: Cursor, partition: i32) -> Self {
         Self {
             read: cursor.floor(),
+            saved_floor: cursor.floor(),
+            probes: 0..0,
             cursor,
             kind: SubType::Exclusive,
             partition,
@@ -108,6 +117,12 @@ impl<L: Outlet> Subscription<L> {
 
     pub fn cursor(&self) -> &Cursor {
         &self.cursor
+    }
+
+    /// Returns whether the cursor has passed only a few probes since it was saved. Delivering them again does no harm.
+    pub fn may_delay_save(&self) -> bool {
+        let end_max = self.probes.end.min(self.saved_floor + UNSAVED_PROBES_MAX);
+        self.probes.contains(&self.saved_floor) && self.cursor.top() <= end_max
     }
 
     pub fn kind(&self) -> SubType {
@@ -237,6 +252,12 @@ impl<L: Outlet> Subscription<L> {
 
     /// Offers newly committed entries, which saves reading them from disk.
     pub fn offer(&mut self, entries: &[Entry]) {
+        for probe in entries.iter().filter(|entry| entry.metadata.is_probe) {
+            if probe.offset != self.probes.end {
+                self.probes.start = probe.offset;
+            }
+            self.probes.end = probe.offset + 1;
+        }
         if !self.consumers.is_empty() {
             self.window.extend(entries, self.read);
         }

@@ -208,3 +208,20 @@ proptest! {
         prop_assert_eq!(site.subscription.cursor().floor(), site.log.len() as u64);
     }
 }
+
+#[test]
+fn only_a_few_probes_delay_the_saving_of_a_cursor() {
+    let may_delay_after = |are_probes: &[bool]| {
+        let mut site = Site::new(SubType::Exclusive);
+        for &is_probe in are_probes {
+            site.publish(Metadata { is_probe, ..Metadata::default() });
+        }
+        site.subscription.acknowledge(0..are_probes.len() as u64);
+        site.subscription.may_delay_save()
+    };
+    assert!(may_delay_after(&[true; UNSAVED_PROBES_MAX as usize]));
+    assert!(!may_delay_after(&[true; UNSAVED_PROBES_MAX as usize + 1]));
+    for with_event in [&[false][..], &[false, true], &[true, false], &[true, false, true]] {
+        assert!(!may_delay_after(with_event), "{with_event:?}");
+    }
+}

@@ -236,6 +236,7 @@ impl Topic {
             let cursor = subscriber.subscription.cursor();
             let saved = if catalog.has_room_for_details() { cursor.to_save() } else { Cursor::at(cursor.floor()) };
             catalog.change(vec![self.cursor_key(name).set(&saved)]);
+            subscriber.subscription.saved_floor = saved.floor();
         }
         true
     }
@@ -258,7 +259,9 @@ impl Topic {
         });
         for name in busy {
             self.dispatch(state, &name);
-            self.save_cursor(state, &name);
+            if !state.subscriptions.get(&name).is_some_and(|subscriber| subscriber.subscription.may_delay_save()) {
+                self.save_cursor(state, &name);
+            }
         }
     }
 

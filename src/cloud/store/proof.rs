@@ -26,7 +26,7 @@ use tidegate_topics::{Cluster, OutgoingMessage, TopicError, WriteError, Writer};
 pub const PART: &str = "proof";
 
 const TICK: Duration = Duration::from_secs(1);
-/// A probe writes about 30 KB in all, so this keeps an idle server's probes below 100 MB a day.
+/// A probe writes about 20 KB in all, so this keeps an idle server's probes below 100 MB a day.
 const PROBE_AFTER_TICKS: u64 = 30;
 /// The sink's `commit_after` is added. With the wait of the alert, somebody is told within two minutes.
 const MISSING_AFTER_TICKS: u64 = 75;
