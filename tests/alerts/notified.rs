@@ -162,7 +162,9 @@ fn value_at_its_limit_gives_few_notifications_and_the_last_is_true() {
     let site = start_site(Broker::shared(), "alerts-flapping", WARM, &[receiver.entry("text")]);
     for change in 1..=21 {
         post_temp(&site.gateways[0], "freezer", if change % 2 == 1 { -14.9 } else { -15.1 });
-        site.wait(0, "/v1/alerts", |alerts| alerts["recent"].to_string().matches("\"warm\"").count() == change);
+        site.wait(0, "/v1/alerts", |alerts| {
+            alerts["recent"].as_array().unwrap().iter().filter(|alert| alert["rule"] == "warm").count() == change
+        });
     }
     site.wait(0, "/v1/alerts", |alerts| alerts["receivers"][0]["waiting"] == 0);
     let lines = receiver.lines("freezer");
