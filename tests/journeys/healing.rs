@@ -43,6 +43,29 @@ fn missing_file_comes_back_from_the_backup_and_somebody_is_told() {
 }
 
 #[test]
+fn damaged_period_of_history_comes_back_from_the_backup() {
+    const DAY_MS: i64 = 86_400_000;
+    let (mut plant, _backup) = plant_with_backup();
+    let from_ms = (Clock::system().unix_ms() / DAY_MS - 100) * DAY_MS;
+    plant.gateway.post_readings([("boiler", from_ms, "71.5".to_owned())]);
+    let periods = plant.server.path("data/history/periods");
+    let file = wait(|| Some(fs::read_dir(&periods).ok()?.next()?.ok()?.path()), Option::is_some).unwrap();
+    // The backup takes history after a start, and then daily.
+    plant.server.stop();
+    plant.server.restart();
+    wait_for_backup(&mut plant.server);
+    let good = fs::read(&file).unwrap();
+
+    flip_bit(&file);
+    plant.ok("backup repair");
+    plant.wait_output("doctor", file.file_name().unwrap().to_str().unwrap());
+    plant.server.wait_until(&format!("/v1/series?device=boiler&from={}", Timestamp::from_unix_ms(from_ms)), |chart| {
+        chart["series"][0]["points"][0][1] == 71.5 && chart["quarantined"] == json!([])
+    });
+    assert_eq!(fs::read(&file).unwrap(), good);
+}
+
+#[test]
 fn monthly_pass_finds_damage_also_without_a_backup() {
     let mut time = RunningTime::build();
     let mut plant = Plant::start();

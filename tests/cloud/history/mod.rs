@@ -4,6 +4,7 @@ mod alerts;
 mod descriptions;
 mod exports;
 mod names;
+pub mod periods;
 mod random_series;
 mod retention;
 mod room;

@@ -1,9 +1,11 @@
 //! Tests that gateways share history's room fairly, and that the cloud says how long its room lasts.
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use serde_json::{Value, json};
 
+use super::periods::closed_blocks;
 use super::{HOUR_MS, MINUTE_MS, eventually, now_ms, start_site};
 use crate::support::broker::Broker;
 use crate::support::site::{CloudOptions, PATIENCE, Site};
@@ -27,16 +29,36 @@ fn site_with_small_history(tenant: &str) -> Site {
     site
 }
 
-/// Stops the cloud, and asserts that the database has all quarter hours and hours of the pump. A chart would hide their
+/// Stops the cloud, and asserts that history has all quarter hours and hours of the pump. A chart would hide their
 /// loss while the events are stored.
 fn assert_pump_is_whole(site: &mut Site) {
     assert_eq!(site.clouds[0].terminate(PATIENCE), Some(0));
     let database = rusqlite::Connection::open(site.path("cloud-0/cloud-data/history/history.db")).unwrap();
-    let query = "select sum(length(buckets)) from blocks join series on series.id = blocks.series
-                 where series.name = 'bar' and level > 0";
-    let bytes: Option<u32> = database.query_row(query, [], |row| row.get(0)).unwrap();
+    let series: i64 = database.query_row("select id from series where name = 'bar'", [], |row| row.get(0)).unwrap();
+    let query = "select level, number, length(buckets) from blocks where series = ? and level > 0";
+    let mut lengths = BTreeMap::<(u8, i64), u32>::new();
+    for file in database
+        .prepare("select level, name from files where level > 0")
+        .unwrap()
+        .query_map([], |row| row.try_into())
+        .unwrap()
+    {
+        let (level, name): (u8, String) = file.unwrap();
+        let blocks = closed_blocks(&site.path("cloud-0/cloud-data/history/periods").join(name));
+        lengths.extend(
+            blocks
+                .iter()
+                .filter(|block| block.series == series)
+                .map(|block| ((level, block.number), block.buckets.len() as u32)),
+        );
+    }
+    for row in database.prepare(query).unwrap().query_map([series], |row| row.try_into()).unwrap() {
+        let (level, number, length) = row.unwrap();
+        lengths.insert((level, number), length);
+    }
+    let bytes: u32 = lengths.values().sum();
     // A bucket with one such value has at least 8 bytes.
-    assert!(bytes.unwrap_or(0) as usize >= 2 * HOURS * 8, "the pump has {bytes:?} bytes of values");
+    assert!(bytes as usize >= 2 * HOURS * 8, "the pump has {bytes} bytes of values");
     database.close().unwrap();
     site.clouds[0].restart();
     site.wait(0, "/v1/devices", |page| page["complete_ms"].is_i64());

@@ -85,7 +85,7 @@ pub fn files_by_kind(original: &Original) -> Vec<Vec<Target>> {
     let mut kinds = BTreeMap::new();
     add_files(original.server.dir(), "server", &mut kinds);
     add_files(&original.backup(), "backup", &mut kinds);
-    for wanted in [".parquet", ".ndjson", "history.db", "broker/segments", "backup/"] {
+    for wanted in [".parquet", ".ndjson", "history.db", "history/periods", "broker/segments", "backup/"] {
         assert!(kinds.keys().any(|kind| kind.contains(wanted)), "no {wanted} in {:#?}", kinds.keys());
     }
     kinds.into_values().collect()
@@ -98,10 +98,17 @@ fn add_files(dir: &Path, kind_of_dir: &str, kinds: &mut BTreeMap<String, Vec<Tar
         let kind = format!("{kind_of_dir}/{}", generalize(path.file_name().unwrap().to_str().unwrap()));
         if path.is_dir() {
             add_files(&path, &kind, kinds);
-        } else {
+        } else if !is_uncommitted_period(&path) {
             kinds.entry(kind.clone()).or_default().push(Target { path, kind });
         }
     }
+}
+
+/// Returns whether history wrote this file after its last commit. The next start deletes such a file unread.
+fn is_uncommitted_period(path: &Path) -> bool {
+    let Some(dir) = path.parent().filter(|dir| dir.ends_with("history/periods")) else { return false };
+    let database = ["history.db", "history.db-wal"].map(|name| fs::read(dir.with_file_name(name)).unwrap_or_default());
+    !String::from_utf8_lossy(&database.concat()).contains(path.file_name().unwrap().to_str().unwrap())
 }
 
 fn generalize(name: &str) -> String {

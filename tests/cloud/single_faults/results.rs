@@ -132,7 +132,11 @@ impl Answer {
         rows.sort();
         let notes = ["missing", "damaged", "quarantined"].into_iter().filter_map(|field| page[field].as_array());
         // History also lists the quarantined files of its neighbors, which stay when those are healed.
-        let is_lack = |note: &String| !note.contains(".quarantined-") || note.contains(".db.quarantined-");
+        let is_lack = |note: &String| {
+            !note.contains(".quarantined-")
+                || note.contains(".db.quarantined-")
+                || note.contains(".parquet.quarantined-")
+        };
         Self { rows, lacks: notes.flatten().map(Value::to_string).filter(is_lack).collect() }
     }
 

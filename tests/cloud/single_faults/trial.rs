@@ -183,7 +183,8 @@ fn holds(file: &str, question: Question, row: &str) -> bool {
     if let Some((_, day)) = file.split_once("/date=") {
         return question == Question::Export && row.contains(&format!(r#""time":"{}"#, &day[..10]));
     }
-    (file.contains(".ndjson") && is_about(RECENT)) || (file.contains("history.db") && is_about(EXPIRED))
+    let is_history = file.contains("history.db") || file.contains("periods/hours-");
+    (file.contains(".ndjson") && is_about(RECENT)) || (is_history && is_about(EXPIRED))
 }
 
 /// Returns `true` once the server is ready, and `false` if it exits.

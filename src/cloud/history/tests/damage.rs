@@ -38,7 +38,7 @@ fn chart(rig: &Rig) -> Value {
     rig.series("d", -700 * HOUR..0)
 }
 
-fn while_following<T>(rig: &Rig, work: impl FnOnce() -> T) -> T {
+pub fn while_following<T>(rig: &Rig, work: impl FnOnce() -> T) -> T {
     let stop = AtomicBool::new(false);
     let history = &rig.history;
     history.close_database();
@@ -49,12 +49,13 @@ fn while_following<T>(rig: &Rig, work: impl FnOnce() -> T) -> T {
     })
 }
 
-fn copy(rig: &Rig) -> Vec<u8> {
+pub fn copy(rig: &Rig) -> Vec<u8> {
     while_following(rig, || fs::read(rig.history.safekeeper().frozen_copy().unwrap().path()).unwrap())
 }
 
-fn put_back(rig: &Rig, copy: &[u8]) {
+pub fn put_back(rig: &Rig, copy: &[u8]) {
     fs::write(safekeeping::incoming_path(rig.dir.path()), copy).unwrap();
+    safekeeping::check_incoming(rig.dir.path()).unwrap();
     safekeeping::put_back(rig.dir.path()).unwrap();
     rig.store([]);
 }

@@ -25,6 +25,7 @@ mod damage;
 mod deaths;
 mod format;
 mod lists;
+mod periods;
 mod room;
 mod summaries;
 mod units;

@@ -1,7 +1,7 @@
 //! Tests how gateways share history's room.
 
 use super::super::database::activity::SPAN_BYTES;
-use super::super::database::blocks::stored_bytes;
+use super::super::database::recent::{CRC_BYTES, stored_bytes};
 use super::*;
 
 fn small_rig() -> Rig {
@@ -18,16 +18,20 @@ fn assert_only_hog_is_cut(rig: &Rig) {
     assert_bytes_are_counted(rig);
 }
 
-/// Asserts that the counts of all gateways add up to the rows in the database.
-fn assert_bytes_are_counted(rig: &Rig) {
+/// Asserts that the counts of all gateways add up to the rows in the database and the files.
+pub fn assert_bytes_are_counted(rig: &Rig) {
     let shares = rig.history.with_database(|database| database.shares().all()).unwrap();
     rig.history.close_database();
     let sql = rusqlite::Connection::open(rig.dir.path().join("history.db")).unwrap();
     let mut lengths = sql.prepare("select length(buckets) from blocks").unwrap();
     let lengths = lengths.query_map([], |row| row.get::<_, u32>(0)).unwrap();
-    let block_bytes: i64 = lengths.map(|length| stored_bytes(length.unwrap() as usize)).sum();
+    let block_bytes: i64 = lengths.map(|length| stored_bytes(length.unwrap() as usize - CRC_BYTES)).sum();
     let spans: i64 = sql.query_row("select count(*) from activity", [], |row| row.get(0)).unwrap();
-    assert_eq!(shares.iter().map(|(_, share)| share.value_bytes()).sum::<i64>(), block_bytes + spans * SPAN_BYTES);
+    let file_bytes: i64 = periods::files(rig, "").values().map(|content| content.len() as i64).sum();
+    assert_eq!(
+        shares.iter().map(|(_, share)| share.value_bytes()).sum::<i64>(),
+        file_bytes + block_bytes + spans * SPAN_BYTES
+    );
 }
 
 #[test]

@@ -15,6 +15,7 @@ use parquet::file::statistics::Statistics;
 use strum::VariantArray as _;
 
 use super::loss::{Loss, Losses};
+use super::parquet_writer::ContentSize;
 use super::row::{Cell, Column, OwnedCell, Row};
 use super::row_range::{RowKey, RowRange};
 use super::scan::Selection;
