@@ -1,5 +1,5 @@
 //! One simulated gateway. Its control link, its retries, its reports and its tags are those of a real one. It has no
-//! disk, sends one batch per minute, and commits every document at once.
+//! disk, and commits every document at once. It sends one batch per minute, or else the events that it is given.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::BufMut as _;
 use prost::Message as _;
 use pulsar::message::proto::{CommandSend, KeyValue, MessageMetadata, ProducerAccessMode, SingleMessageMetadata};
-use tokio::sync::mpsc::Receiver;
+use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::Fleet;
@@ -36,6 +36,21 @@ const RECEIPT_MAX: Duration = Duration::from_secs(30);
 const RUN: &str = "00ff00ff00ff00ff";
 const PRODUCER: u64 = 1;
 const READING: &[u8] = br#"{"temperature":21.53,"humidity":45.2,"pressure":1013.4,"battery":3.12,"state":"running"}"#;
+/// Number of given events that can wait for a gateway, and thus the size of its largest batch.
+const WAITING_MAX: usize = 500;
+
+pub struct Event {
+    pub device: String,
+    /// In the form of RFC 3339.
+    pub time: String,
+    pub data: String,
+}
+
+/// The events that a gateway was given.
+struct Outbox {
+    waiting: Receiver<Event>,
+    in_flight: Vec<Event>,
+}
 
 pub struct Gateway {
     fleet: Arc<Fleet>,
@@ -43,6 +58,7 @@ pub struct Gateway {
     link: Link,
     multiplexer: Multiplexer,
     tag_secret: SharedSecret,
+    ingest: mpsc::Sender<Event>,
     /// The sequence numbers of the last event that was accepted, and of the last that Pulsar has confirmed.
     accepted: AtomicU64,
     confirmed: AtomicU64,
@@ -56,7 +72,8 @@ pub fn start(
     retry_min_ms: u64,
     multiplexer: &Multiplexer,
 ) -> Arc<Gateway> {
-    let (all, uplink) = (&fleet.settings, Uplink::default());
+    let all = &fleet.settings;
+    let uplink = Uplink::default();
     let token = if all.per_connection > 1 { all.shared_token.clone() } else { credentials.token.clone().unwrap() };
     let mut addresses: Vec<_> = all.brokers.iter().map(|url| Address::parse(url).unwrap()).collect();
     addresses.rotate_left(usize::from(seed[0]) % all.brokers.len());
@@ -64,7 +81,11 @@ pub fn start(
     let settings = link::Settings {
         broker_cas: Vec::new(),
         addresses,
-        connector: Connector { credentials: Credentials::Token(Secret::new(token)), ..Connector::from(&uplink) },
+        connector: Connector {
+            credentials: Credentials::Token(Secret::new(token)),
+            ca_file: Some(all.ca_file.clone()),
+            ..Connector::from(&uplink)
+        },
         tenant: all.tenant.clone(),
         gateway: credentials.gateway.clone(),
         shard: Shard(credentials.shard),
@@ -74,12 +95,14 @@ pub fn start(
     link.sign_with(SecretKey::from_seed(seed).unwrap());
     let (multiplexer, tag_secret) = (multiplexer.clone(), credentials.tag_secret.clone());
     let (accepted, confirmed, is_producing) = Default::default();
+    let (ingest, waiting) = mpsc::channel(WAITING_MAX);
     let gateway = Arc::new(Gateway {
         fleet: fleet.clone(),
         settings,
         link,
         multiplexer,
         tag_secret,
+        ingest,
         accepted,
         confirmed,
         is_producing,
@@ -88,7 +111,7 @@ pub fn start(
     fleet.tasks.spawn_contained("gateway", async move {
         sleep_until(Outage::new(this.settings.retry).failed(Failure::Unreachable, Instant::now()).into()).await;
         this.link.set(Some(this.settings.clone()), 1);
-        tokio::join!(this.control(events), this.deliver());
+        tokio::join!(this.control(events), this.deliver(Outbox { waiting, in_flight: Vec::new() }));
     });
     gateway
 }
@@ -100,6 +123,12 @@ impl Gateway {
 
     pub fn error(&self) -> Option<String> {
         Some(self.link.status()).filter(|status| status.state != LinkState::Up)?.last_error
+    }
+
+    /// Waits while the outbox is full.
+    pub async fn ingest(&self, event: Event) {
+        assert_eq!(self.fleet.settings.events_per_minute, 0, "a batch cannot mix given events with others");
+        self.ingest.send(event).await.unwrap();
     }
 
     /// Reports on connecting, on an assignment, and once per period.
@@ -140,11 +169,11 @@ impl Gateway {
         }
     }
 
-    async fn deliver(&self) {
+    async fn deliver(&self, mut outbox: Outbox) {
         let mut outage = Outage::new(self.settings.retry);
         let mut due = Instant::now() + PERIOD.mul_f64(random::bits() as f64 / u64::MAX as f64);
         for address in self.settings.addresses.iter().cycle() {
-            let _ = Box::pin(self.produce(address, &mut due)).await;
+            let _ = Box::pin(self.produce(address, &mut due, &mut outbox)).await;
             if self.is_producing.swap(false, Relaxed) {
                 outage.end();
             }
@@ -153,7 +182,7 @@ impl Gateway {
     }
 
     /// Sends the events after the broker's last sequence ID, until the connection fails.
-    async fn produce(&self, address: &Address, due: &mut Instant) -> Result<(), Error> {
+    async fn produce(&self, address: &Address, due: &mut Instant, outbox: &mut Outbox) -> Result<(), Error> {
         let (all, gateway) = (&self.fleet.settings, &self.settings.gateway);
         let connector = Connector { multiplexer: Some(self.multiplexer.clone()), ..self.settings.connector.clone() };
         let topic = names::lane_topic(&all.tenant, &all.lane);
@@ -167,28 +196,34 @@ impl Gateway {
         loop {
             while *due <= Instant::now() {
                 let events = if self.fleet.is_quiet.load(Relaxed) { 0 } else { all.events_per_minute };
-                self.accepted.fetch_add(events, Relaxed);
-                self.fleet.accepted.fetch_add(events, Relaxed);
+                self.accept(events);
                 *due += PERIOD;
             }
             let (first, last) = (self.confirmed.load(Relaxed) + 1, self.accepted.load(Relaxed));
             if first <= last {
-                self.write_batch(&mut connection, &stream, first, last);
+                self.write_batch(&mut connection, &stream, first, last, &outbox.in_flight);
                 timeout(RECEIPT_MAX, receipt(&mut connection)).await??;
                 self.confirm(last);
             }
+            outbox.in_flight.clear();
             tokio::select! {
                 ended = receipt(&mut connection) => ended?,
+                count = outbox.waiting.recv_many(&mut outbox.in_flight, WAITING_MAX) => self.accept(count as u64),
                 () = sleep(due.saturating_duration_since(Instant::now())) => {}
             }
         }
+    }
+
+    fn accept(&self, events: u64) {
+        self.accepted.fetch_add(events, Relaxed);
+        self.fleet.accepted.fetch_add(events, Relaxed);
     }
 
     fn confirm(&self, last: u64) {
         self.fleet.confirmed.fetch_add(last.saturating_sub(self.confirmed.fetch_max(last, Relaxed)), Relaxed);
     }
 
-    fn write_batch(&self, connection: &mut Connection, stream: &str, first: u64, last: u64) {
+    fn write_batch(&self, connection: &mut Connection, stream: &str, first: u64, last: u64, given: &[Event]) {
         let property = |(key, value): (&str, &str)| KeyValue { key: key.to_owned(), value: value.to_owned() };
         let (mut payload, count) = (Vec::new(), (last - first + 1) as i32);
         for seq in first..=last {
@@ -201,12 +236,19 @@ impl Gateway {
                 (names::TYPE, "reading"),
                 (names::CONTENT_TYPE, "application/json"),
             ];
-            let (properties, payload_size) = (properties.map(property).into(), READING.len() as i32);
+            let mut properties = Vec::from(properties.map(property));
+            let mut data = READING;
+            if let Some(event) = given.get((seq - first) as usize) {
+                properties.push(property((names::SUBJECT, event.device.as_str())));
+                properties.push(property((names::TIME, event.time.as_str())));
+                data = event.data.as_bytes();
+            }
+            let payload_size = data.len() as i32;
             let single =
                 SingleMessageMetadata { properties, payload_size, sequence_id: Some(seq), ..Default::default() };
             payload.put_u32(single.encoded_len() as u32);
             single.encode(&mut payload).unwrap();
-            payload.extend(READING);
+            payload.extend(data);
         }
         let content =
             BatchContent { payload: &payload, compression: 0, uncompressed_size: 0, num_messages_in_batch: count };

@@ -1,9 +1,10 @@
-//! Simulates gateways for `run.py`, which passes [`Settings`] as JSON and then one command per line:
+//! Simulates gateways for `run.py` and `aged.py`, which pass [`Settings`] as JSON and then one command per line:
 //!
 //! - `join N` joins gateways until there are N.
 //! - `start N` connects gateways until N run.
 //! - `count` prints the events that were accepted and confirmed, and the gateways that are connected.
 //! - `quiet` stops accepting events.
+//! - `event N DEVICE TIME DATA` gives gateway N an event, and prints nothing. It needs an `events_per_minute` of 0.
 
 #![allow(clippy::unwrap_used)] // benchmarks fail by panicking
 
@@ -63,7 +64,8 @@ async fn main() {
         is_quiet: AtomicBool::new(false),
     });
     let tls = tls::client(Some(&fleet.settings.ca_file)).unwrap();
-    let (mut joined, mut links) = (Vec::new(), Vec::new());
+    let mut joined = Vec::new();
+    let mut links: Vec<Arc<gateway::Gateway>> = Vec::new();
     for line in std::io::stdin().lines().map(Result::unwrap) {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["join", count] => {
@@ -83,6 +85,11 @@ async fn main() {
                     let multiplexer = Multiplexer::new(&fleet.tasks);
                     links.extend(group.iter().map(|member| gateway::start(&fleet, member, retry_min_ms, &multiplexer)));
                 }
+            }
+            ["event", number, device, time, data] => {
+                let event = gateway::Event { device: device.to_owned(), time: time.to_owned(), data: data.to_owned() };
+                links[number.parse::<usize>().unwrap()].ingest(event).await;
+                continue;
             }
             ["quiet"] => fleet.is_quiet.store(true, Relaxed),
             ["count"] => {}
