@@ -168,6 +168,9 @@ fn thaw_while_running(mut store: Store<'_>, fault: DiskFault) {
     if !stores_events {
         store.wait("a critical problem", || has_critical(&store.reported_problems()));
         assert!(!store.reported_problems().to_string().contains("drop-oldest"));
+        if fault == DiskFault::Hanging {
+            assert!(matches!(web::get(format!("{url}/readyz")).call(), Err(ureq::Error::StatusCode(503))));
+        }
         store.wait("the chest's old value", || store.state_of("chest") == "stale");
     }
     assert_eq!(post(&url, "freezer", "cold", -20), stores_events);

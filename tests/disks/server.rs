@@ -136,6 +136,10 @@ impl Plant {
         thread::sleep(5 * HEARTBEAT_INTERVAL);
         let sites = self.get("/v1/sites");
         assert!(sites["unknown"].is_string() && sites["items"][0]["state"] != "ok", "{sites:#}");
+        self.wait("devices that are not ok", HEARD_WITHIN, |plant| {
+            let devices = plant.get("/v1/devices")["items"].take();
+            devices.as_array().into_iter().flatten().all(|device| device["state"] != "ok")
+        });
         assert_eq!(self.status_of("/"), Some(200), "the console");
         assert_eq!(self.status_of("/readyz"), Some(503));
         assert_eq!(self.heartbeats(), heartbeats);

@@ -57,6 +57,12 @@ pub enum IntakeState {
     Failing(String),
 }
 
+impl ProblemList {
+    pub fn has_critical(&self, code: &ProblemCode) -> bool {
+        self.problems.iter().any(|problem| problem.code == *code && problem.severity == Severity::Critical)
+    }
+}
+
 impl Conditions {
     pub fn new(
         config: &CloudConfig,

@@ -42,6 +42,8 @@ use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::text::escape;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_control::{Control, DescriptionsTopic};
+use tidegate_fleet::problem::ProblemCode;
+use tidegate_fleet::problem::ProblemCode;
 use tidegate_history::History;
 use tidegate_history::course::Course;
 use tidegate_readings::rules::Severity;
@@ -119,6 +121,7 @@ struct NewSilences {
 /// Tells whether alerts can be raised and sent.
 #[derive(Default)]
 struct Health {
+    has_failed_sink: bool,
     intake: IntakeState,
     /// The time of the last check, if it had the rules and the reports, and episodes were being stored.
     checked_at: Option<Instant>,
@@ -227,6 +230,11 @@ impl Alerts {
             return Some("the stored episodes cannot be read".to_owned());
         }
         None
+    }
+
+    /// Returns whether the sink that alerts and history follow is known to store nothing.
+    pub fn has_failed_sink(&self) -> bool {
+        self.health().has_failed_sink
     }
 
     /// Returns why the last attempt to read the stored episodes has failed.
@@ -402,10 +410,12 @@ impl Alerts {
         let rules = self.engine().rules().to_vec();
         let intake = self.health().intake.clone();
         let server = (conditions.list_problems)();
-        let situation = Situation { gateways: gateways.as_ref(), server: &server, unix_ms: self.now().unix_ms };
+        let situation = Situation { gateways: gateways.as_ref(), server: &server, unix_ms: now.unix_ms };
         let results: Vec<_> =
             rules.iter().filter_map(|rule| Some((rule, conditions.check(rule, &situation)?))).collect();
         let is_storing = conditions.is_storing_episodes();
+        // A start or a short reconnect is not critical.
+        self.health().has_failed_sink = !is_storing && server.has_critical(&ProblemCode::NotStoring);
 
         let mut engine = self.engine();
         if self.follow_clock(&mut engine) {

@@ -4,13 +4,13 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
 use super::engine::Notice;
-use tidegate_api::alerts::{Alert, State};
+use tidegate_api::alerts::{Alert, Facts, State};
 use tidegate_cloud_config::time_zone::local_time;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::text::shorten;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
-use tidegate_readings::rules::Severity;
+use tidegate_readings::rules::{Observation, Severity, quantity};
 
 pub const NOTICES_MAX: usize = 200;
 /// ntfy turns a text of over 4,096 bytes into an attachment, and Slack asks for at most 4,000 characters.
@@ -260,7 +260,23 @@ fn annotations(notice: &Notice) -> Map<String, Value> {
     let description = description(notice);
     let texts =
         [("summary", &*notice.alert.summary), ("description", &*description), ("state", notice.alert.state.text())];
-    texts.into_iter().map(|(name, text)| (name.to_owned(), json!(text))).collect()
+    let mut annotations: Map<_, _> = texts.into_iter().map(|(name, text)| (name.to_owned(), json!(text))).collect();
+    if let Facts::Episode { episode } = &notice.alert.facts
+        && let Observation::Value(observed) = &episode.observation
+    {
+        // Alertmanager accepts only texts.
+        let to_text = |number: Option<f64>| number.map(|number| quantity(number, None));
+        for (name, text) in [
+            ("value", Some(observed.value.clone())),
+            ("unit", observed.unit.clone()),
+            ("above", to_text(observed.upper_limit())),
+            ("below", to_text(observed.lower_limit())),
+            ("worst", to_text(episode.worst_number())),
+        ] {
+            annotations.extend(text.map(|text| (name.to_owned(), json!(text))));
+        }
+    }
+    annotations
 }
 
 /// Returns the entries that are the same in all `maps`.
@@ -275,7 +291,7 @@ fn common_entries(mut maps: impl Iterator<Item = Map<String, Value>>) -> Map<Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_api::alerts::{Facts, Key};
+    use tidegate_api::alerts::Key;
 
     #[test]
     fn chat_message_stays_within_the_limit_and_mentions_nobody() {

@@ -24,7 +24,7 @@ pub struct FleetContext {
 pub struct GatewayContext {
     pub profile: Profile,
     pub is_offline: bool,
-    /// Whether it reports a critical problem, so that newer readings may be missing.
+    /// Whether it or the sink has a critical problem, so that newer readings may be missing.
     pub has_failed: bool,
     /// The severity of the worst alert that fires, by the device's name as alerts spell it.
     pub severities: BTreeMap<String, Severity>,

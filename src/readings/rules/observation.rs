@@ -130,6 +130,8 @@ impl ObservedValue {
 
 /// Formats a number with its unit, such as "-18 °C".
 pub fn quantity(number: f64, unit: Option<&str>) -> String {
+    // The addition turns -0 into 0.
+    let number = number + 0.0;
     // Without an exponent, 1e300 would take 300 digits.
     let is_ordinary = number == 0.0 || (1e-6..1e15).contains(&number.abs());
     let digits = if is_ordinary { number.to_string() } else { format!("{number:e}") };

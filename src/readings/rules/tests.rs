@@ -487,3 +487,15 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn new_severity_keeps_an_alert_whose_probe_has_failed() {
+    let mut gateway = Gateway::with(&warm(&json!({})));
+    gateway.post(0, &json!({"t": 20}));
+    gateway.post(1, &json!({"t": null}));
+    let first = gateway.evaluator.take_transitions().remove(0);
+    gateway.set(&warm(&json!({"severity": "critical"})), &json!([]));
+    let [ended, next] = gateway.evaluator.take_transitions().try_into().unwrap();
+    assert!(ended.id == first.id && !ended.is_open() && next.id != first.id);
+    assert_eq!(next, Episode { id: next.id.clone(), severity: super::Severity::Critical, ..first });
+}

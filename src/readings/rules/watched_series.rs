@@ -16,7 +16,7 @@ use super::lapse::Cadence;
 use super::late::Upload;
 use super::limits::{CONDITIONS, EndAllowance, Limit};
 use super::observation::{Observation, ObservedValue, quantity};
-use super::rule::{Rule, When};
+use super::rule::{Rule, Severity, When};
 use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample, Verdict, excess};
 use crate::series::{Definition, SeriesKey, SeriesTables, Value};
@@ -227,9 +227,10 @@ impl WatchedSeries {
     pub fn follow_new_rules(&mut self, unix_ms: i64, scope: &mut Scope<'_>) {
         let definition = definition(&self.tables, scope);
         let rules: Vec<&Rule> = self.rules.iter().map(|index| &scope.rules.rules[*index]).collect();
-        for (name, condition) in std::mem::take(&mut self.conditions) {
+        for (name, mut condition) in std::mem::take(&mut self.conditions) {
             match rules.iter().find(|rule| rule.name == name) {
                 Some(rule) if condition.stands(rule, &definition) => {
+                    condition.follow_severity(rule.severity, unix_ms, scope);
                     self.conditions.insert(name, condition);
                 }
                 Some(_) => condition.close(unix_ms, CloseReason::RuleChanged, scope),
@@ -301,7 +302,24 @@ impl Condition {
             Verdict::Normal | Verdict::Unknown => false,
         };
         let has_cause = self.when == When::Alarm || self.witness.iter().all(is_confirmed);
-        self.when == rule.when && self.episode.severity == rule.severity && has_cause
+        let is_ending = matches!(self.stage, Stage::Ending { .. });
+        self.when == rule.when && has_cause && (self.episode.severity == rule.severity || !is_ending)
+    }
+
+    /// Receivers tell alerts apart by their severity, so an episode that fires goes on as a new one.
+    fn follow_severity(&mut self, severity: Severity, unix_ms: i64, scope: &mut Scope<'_>) {
+        if self.episode.severity == severity {
+            return;
+        }
+        let former = self.episode.clone();
+        self.episode.severity = severity;
+        self.episode.id = episode_id(&format!("{} {}", former.id, severity.name()));
+        if self.stage == Stage::Firing {
+            let until = Some(Timestamp::from_unix_ms(unix_ms));
+            let close_reason = Some(CloseReason::RuleChanged);
+            scope.totals.transitions.push(Episode { state: EpisodeState::Unwatched, until, close_reason, ..former });
+            scope.totals.transitions.push(self.episode.clone());
+        }
     }
 
     /// Ends a condition that was not seen to end.
@@ -451,7 +469,7 @@ impl Step<'_, '_> {
         let Scope { salt, device, series, .. } = *self.scope;
         let identity = format!("{salt} {} {} {} {device:?} {series:?}", cause.event, cause.index, self.rule.name);
         let episode = Episode {
-            id: to_hex(&blake3::hash(identity.as_bytes()).as_bytes()[..ID_BYTES]),
+            id: episode_id(&identity),
             rule: self.rule.name.clone(),
             is_local: false,
             is_late: false,
@@ -560,6 +578,10 @@ pub(super) fn episode_of(
 
 pub(super) fn definition<'t>(tables: &'t SeriesTables, scope: &Scope<'_>) -> Definition<'t> {
     tables.definition(SeriesKey { gateway: "", device: scope.device, series: scope.series })
+}
+
+fn episode_id(identity: &str) -> String {
+    to_hex(&blake3::hash(identity.as_bytes()).as_bytes()[..ID_BYTES])
 }
 
 /// A number that only equals a state is never the worst.

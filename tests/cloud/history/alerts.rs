@@ -63,6 +63,7 @@ fn after_kills_history_equals_a_rebuild_and_no_alert_is_lost() {
             alert["labels"]["device"] == format!("pump-{round}")
                 && alert["status"] == "resolved"
                 && alert["annotations"]["summary"].as_str().unwrap().ends_with("the worst value was 4")
+                && alert["annotations"]["worst"] == "4"
         };
         eventually(&format!("the episode of pump-{round}"), || receiver.alerts().iter().any(is_it));
     }

@@ -207,6 +207,9 @@ fn section<T>(head: &[&str], items: &[T], row: fn(&T) -> Vec<String>) -> Option<
 
 fn alert_row(OpenAlert { alert, is_silenced }: &OpenAlert) -> Vec<String> {
     let mut state = if *is_silenced { "silenced" } else { alert.state.text() }.to_owned();
+    if alert.episodes > 1 {
+        state += &format!(", {} times", alert.episodes);
+    }
     if let Some(operator) = &alert.acknowledged_by {
         state += &format!(", acknowledged by {operator}");
     }

@@ -222,7 +222,7 @@ fn flapping_alert_is_damped_at_any_pace() {
         assert_eq!(states, [Firing, Resolved, Firing], "{pause_ms} ms");
         let last = rig.deliver(FLAP_WINDOW_MS, 9).remove(0);
         assert_eq!((last.state, last.episodes), (Resolved, 10));
-        assert!(last.summary.ends_with("1.0 to 10.0"), "{}", last.summary);
+        assert!(last.summary.ends_with("temp is high; its episodes reached 1 to 10"), "{}", last.summary);
     }
 }
 

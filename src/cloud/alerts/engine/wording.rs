@@ -65,8 +65,9 @@ impl Wording {
         if let (Cause::Episode(source), Facts::Episode { episode }) = (&record.cause, &record.alert.facts) {
             if record.is_firing() {
                 finding = self.describe_newest(record, episode, is_news, now).unwrap_or(finding);
-            } else {
-                finding.extend(describe_worst_values(source, episode));
+            } else if let Some(of_all_episodes) = describe_worst_values(source, episode) {
+                finding = Episode { worst: None, ..(**episode).clone() }.describe(self.label(&record.alert.key));
+                finding += &of_all_episodes;
             }
         }
         self.with_names(record.alert.clone(), finding)
@@ -165,7 +166,5 @@ impl Wording {
 /// Returns a clause for an alert that has flapped, because its last episode knows only its own worst value.
 fn describe_worst_values(source: &EpisodeSource, last: &Episode) -> Option<String> {
     let [low, high] = source.worst.filter(|[low, high]| low < high && !last.is_open())?;
-    let unit = last.unit.as_deref().map(|unit| format!(" {unit}")).unwrap_or_default();
-    // `{:?}` writes a huge number with an exponent.
-    Some(format!("; over all episodes, the worst values were {low:?} to {high:?}{unit}"))
+    Some(format!("; its episodes reached {} to {}", quantity(low, None), quantity(high, last.unit.as_deref())))
 }

@@ -161,6 +161,9 @@ impl DescribedHistory {
         for name in self.topic.failed_gateways() {
             fleet.gateways.entry(name).or_default().has_failed = true;
         }
+        if self.alerts.has_failed_sink() {
+            fleet.gateways.values_mut().for_each(|gateway| gateway.has_failed = true);
+        }
         for (name, severities) in self.alerts.severities() {
             fleet.gateways.entry(name).or_default().severities = severities;
         }

@@ -137,6 +137,9 @@ pub(super) fn not_ready(shared: &ServerState) -> Option<String> {
     if !shared.gateway.ready.load(Ordering::Acquire) {
         return Some("starting".into());
     }
+    if super::health::is_disk_hanging() {
+        return Some("the disk does not respond".into());
+    }
     let mut lanes = shared.gateway.outbox.status();
     lanes.retain(|lane| lane.lane != EPISODES_LANE);
     let all_refuse = !lanes.is_empty() && lanes.iter().all(|lane| lane.refusing.is_some());

@@ -410,7 +410,7 @@ fn is_for_devices(lane: &LaneStatus) -> bool {
     lane.lane != EPISODES_LANE && lane.lane != RAW_LANE
 }
 
-fn is_disk_hanging() -> bool {
+pub(super) fn is_disk_hanging() -> bool {
     watchdog::oldest().is_some_and(|(_, age)| age > DISK_WAIT_MAX)
 }
 
