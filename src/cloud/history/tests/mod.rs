@@ -255,7 +255,10 @@ fn gateway_that_invents_devices_leaves_room_for_the_others() {
 fn size_limit_costs_the_largest_gateway_its_oldest_values() {
     let rig = Rig::new(Settings { max_bytes: Some(1 << 20), ..Settings::default() });
     let store_700_hours = |gateway: &str, device: &str| {
-        let reading = |hours_ago: i64| event(gateway, device, rig.start - hours_ago * HOUR, json!({"a": 1.0 / 3.0}));
+        // No compression shrinks these numbers.
+        let noise = || tidegate_common::sys::random::bits() as f64;
+        let reading =
+            |hours_ago: i64| event(gateway, device, rig.start - hours_ago * HOUR, json!({"a": noise(), "b": noise()}));
         rig.store((1..=700).map(reading));
     };
     store_700_hours("small", "one");

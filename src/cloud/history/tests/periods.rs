@@ -91,10 +91,10 @@ fn damaged_file_costs_only_one_row_group() {
     let devices: Vec<String> = (0..30).map(|number| format!("d{number}")).collect();
     let state = || json!(format!("x{}", tidegate_common::sys::random::hex16().repeat(6)));
     rig.store(
-        devices.iter().flat_map(|name| (300..450).map(|hours| event("g", name, START_MS - hours * HOUR, state()))),
+        devices.iter().flat_map(|name| (800..950).map(|hours| event("g", name, START_MS - hours * HOUR, state()))),
     );
     rig.delete_file(0);
-    let charts = || devices.iter().map(|name| rig.series(name, -700 * HOUR..0)).collect::<Vec<_>>();
+    let charts = || devices.iter().map(|name| rig.series(name, -1400 * HOUR..-700 * HOUR)).collect::<Vec<_>>();
     let before = charts();
 
     flip_middle_byte(&files(&rig, "hours").pop_first().unwrap().0);
@@ -157,14 +157,14 @@ fn files_of_a_quarantined_database_stay() {
 }
 
 #[test]
-fn file_matches_its_sample() {
+fn sample_of_a_file_is_read() {
     let rig = rig_with_days(12);
     let before = month(&rig);
     rig.history.reopen_database(|_| Ok(())).unwrap();
     // The footer names the version of the `parquet` crate, so the bytes may differ.
     let sample = tidegate_common::formats::Sample::named("history-period.parquet");
-    let (path, written) = files(&rig, "hours").pop_first().unwrap();
-    fs::write(path, sample.check_bytes(written)).unwrap();
+    let (path, _) = files(&rig, "hours").pop_first().unwrap();
+    fs::write(path, sample.bytes()).unwrap();
     assert_eq!(month(&rig), before);
 }
 

@@ -81,7 +81,8 @@ fn bytes_stay_counted_through_repairs_and_expiry() {
 #[test]
 fn growth_of_a_few_days_predicts_the_size_after_a_month() {
     let store_days = |days: i64| {
-        let rig = Rig::new(Settings::default());
+        // The size swings with the open period of hours, which is three days old at this time.
+        let rig = Rig::starting_at(1_797_379_200_000, Settings::default());
         let data = |step: i64| Value::from_iter((1..=20).map(|n| (format!("s{n}"), (step * n % 977) as f64 / 10.0)));
         rig.store((-days * 96..0).map(|step| event("g", "d", rig.start + step * 15 * MINUTE, data(step))));
         rig.history.growth().unwrap()

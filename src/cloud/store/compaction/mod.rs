@@ -43,6 +43,9 @@ pub const PART: &str = "stored files";
 
 /// A log is converted one or two of these after it was closed. Followers have read it by then.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Each poll lists the folders of all days. So an idle lane waits one more interval for this many of them.
+const DAYS_PER_POLL_INTERVAL: usize = 100;
+const IDLE_INTERVALS_MAX: usize = 20;
 /// A folder without a new file for this long is merged as far as it pays. A fleet closes its log more often.
 const QUIET_AFTER: Duration = Duration::from_secs(60);
 /// Time between two looks at every folder.
@@ -68,6 +71,8 @@ pub struct Compaction {
     /// Since when closed logs have been waiting.
     waiting_since: Option<Instant>,
     swept_at: Option<Instant>,
+    /// The number of folders at the last sweep.
+    days: usize,
     /// The files that the manifest lacks, as after a crash, or because somebody has put them there.
     unlisted: Vec<StoredFile>,
 }
@@ -120,7 +125,10 @@ fn run(mut lanes: Vec<(Compaction, LaneMonitor)>, runtime: &Handle, stopping: &C
                 None => monitor.clear_problem(PART),
             }
         }
-        pause = if has_worked { Duration::ZERO } else { POLL_INTERVAL };
+        let days: usize = lanes.iter().map(|(compaction, _)| compaction.days).sum();
+        let is_idle = lanes.iter().all(|(compaction, _)| compaction.waiting_since.is_none());
+        let intervals = if is_idle { (1 + days / DAYS_PER_POLL_INTERVAL).min(IDLE_INTERVALS_MAX) } else { 1 };
+        pause = if has_worked { Duration::ZERO } else { POLL_INTERVAL * intervals as u32 };
         if has_failed {
             pause += backoff.after_failure(random::bits());
         } else {
@@ -140,6 +148,7 @@ impl Compaction {
             pending: BTreeMap::new(),
             waiting_since: None,
             swept_at: None,
+            days: 0,
             unlisted: Vec::new(),
         }
     }
@@ -190,7 +199,9 @@ impl Compaction {
     fn sweep(&mut self, now: Instant) -> Result<(), CompactionError> {
         self.lock.while_recovered(|| staging::remove_leftovers(&self.dir)).ok_or(CompactionError::Interrupted)??;
         let limits = self.merge_limits();
-        for day in listing::days(&self.dir)? {
+        let days = listing::days(&self.dir)?;
+        self.days = days.len();
+        for day in days {
             let files = listing::parquet_files(&self.dir, day)?;
             let has_uploads = self.config.bucket.is_some() && !files.is_empty();
             if has_uploads || plan::next_merge(&files, limits, Activity::Quiet).is_some() {

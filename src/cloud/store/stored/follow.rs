@@ -219,7 +219,8 @@ impl LaneFollower {
     fn try_poll<C: Consumer>(&mut self, pass: &mut Pass<'_, C>) -> Result<(), Interruption<C::Error>> {
         self.watch_damage(pass.bookmark)?;
         let state = listing::lane_state(&self.dir);
-        let has_open_log = state.as_ref().is_some_and(|state| listing::open_log(&self.dir, state).is_some());
+        let open_log = state.as_ref().and_then(|state| listing::open_log(&self.dir, state));
+        let has_open_log = open_log.is_some();
         let seen = (state, has_open_log);
         let is_listing_due = self.listed_at.is_none_or(|at| at.elapsed() > LIST_INTERVAL);
         if seen == self.seen && !is_listing_due {
@@ -229,7 +230,13 @@ impl LaneFollower {
         if !has_open_log && state_check::lost_open_log(&self.dir)?.is_some() {
             return Err(Interruption::Stop);
         }
-        let mut logs = listing::logs(&self.dir)?;
+        let mut logs = Vec::from_iter(open_log);
+        // The lane has a folder for each day of its past, so it is not listed for each commit.
+        let is_same_log = matches!((&seen.0, &self.seen.0), (Some(new), Some(old)) if new.next == old.next);
+        let can_go_on = logs.first().is_some_and(|open| pass.bookmark.can_go_on_with(&logs, open.first_log()));
+        if is_listing_due || !is_same_log || !can_go_on {
+            logs = listing::logs(&self.dir)?;
+        }
         pass.finish_damaged_log()?;
         pass.note_lost_commit();
         let newest_begun = seen.0.as_ref().map(|state| state.next.saturating_sub(1));
