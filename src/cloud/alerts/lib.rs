@@ -43,7 +43,6 @@ use tidegate_common::sys::text::escape;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_control::{Control, DescriptionsTopic};
 use tidegate_fleet::problem::ProblemCode;
-use tidegate_fleet::problem::ProblemCode;
 use tidegate_history::History;
 use tidegate_history::course::Course;
 use tidegate_readings::rules::Severity;
