@@ -47,7 +47,12 @@ fn damaged_period_of_history_comes_back_from_the_backup() {
     const DAY_MS: i64 = 86_400_000;
     let (mut plant, _backup) = plant_with_backup();
     let from_ms = (Clock::system().unix_ms() / DAY_MS - 100) * DAY_MS;
-    plant.gateway.post_readings([("boiler", from_ms, "71.5".to_owned())]);
+    let event = json!({
+        "specversion": "1.0", "id": "1", "source": "/plant", "subject": "boiler", "type": "reading",
+        "time": Timestamp::from_unix_ms(from_ms), "data": 71.5,
+    });
+    let request = ureq::post(format!("{}/v1/events", plant.gateway.url()));
+    request.content_type("application/cloudevents+json").send(event.to_string()).unwrap();
     let periods = plant.server.path("data/history/periods");
     let file = wait(|| Some(fs::read_dir(&periods).ok()?.next()?.ok()?.path()), Option::is_some).unwrap();
     // The backup takes history after a start, and then daily.

@@ -40,7 +40,7 @@ pub fn salvage(history: &History, database: &mut Database) -> Result<(), History
     for file in &files {
         keep(&history.dir, file)?;
         history.list_quarantined();
-        database.salvage(file)?;
+        database.closer().salvage(file)?;
     }
     database.commit()?;
     history.damaged_files.lock().retain(|path| !noted.contains(path));

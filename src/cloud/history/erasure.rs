@@ -42,7 +42,7 @@ impl Eraser {
         pending.iter().try_for_each(|erasure| erase(history, erasure))?;
 
         erasure::remove_clean_copy(&history.dir)?;
-        while history.with_database(Database::purge_next)?.is_some() {}
+        while history.with_database(|database| database.closer().purge_next())?.is_some() {}
         history.with_database(Database::commit)?;
         if let Err(error) = history.with_database(|database| ErasureWriter::new(database).write_clean_copy()) {
             let problem = format!("{error}; make sure that its disk has room for a copy of it");

@@ -298,7 +298,7 @@ impl<'f> Follower<'f> {
 
     fn enforce_size_limit(&mut self) -> Result<(), HistoryError> {
         while self.fill_ratio()? > 1.0 && !self.stop.is_set() {
-            if self.history.with_database(Database::close_next)?.is_some() {
+            if self.history.with_database(|database| database.closer().close_next())?.is_some() {
                 continue;
             }
             let has_halved = self.history.with_database(Database::halve_retention)?;
@@ -331,7 +331,7 @@ impl<'f> Follower<'f> {
     fn close_periods(&self) -> Result<(), HistoryError> {
         let mut work_bytes = 0;
         while work_bytes < CLOSED_BYTES_PER_POLL && !self.stop.is_set() {
-            let Some(bytes) = self.history.with_database(Database::close_next)? else { break };
+            let Some(bytes) = self.history.with_database(|database| database.closer().close_next())? else { break };
             work_bytes += bytes;
         }
         Ok(())

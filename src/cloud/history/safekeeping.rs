@@ -226,7 +226,7 @@ impl Safekeeper<'_> {
         if !lacking.is_empty() {
             // As ordinary damage, these would ask for the same copy again.
             let mut database = Database::open(self.history, u64::MAX)?;
-            lacking.iter().try_for_each(|file| database.salvage(file))?;
+            lacking.iter().try_for_each(|file| database.closer().salvage(file))?;
             database.commit()?;
         }
         tracing::info!("history has the backup's copy; it catches up from the stored events");
@@ -260,6 +260,8 @@ pub fn check_stopped(dir: &Path) -> Result<Option<Loss>, HistoryError> {
             Err(HistoryError::Database(error)) if checksum::is_damage(&error) => {
                 file::move_away(dir, &error.to_string())?
             }
+            // A missing database was quarantined just now.
+            Ok(_) if !file::is_expected(dir) => {}
             sql => {
                 for file in damaged_files::only_damaged(periods::listed(&sql?, dir)?)?.iter().take(DAMAGED_FILES_MAX) {
                     damaged_files::keep(dir, file)?;

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use parquet::file::reader::SerializedFileReader;
 use parquet::record::RowAccessor as _;
@@ -49,10 +50,10 @@ fn kills_while_periods_close_lose_and_repeat_no_reading() {
         let before = files_in(&dir);
         site.clouds[0].restart();
         if round > 1 {
-            let begun = std::time::Instant::now();
+            let begun = Instant::now();
             while files_in(&dir).iter().filter(|file| !before.contains(file)).count() < round as usize {
                 assert!(begun.elapsed() < PATIENCE, "no period was closed");
-                std::thread::sleep(std::time::Duration::from_millis(2));
+                std::thread::sleep(Duration::from_millis(2));
             }
             site.clouds[0].kill9();
             site.clouds[0].restart();

@@ -3,8 +3,7 @@
 //! Architecture invariant: a file is synced before the database lists it, and deleted only after a commit has taken it
 //! off the list. So a crash can only leave files that nobody reads, which the next start deletes.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
@@ -28,6 +27,10 @@ const LATE_BYTES_MIN: i64 = 1 << 20;
 /// Syncing a file, and looking for the blocks of a series, take about as long as moving this many bytes.
 const WORK_BYTES_PER_FILE: i64 = 64 << 10;
 const WORK_BYTES_PER_SERIES: i64 = 1 << 10;
+
+pub struct Closer<'d> {
+    pub(super) database: &'d mut Database,
+}
 
 /// The recent blocks that belong into one file.
 #[derive(Clone, Copy, Default)]
@@ -72,7 +75,7 @@ struct FileShare {
 
 type FileShares<'s> = BTreeMap<&'s str, FileShare>;
 
-impl Database {
+impl Closer<'_> {
     /// Writes the next file that is due, if there is one. Returns the work that it took, in bytes.
     pub fn close_next(&mut self) -> Result<Option<i64>> {
         if let Some(work_bytes) = self.purge_next()? {
@@ -84,30 +87,14 @@ impl Database {
     /// Like [`Self::close_next`], but only for the files that have deleted blocks.
     pub fn purge_next(&mut self) -> Result<Option<i64>> {
         let query = "select * from files where id = (select min(file) from deletions)";
-        select_one(&self.sql, query, [], FileKey::from_row)?.map(|key| self.close(key)).transpose()
-    }
-
-    /// Deletes the files that the database does not list. Everything must be committed.
-    pub fn delete_unlisted_files(&self) -> Result<()> {
-        let listed: BTreeSet<_> = self.period_files()?.into_iter().map(|file| file.path).collect();
-        for entry in fs::read_dir(self.dir.join(FOLDER)).into_iter().flatten().flatten() {
-            let path = entry.path();
-            if path.extension().is_some_and(|extension| extension == "parquet") && !listed.contains(&path) {
-                files::remove_if_exists(&path).map_err(failed_at(&path))?;
-            }
-        }
-        Ok(())
-    }
-
-    pub fn period_files(&self) -> Result<Vec<PeriodFile>> {
-        periods::listed(&self.sql, &self.dir)
+        select_one(&self.database.sql, query, [], FileKey::from_row)?.map(|key| self.close(key)).transpose()
     }
 
     /// Replaces the file of `key`, and the recent blocks that belong into it, with a new file.
     pub(super) fn close(&mut self, key: FileKey) -> Result<i64> {
         let old = self.file_row(key)?;
         let series = self.series_of(key)?;
-        let path = periods::path_of(&self.dir, &new_name(key));
+        let path = periods::path_of(&self.database.dir, &new_name(key));
         let mut shares = FileShares::new();
         let written = self.write_file(key, &series, &path, &mut shares);
         if written.is_err() {
@@ -118,9 +105,9 @@ impl Database {
         for of_gateway in series.chunk_by(|one, next| one.gateway == next.gateway) {
             let mut freed_bytes = 0;
             for series in of_gateway {
-                freed_bytes += self.blocks(series.id, key.level()).recent.delete(&key.numbers())?;
+                freed_bytes += self.database.blocks(series.id, key.level()).recent.delete(&key.numbers())?;
             }
-            self.shares().count(&of_gateway[0].gateway, key.level(), -freed_bytes)?;
+            self.database.shares().count(&of_gateway[0].gateway, key.level(), -freed_bytes)?;
         }
         if let Some(old) = old {
             self.unlist(old)?;
@@ -128,9 +115,9 @@ impl Database {
         if let Some(new) = new {
             self.list(key, &new, &shares)?;
         }
-        self.waiting.get_mut().remove(&key);
-        if self.disk_bytes()? > self.allowed_bytes() {
-            self.needs_commit.set(true);
+        self.database.waiting.get_mut().remove(&key);
+        if self.database.disk_bytes()? > self.database.allowed_bytes() {
+            self.database.needs_commit.set(true);
         }
         Ok(row_bytes_of(&shares) + WORK_BYTES_PER_FILE + WORK_BYTES_PER_SERIES * series.len() as i64)
     }
@@ -139,19 +126,19 @@ impl Database {
         let query =
             "select series.id, device, gateway, first_ms, at_ms from series cross join devices on devices.id = device
                      where series.id >= ? and series.id < ? order by series.id";
-        select_all(&self.sql, query, [key.series_ids().start, key.series_ids().end], |row| {
+        select_all(&self.database.sql, query, [key.series_ids().start, key.series_ids().end], |row| {
             let (id, device_id, gateway, first_ms, last_ms) = row.try_into()?;
             Ok(BandSeries { id, device_id, gateway, first_ms, last_ms })
         })
     }
 
     fn next_due(&self) -> Result<Option<FileKey>> {
-        let ended_ms = self.retention_clock.now_ms() - GRACE_MS;
-        let running_ms = self.clock.running_ms();
+        let ended_ms = self.database.retention_clock.now_ms() - GRACE_MS;
+        let running_ms = self.database.clock.running_ms();
         for level in Level::ALL {
             let start_of = |period| FileKey { level_id: level.id, period, band: 0 };
             let ended = start_of(i64::MIN)..start_of(ended_ms.div_euclid(level.period_ms));
-            for (key, waiting) in self.waiting.borrow_mut().range_mut(ended) {
+            for (key, waiting) in self.database.waiting.borrow_mut().range_mut(ended) {
                 if waiting.limits.is_none()
                     && let Some(row) = self.file_row(*key)?
                 {
@@ -169,7 +156,9 @@ impl Database {
 
     fn file_row(&self, key: FileKey) -> Result<Option<FileRow>> {
         let query = "select * from files where level = ? and band = ? and period = ?";
-        select_one(&self.sql, query, params![key.level_id, key.band, key.period], |row| FileRow::read(row, &self.dir))
+        select_one(&self.database.sql, query, params![key.level_id, key.band, key.period], |row| {
+            FileRow::read(row, &self.database.dir)
+        })
     }
 
     /// Returns `None` if no block is left.
@@ -180,10 +169,10 @@ impl Database {
         path: &Path,
         shares: &mut FileShares<'s>,
     ) -> Result<Option<PeriodFile>> {
-        let folder = self.dir.join(FOLDER);
+        let folder = self.database.dir.join(FOLDER);
         let mut writer = None;
         for one in series {
-            let blocks = self.blocks(one.id, key.level()).load(&key.numbers())?;
+            let blocks = self.database.blocks(one.id, key.level()).load(&key.numbers())?;
             if blocks.is_empty() {
                 continue;
             }
@@ -209,7 +198,7 @@ impl Database {
     fn content_bytes_max(&self, key: FileKey, series: &[BandSeries]) -> Result<usize> {
         let mut bytes = self.file_row(key)?.map_or(0, |old| old.row_bytes as usize);
         for series in series {
-            let recent = self.blocks(series.id, key.level()).recent.read(&key.numbers())?;
+            let recent = self.database.blocks(series.id, key.level()).recent.read(&key.numbers())?;
             bytes += recent.values().map(|buckets| buckets.len()).sum::<usize>();
         }
         Ok(bytes)
@@ -219,8 +208,9 @@ impl Database {
         let row_bytes = row_bytes_of(shares);
         let file_bytes = file.bytes.cast_signed();
         let values = params![key.level_id, key.band, key.period, file.name(), file_bytes, file.crc, row_bytes];
-        let id = self.sql.prepare_cached("insert into files values (null, ?, ?, ?, ?, ?, ?, ?)")?.insert(values)?;
-        let mut insert = self.sql.prepare_cached("insert into file_shares values (?, ?, ?, ?, ?)")?;
+        let id =
+            self.database.sql.prepare_cached("insert into files values (null, ?, ?, ?, ?, ?, ?, ?)")?.insert(values)?;
+        let mut insert = self.database.sql.prepare_cached("insert into file_shares values (?, ?, ?, ?, ?)")?;
         let mut bytes_left = file_bytes;
         let mut row_bytes_left = row_bytes;
         for (gateway, share) in shares {
@@ -229,22 +219,22 @@ impl Database {
             bytes_left -= bytes;
             row_bytes_left -= share.row_bytes;
             insert.execute(params![id, gateway, bytes, share.first_number, share.last_number])?;
-            self.shares().count_closed(gateway, key.level(), bytes)?;
+            self.database.shares().count_closed(gateway, key.level(), bytes)?;
         }
-        self.file_bytes += file_bytes;
+        self.database.file_bytes += file_bytes;
         Ok(())
     }
 
     fn unlist(&mut self, FileRow { id, key, file, .. }: FileRow) -> Result<()> {
         let delete = "delete from file_shares where file = ? returning gateway, bytes";
-        for (gateway, bytes) in select_all::<(String, i64)>(&self.sql, delete, [id], |row| row.try_into())? {
-            self.shares().count_closed(&gateway, key.level(), -bytes)?;
+        for (gateway, bytes) in select_all::<(String, i64)>(&self.database.sql, delete, [id], |row| row.try_into())? {
+            self.database.shares().count_closed(&gateway, key.level(), -bytes)?;
         }
-        self.sql.execute("delete from deletions where file = ?", [id])?;
-        self.sql.execute("delete from files where id = ?", [id])?;
-        self.file_bytes -= file.bytes.cast_signed();
-        self.readers.get_mut().remove(&file.name());
-        self.replaced_files.push(file);
+        self.database.sql.execute("delete from deletions where file = ?", [id])?;
+        self.database.sql.execute("delete from files where id = ?", [id])?;
+        self.database.file_bytes -= file.bytes.cast_signed();
+        self.database.readers.get_mut().remove(&file.name());
+        self.database.replaced_files.push(file);
         Ok(())
     }
 }

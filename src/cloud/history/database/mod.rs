@@ -5,7 +5,8 @@
 //! stored events.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use self::blocks::Blocks;
 use self::bookmarks::Bookmarks;
 use self::catalog::Catalog;
 use self::checksum::UnsavedSum;
-use self::closing::WaitingBlocks;
+use self::closing::{Closer, WaitingBlocks};
 use self::deaths::DeviceDeaths;
 use self::file::FILE;
 use self::period_file::PeriodFile;
@@ -323,6 +324,26 @@ impl Database {
 
     pub fn uncommitted_rows(&self) -> u64 {
         self.sql.total_changes() - self.committed_changes
+    }
+
+    /// Deletes the files that the database does not list. Everything must be committed.
+    pub fn delete_unlisted_files(&self) -> Result<()> {
+        let listed: BTreeSet<_> = self.period_files()?.into_iter().map(|file| file.path).collect();
+        for entry in fs::read_dir(self.dir.join(periods::FOLDER)).into_iter().flatten().flatten() {
+            let path = entry.path();
+            if path.extension().is_some_and(|extension| extension == "parquet") && !listed.contains(&path) {
+                files::remove_if_exists(&path).map_err(closing::failed_at(&path))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn period_files(&self) -> Result<Vec<PeriodFile>> {
+        periods::listed(&self.sql, &self.dir)
+    }
+
+    pub fn closer(&mut self) -> Closer<'_> {
+        Closer { database: self }
     }
 
     pub fn catalog(&self) -> Catalog<'_> {

@@ -8,19 +8,19 @@ use std::path::Path;
 
 use rusqlite::Result;
 
-use super::closing::{BandSeries, FileRow};
+use super::closing::{BandSeries, Closer, FileRow};
 use super::erasure::stub_at;
 use super::period_file::{PeriodFile, PeriodReader, is_lost};
 use super::periods::{FileKey, to_database_error};
-use super::{Database, select_one};
+use super::select_one;
 use crate::level::Level;
 use tidegate_store::stored::FileError;
 
-impl Database {
+impl Closer<'_> {
     /// Does nothing if the database no longer lists `file`.
     pub fn salvage(&mut self, file: &PeriodFile) -> Result<()> {
         let query = "select * from files where name = ?";
-        let row = select_one(&self.sql, query, [file.name()], |row| FileRow::read(row, &self.dir))?;
+        let row = select_one(&self.database.sql, query, [file.name()], |row| FileRow::read(row, &self.database.dir))?;
         let Some(FileRow { id, key, .. }) = row else { return Ok(()) };
         let mut reader = unless_lost(PeriodReader::open(&file.path), &file.path)?;
         for series in self.series_of(key)? {
@@ -29,7 +29,7 @@ impl Database {
             {
                 continue;
             }
-            self.blocks(series.id, key.level()).closed.delete_from(id, &key.numbers())?;
+            self.database.blocks(series.id, key.level()).closed.delete_from(id, &key.numbers())?;
             if key.level() == Level::HOURS {
                 self.add_stubs(&series, key)?;
             }
@@ -38,10 +38,10 @@ impl Database {
     }
 
     fn add_stubs(&self, series: &BandSeries, key: FileKey) -> Result<()> {
-        let from_ms = key.range_ms().start.max(series.first_ms).max(self.hours_kept_from_ms(&series.gateway)?);
+        let from_ms = key.range_ms().start.max(series.first_ms).max(self.database.hours_kept_from_ms(&series.gateway)?);
         let to_ms = key.range_ms().end.min(series.last_ms + 1);
         let mut stubs = BTreeMap::new();
-        for span in self.activity(series.device_id).read(from_ms..to_ms)?.spans() {
+        for span in self.database.activity(series.device_id).read(from_ms..to_ms)?.spans() {
             let lost_ms = span.min_ms.max(from_ms)..to_ms.min(span.max_ms + 1);
             if lost_ms.is_empty() {
                 continue;
@@ -50,13 +50,13 @@ impl Database {
                 stubs.insert(slot, stub_at(Level::HOURS.range_ms(slot).start.max(lost_ms.start)));
             }
         }
-        let hours = self.blocks(series.id, Level::HOURS);
+        let hours = self.database.blocks(series.id, Level::HOURS);
         let slots = Level::HOURS.slots_in(&key.range_ms());
         for (slot, _) in hours.read(slots.clone())? {
             stubs.remove(&slot);
         }
-        self.shares().count(&series.gateway, Level::HOURS, hours.replace(&Vec::from_iter(stubs))?)?;
-        self.repairs().add(series.id, slots)
+        self.database.shares().count(&series.gateway, Level::HOURS, hours.replace(&Vec::from_iter(stubs))?)?;
+        self.database.repairs().add(series.id, slots)
     }
 }
 

@@ -220,7 +220,7 @@ proptest! {
                 }
                 Change::Crash(periods) => {
                     for _ in 0..periods {
-                        rig.history.with_database(Database::close_next).unwrap();
+                        rig.history.with_database(|database| database.closer().close_next()).unwrap();
                     }
                     rig.history.close_database();
                     rig.history.open_database().unwrap();
