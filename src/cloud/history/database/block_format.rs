@@ -24,7 +24,7 @@ use std::ops::Range;
 
 use prost::encoding::{decode_varint, encode_varint};
 
-use crate::level::{Buckets, Level};
+use crate::level::Level;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_readings::steps::{Falls, Numbers, StateChange, Summary};
 
@@ -67,9 +67,9 @@ pub struct Block<'b> {
 
 impl Block<'_> {
     /// Returns the buckets in `slots`.
-    pub fn decode(&self, slots: &Range<i64>) -> Buckets {
+    pub fn decode(&self, slots: &Range<i64>) -> impl Iterator<Item = (i64, Summary)> {
         let wanted = self.encoded_buckets().filter(|(slot, _)| slots.contains(slot));
-        wanted.filter_map(|(slot, bytes)| Some((slot, read_bucket(bytes, slot * self.level.step_ms)?))).collect()
+        wanted.filter_map(|(slot, bytes)| Some((slot, read_bucket(bytes, slot * self.level.step_ms)?)))
     }
 
     /// Returns the block with new `buckets`, which are in order. If a slot has an old bucket, `combine` gets the slot, that
@@ -289,6 +289,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::level::Buckets;
     use tidegate_common::formats;
     use tidegate_readings::steps::{Sample, summarize};
 
@@ -303,7 +304,9 @@ mod tests {
     }
 
     fn decode(bytes: &[u8]) -> Buckets {
-        Block { level: Level { slots_per_block: 32, ..Level::MINUTES }, number: 2, bytes }.decode(&(0..i64::MAX))
+        Block { level: Level { slots_per_block: 32, ..Level::MINUTES }, number: 2, bytes }
+            .decode(&(0..i64::MAX))
+            .collect()
     }
 
     /// Returns the bucket of `slot`, in which each value holds for a millisecond.

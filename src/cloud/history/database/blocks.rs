@@ -70,7 +70,8 @@ impl<'d> Blocks<'d> {
 
     pub fn read(&self, slots: Range<i64>) -> Result<Buckets> {
         let blocks = self.load(&(self.level.block_of(slots.start)..self.level.block_of(slots.end - 1) + 1))?;
-        let mut buckets = Buckets::with_capacity(blocks.len());
+        // Growing the list would copy it.
+        let mut buckets = Buckets::with_capacity(blocks.len() * self.level.slots_per_block as usize);
         for (number, bytes) in blocks {
             buckets.extend(Block { level: self.level, number, bytes: &bytes }.decode(&slots));
         }
@@ -90,7 +91,7 @@ impl<'d> Blocks<'d> {
 
     pub(super) fn load(&self, numbers: &Range<i64>) -> Result<BlockMap> {
         let mut blocks = self.closed.read(numbers)?;
-        blocks.append(&mut self.recent.read(numbers)?);
+        blocks.extend(self.recent.read(numbers)?);
         Ok(blocks)
     }
 
@@ -174,7 +175,7 @@ impl<'d> Blocks<'d> {
             searched_blocks += blocks.len();
             while let Some((number, bytes)) = if side == Side::Before { blocks.pop_last() } else { blocks.pop_first() }
             {
-                let mut buckets = Block { level: self.level, number, bytes: &bytes }.decode(&slots);
+                let mut buckets: Buckets = Block { level: self.level, number, bytes: &bytes }.decode(&slots).collect();
                 if side == Side::Before {
                     buckets.reverse();
                 }

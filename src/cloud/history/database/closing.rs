@@ -116,7 +116,8 @@ impl Closer<'_> {
             self.list(key, &new, &shares)?;
         }
         self.database.waiting.get_mut().remove(&key);
-        if self.database.disk_bytes()? > self.database.allowed_bytes() {
+        let ends_backlog = self.database.is_mostly_free()? && self.next_due()?.is_none();
+        if ends_backlog || self.database.disk_bytes()? > self.database.allowed_bytes() {
             self.database.needs_commit.set(true);
         }
         Ok(row_bytes_of(&shares) + WORK_BYTES_PER_FILE + WORK_BYTES_PER_SERIES * series.len() as i64)

@@ -159,10 +159,11 @@ impl PeriodReader {
         Ok(Self { file, series_ranges, group: RowGroup::default(), group_index: None })
     }
 
-    pub fn read(&mut self, series_id: i64, numbers: &Range<i64>) -> io::Result<BlockMap> {
+    /// Returns the blocks of a series with their numbers, in order.
+    pub fn read(&mut self, series_id: i64, numbers: &Range<i64>) -> io::Result<Vec<(i64, Bytes)>> {
         let index = self.series_ranges.partition_point(|range| *range.end() < series_id);
         if !self.series_ranges.get(index).is_some_and(|range| range.contains(&series_id)) {
-            return Ok(BlockMap::new());
+            return Ok(Vec::new());
         }
         if self.group_index != Some(index) {
             let bytes = Arc::new(self.file.read_group(index)?);

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rusqlite::{Connection, Error, Result, Row, ffi, params};
 
@@ -86,7 +87,7 @@ impl ClosedBlocks<'_> {
         let query = "select id, name, period from files where level = ? and band = ? and period between ? and ?";
         let values = params![first.level_id, first.band, first.period, last.period];
         let files: Vec<(i64, String, i64)> = select_all(sql, query, values, |row| row.try_into())?;
-        let mut blocks = BlockMap::new();
+        let mut blocks = Vec::new();
         for (id, name, period) in files {
             let query = "select first_number, end_number from deletions where file = ? and series = ?";
             let deleted: Vec<Range<i64>> =
@@ -97,7 +98,7 @@ impl ClosedBlocks<'_> {
                 blocks.extend(self.read_file(name, numbers)?.into_iter().filter(|(number, _)| !is_deleted(*number)));
             }
         }
-        Ok(blocks)
+        Ok(BlockMap::from_iter(blocks))
     }
 
     /// Returns the nearest period that may have blocks on one `side` of the block `number`, which counts too.
@@ -139,7 +140,7 @@ impl ClosedBlocks<'_> {
         [numbers.start, numbers.end - 1].map(|number| FileKey::of(self.level, self.series_id, number))
     }
 
-    fn read_file(&self, name: String, numbers: &Range<i64>) -> Result<BlockMap> {
+    fn read_file(&self, name: String, numbers: &Range<i64>) -> Result<Vec<(i64, Bytes)>> {
         let path = path_of(&self.database.dir, &name);
         let mut readers = self.database.readers.borrow_mut();
         if readers.len() >= OPEN_FILES_MAX && !readers.contains_key(&name) {

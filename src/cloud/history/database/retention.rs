@@ -118,8 +118,7 @@ impl Database {
     /// Saves a new peak, and gives the free pages back if they are too many.
     pub(super) fn settle_size(&mut self) -> Result<()> {
         let allowed_bytes = self.allowed_bytes();
-        let pages = self.pages()?;
-        if pages.free_bytes > FREE_PER_USED_PAGE_MAX * pages.used_bytes || self.disk_bytes()? > allowed_bytes {
+        if self.is_mostly_free()? || self.disk_bytes()? > allowed_bytes {
             // Each row of the result stands for one page.
             select_all(&self.sql, "pragma incremental_vacuum", [], |_| Ok(()))?;
         }
@@ -129,6 +128,11 @@ impl Database {
             self.sql.execute("insert or replace into room values (1, ?)", [bytes.cast_signed()])?;
         }
         Ok(())
+    }
+
+    pub(super) fn is_mostly_free(&self) -> Result<bool> {
+        let pages = self.pages()?;
+        Ok(pages.free_bytes > FREE_PER_USED_PAGE_MAX * pages.used_bytes)
     }
 
     fn pages(&self) -> Result<Pages> {
