@@ -16,8 +16,13 @@ use tidegate_store::stored::StoredEvent;
 
 const UNIT_BYTES_MAX: usize = 24;
 pub const NAME_BYTES_MAX: usize = 1024;
-/// The size of a full batch, in samples.
-const SAMPLES_MAX: usize = 200_000;
+/// The size of a full batch, in samples of about 50 bytes. It grows with the devices and series that history has, so that
+/// half a batch of a backlog has about six readings of each.
+const CAPACITY_MIN: usize = 200_000;
+const CAPACITY_MAX: usize = 5_000_000;
+const CAPACITY_PER_ENTRY: usize = 26;
+/// A long state takes about as much memory as this many samples.
+const SAMPLES_PER_STATE: usize = 3;
 /// A gateway, device or series takes about as much memory as this many samples.
 const SAMPLES_PER_ENTRY: usize = 8;
 
@@ -29,6 +34,7 @@ pub struct Batch<'t> {
     now_ms: i64,
     /// An estimate of the memory in use, in samples.
     size: usize,
+    capacity: usize,
 }
 
 #[derive(Debug, Default)]
@@ -75,8 +81,9 @@ pub struct LastValue {
 }
 
 impl<'t> Batch<'t> {
-    pub fn new(tables: &'t SeriesTables, now_ms: i64) -> Self {
-        Self { gateways: NameMap::default(), tables, now_ms, size: 0 }
+    pub fn new(tables: &'t SeriesTables, now_ms: i64, known_entries: usize) -> Self {
+        let capacity = known_entries.saturating_mul(CAPACITY_PER_ENTRY).clamp(CAPACITY_MIN, CAPACITY_MAX);
+        Self { gateways: NameMap::default(), tables, now_ms, size: 0, capacity }
     }
 
     /// Adds an event that was stored at `stored_ms`, in Unix milliseconds.
@@ -113,7 +120,7 @@ impl<'t> Batch<'t> {
                 device.activity.add(TimeSpan::at(at_ms));
                 newest_ms = newest_ms.max(Some(at_ms));
             }
-            self.size += 1;
+            self.size += if reading.value == Value::State { SAMPLES_PER_STATE } else { 1 };
             let new_series = || new_series(reading.series);
             get_or_add(&mut device.series, reading.series, &mut self.size, new_series).add(&reading, self.now_ms);
         });
@@ -132,11 +139,11 @@ impl<'t> Batch<'t> {
 
     /// Returns whether there is enough for the database, which has a fixed cost for each series in a batch.
     pub fn is_half_full(&self) -> bool {
-        self.size >= SAMPLES_MAX / 2
+        self.size >= self.capacity / 2
     }
 
     pub fn is_full(&self) -> bool {
-        self.size >= SAMPLES_MAX
+        self.size >= self.capacity
     }
 
     pub fn clear(&mut self) {

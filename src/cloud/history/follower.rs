@@ -261,7 +261,8 @@ impl<'f> Follower<'f> {
         let stored_ms_max = if clock.is_synchronized() { clock.unix_ms() } else { i64::MAX };
         let tables = self.tables.clone();
         let before = lane.bookmark.clone();
-        let batch = Batch::new(&tables, clock.unix_ms());
+        let entries = self.history.with_database(|database| Ok(database.entries()))?;
+        let batch = Batch::new(&tables, clock.unix_ms(), entries);
         let erased = self.history.stored.erasures.current();
         let mut reader = LaneReader { follower: self, dir: &dir, batch, erased, stored_ms_max, has_added: false };
         let flow = lane.follower.poll(&mut lane.bookmark, &mut reader)?;

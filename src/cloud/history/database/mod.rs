@@ -193,13 +193,11 @@ create table checksum (
   sum integer not null
 );";
 
-/// The cache has 64 MiB, which holds the last values of about 400,000 series. The log shrinks to 4 MiB after a
-/// checkpoint. Each commit is synced, because files are deleted after it.
+/// The cache has 64 MiB, which holds the last values of about 400,000 series.
 const PRAGMAS: &str = "
 pragma journal_mode = wal;
-pragma synchronous = full;
+pragma synchronous = normal;
 pragma cache_size = -65536;
-pragma journal_size_limit = 4194304;
 pragma temp_store = memory";
 
 pub struct Database {
@@ -296,9 +294,13 @@ impl Database {
         self.unsaved_sum.save(&self.sql)?;
         self.committed_changes = self.sql.total_changes();
         self.needs_commit.set(false);
-        self.sql.execute_batch("commit; begin")?;
-        // A copy of the database may still list these files.
-        if !self.was_frozen && !safekeeping::is_copy_arriving(&self.dir) {
+        if self.was_frozen {
+            return self.sql.execute_batch("commit; begin");
+        }
+        // The checkpoint makes the commit durable before any file is deleted, and gives the space of the log back.
+        self.sql.execute_batch("commit; pragma wal_checkpoint(truncate); begin")?;
+        // The backup's copy may still list these files.
+        if !safekeeping::is_copy_arriving(&self.dir) {
             for file in self.replaced_files.drain(..) {
                 files::remove_if_exists(&file.path).map_err(closing::failed_at(&file.path))?;
             }
@@ -320,6 +322,11 @@ impl Database {
 
     pub fn needs_commit(&self) -> bool {
         self.needs_commit.get()
+    }
+
+    /// Returns the number of devices and series, as the quota counts them.
+    pub fn entries(&self) -> usize {
+        usize::try_from(self.quota.entries).unwrap_or(0)
     }
 
     pub fn uncommitted_rows(&self) -> u64 {

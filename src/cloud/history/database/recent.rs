@@ -192,6 +192,5 @@ fn memory_bytes(buckets: &[u8]) -> usize {
 }
 
 fn memory_bytes_max(database: &Database) -> usize {
-    let entries = usize::try_from(database.quota.entries).unwrap_or(0);
-    entries.saturating_mul(MEMORY_BYTES_PER_ENTRY).clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX)
+    database.entries().saturating_mul(MEMORY_BYTES_PER_ENTRY).clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX)
 }

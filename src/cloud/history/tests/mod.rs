@@ -349,7 +349,7 @@ fn time_in_the_future_freezes_neither_value_nor_unit() {
 fn event_that_was_stored_earlier_does_not_replace_the_last_value() {
     let rig = Rig::new(Settings::default());
     let tables = SeriesTables::default();
-    let mut batch = batch::Batch::new(&tables, rig.start);
+    let mut batch = batch::Batch::new(&tables, rig.start, 0);
     for (at_ms, value) in [(rig.start - DAY, 2), (rig.start - 300 * DAY, 1)] {
         let line = event("g", "d", at_ms, json!(value)).to_string();
         let (stored, time) = tidegate_store::stored::StoredEvent::parse(line.as_bytes()).unwrap();
