@@ -83,7 +83,7 @@ def chart(cloud, gateway):
         assert len(points[name]) == len(rows) == 720
         for point, row in zip(points[name], rows):
             assert all(math.isclose(a, b, rel_tol=1e-13) for a, b in zip(point, [row[0], *row[column]])), (point, row)
-    kept, stored = (sum(map(os.path.getsize, paths)) for paths in (glob.glob("**/history/*", recursive=True), files))
+    kept, stored = (sum(map(os.path.getsize, paths)) for paths in (glob.glob("**/history/**/*.*", recursive=True), files))
     print(f"chart: {ours * 1000:.1f} ms, DuckDB {duckdb.__version__}: {theirs * 1000:.0f} ms, {theirs / ours:.0f} times faster")
     print(f"history: {kept / 1e6:.1f} MB, stored files: {stored / 1e6:.1f} MB, ratio {kept / stored:.2f}")
 

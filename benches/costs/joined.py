@@ -1,6 +1,7 @@
 """A server from `tidegate init` with its default settings, and gateways that join it."""
 
 import collections
+import contextlib
 import glob
 import json
 import os
@@ -38,6 +39,16 @@ def memory(process):
 def written(process):
     """Returns the bytes that a process has sent to the disks."""
     return int(rig.read(f"/proc/{process.pid}/io").split("\nwrite_bytes:")[1].split()[0])
+
+
+def written_by(process, thread):
+    """Returns the part of `written` that is from the living threads with this name."""
+    total = 0
+    for task in glob.glob(f"/proc/{process.pid}/task/*"):
+        with contextlib.suppress(OSError):
+            if rig.read(f"{task}/comm").strip() == thread:
+                total += int(rig.read(f"{task}/io").split("\nwrite_bytes:")[1].split()[0])
+    return total
 
 
 def size(pattern):

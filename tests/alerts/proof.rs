@@ -10,7 +10,7 @@ use crate::support::running_time::RunningTime;
 
 const COMMITS: &str = "tidegate_cloud_commit_seconds_count{lane=\"episodes\"";
 
-/// The third probe comes after a missing proof would have shown.
+/// The first probe comes at the start, and the fourth after a missing proof would have shown.
 #[test]
 fn idle_server_stays_ready_by_probes_that_are_no_events() {
     let center = Center::start();
@@ -21,7 +21,7 @@ fn idle_server_stays_ready_by_probes_that_are_no_events() {
         line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()
     };
     let begun = Instant::now();
-    while commits() < 3 {
+    while commits() < 4 {
         assert!(begun.elapsed() < Duration::from_secs(180), "too few probes\n{}", server.log_tail());
         assert_eq!(server.get("/readyz").unwrap()["status"], "ready", "{}", server.log_tail());
         std::thread::sleep(Duration::from_secs(3));

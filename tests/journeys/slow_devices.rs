@@ -44,5 +44,5 @@ fn alert_of_an_odd_pump_lasts_until_a_normal_score() {
 
     plant.post("pump-1", json!({ "a": 1, "b": 1 }));
     phone.wait_line("RESOLVED odd-pump");
-    plant.wait_output("export --type tidegate.episode --format ndjson", "the model has raised no alarm for 1s");
+    plant.wait_output("export --type tidegate.episode --format ndjson", r#""kind":"no-alarm""#);
 }

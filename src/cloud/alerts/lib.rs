@@ -40,6 +40,7 @@ use tidegate_common::sys::clock_steps::ClockSteps;
 use tidegate_common::sys::files;
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::text::escape;
+use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_control::{Control, DescriptionsTopic};
 use tidegate_fleet::problem::ProblemCode;
@@ -75,6 +76,10 @@ const PAUSE_PER_WORK: u32 = 19;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The elapsed time is saved this often, so that a crash delays no repeat by more.
 const SAVE_INTERVAL_MS: i64 = 600_000;
+/// The file grows to megabytes with the past episodes of a large fleet, and each episode changes it. Beyond this budget of
+/// about 1.4 GB a day, a change waits for the next save. A crash then repeats the notifications of a few minutes.
+const SAVED_BYTES_PER_SECOND: u64 = 16 << 10;
+const SAVED_BYTES_BURST: u64 = 256 << 20;
 /// A check or an intake that last succeeded before this time hangs.
 const STALLED_AFTER: Duration = Duration::from_secs(120);
 /// A shorter pause of the whole process delays an alert no more than a failed disk may.
@@ -133,6 +138,8 @@ struct StateFile {
     saved_ms: i64,
     /// Whether the last write failed. Only the first of consecutive failures is logged.
     is_failing: bool,
+    /// In bytes, by the elapsed time.
+    budget: TokenBucket,
 }
 
 impl Alerts {
@@ -140,13 +147,14 @@ impl Alerts {
     pub fn open(dir: &Path, sink_dir: &Path, clock: Clock) -> Self {
         let path = dir.join(FILE);
         let saved = FORMAT.load::<engine::format::SavedState>(&path).map(SavedState::from).unwrap_or_default();
+        let budget = TokenBucket::with_burst(SAVED_BYTES_PER_SECOND, SAVED_BYTES_BURST, Duration::ZERO);
         Self {
             elapsed_offset_ms: saved.elapsed_ms - clock.running_ms(),
             intake: Mutex::new(Intake::new(sink_dir)),
             new_silences: Mutex::new(NewSilences { ids: BTreeSet::new(), clock_steps: ClockSteps::new(clock.clone()) }),
             clock,
             health: Mutex::default(),
-            file: Mutex::new(StateFile { path, saved_ms: saved.elapsed_ms, is_failing: false }),
+            file: Mutex::new(StateFile { path, saved_ms: saved.elapsed_ms, is_failing: false, budget }),
             engine: Mutex::new(Engine::restore(saved)),
         }
     }
@@ -311,6 +319,7 @@ impl Alerts {
         let bytes = FORMAT.encode_json(&state);
         file.saved_ms = now.elapsed_ms;
         let Err(error) = files::replace_private(&file.path, &bytes, FILE_MODE) else {
+            file.budget.take(bytes.len() as u64);
             file.is_failing = false;
             return;
         };
@@ -463,9 +472,13 @@ impl Alerts {
     }
 
     fn save_if_due(&self) {
-        let saved_ms = lock(&self.file).saved_ms;
-        let needs_saving = self.engine().needs_saving;
-        if needs_saving || self.now().elapsed_ms - saved_ms > SAVE_INTERVAL_MS {
+        let elapsed_ms = self.now().elapsed_ms;
+        let mut file = lock(&self.file);
+        file.budget.refill(Duration::from_millis(elapsed_ms.unsigned_abs()));
+        let has_budget = file.budget.wait(1).is_zero();
+        let is_old = elapsed_ms - file.saved_ms > SAVE_INTERVAL_MS;
+        drop(file);
+        if is_old || (has_budget && self.engine().needs_saving) {
             self.save();
         }
     }
@@ -532,6 +545,21 @@ mod tests {
         assert_eq!((view.items[0].alert.key.device.as_str(), view.silences[0].id.as_str()), ("pump-3", "s1"));
         let written = alerts.engine().state_for_saving(Now { unix_ms: 0, elapsed_ms: saved.elapsed_ms });
         assert_eq!(serde_json::to_value(written).unwrap(), sample.values()[1]);
+    }
+
+    #[test]
+    fn change_waits_while_the_budget_for_saving_is_spent() {
+        let dir = tempfile::tempdir().unwrap();
+        let (clock, _) = Clock::set_to(1_798_000_000_000);
+        let alerts = Alerts::open(dir.path(), dir.path(), clock.clone());
+        alerts.save_if_due();
+        lock(&alerts.file).budget.take(SAVED_BYTES_BURST + 60 * SAVED_BYTES_PER_SECOND);
+        alerts.engine().needs_saving = true;
+        alerts.save_if_due();
+        assert!(alerts.engine().needs_saving);
+        clock.skip_ms(61_000);
+        alerts.save_if_due();
+        assert!(!alerts.engine().needs_saving && dir.path().join(FILE).exists());
     }
 
     #[test]

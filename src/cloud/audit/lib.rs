@@ -11,6 +11,7 @@
 
 mod balance;
 mod dedup_cache;
+mod increments;
 mod intervals;
 mod lineage;
 mod losses;
@@ -24,7 +25,9 @@ mod tests;
 use std::collections::HashMap;
 
 use self::dedup_cache::DedupCache;
+pub use self::increments::IncrementWriter;
 use self::run::RunKey;
+use self::snapshot::Record;
 use self::stream::{Size, StreamAudit};
 pub use tidegate_api::audit::RunSummary;
 use tidegate_common::sys::fields::FieldReader;
@@ -352,30 +355,35 @@ impl LaneAudit {
         })
     }
 
-    /// Adds or replaces the streams in `parts`, a series of states from [`LaneAudit::changed`]. They count as
-    /// unchanged.
+    /// Adds or replaces the streams in `parts`, a series of states from [`LaneAudit::changed`] or an [`IncrementWriter`].
+    /// They count as unchanged.
     pub fn replace(&mut self, parts: &[u8]) -> Result<(), SnapshotError> {
         let mut fields = FieldReader(parts);
         while !fields.0.is_empty() {
-            let stream = snapshot::read(&mut fields).ok_or(SnapshotError)?;
+            let (mut stream, needs_past) = match snapshot::read(&mut fields).ok_or(SnapshotError)? {
+                Record::Whole(stream) => (stream, false),
+                Record::WithoutPast(stream) => (stream, true),
+            };
             let Some(&index) = self.names.get(&stream.name) else {
+                if needs_past {
+                    return Err(SnapshotError);
+                }
                 self.insert(stream);
                 continue;
             };
-            let was_changed = self.streams[index].changed;
-            self.update(index, |known, _| *known = stream);
-            if was_changed {
+            let size_before = self.streams[index].size();
+            if needs_past {
+                snapshot::take_past(&mut stream, &mut self.streams[index]);
+            }
+            self.resize(size_before, stream.size());
+            self.open += usize::from(!stream.closed);
+            let previous = std::mem::replace(&mut self.streams[index], stream);
+            self.open -= usize::from(!previous.closed);
+            if previous.changed {
                 self.changed.retain(|changed| *changed != index);
-            } else {
-                self.changed.pop();
             }
         }
         Ok(())
-    }
-
-    /// Appends the states of all streams to `out`, for [`LaneAudit::replace`].
-    pub fn write_streams(&self, out: &mut Vec<u8>) {
-        self.streams.iter().for_each(|stream| snapshot::write(stream, out));
     }
 
     pub fn stream_count(&self) -> usize {
@@ -399,7 +407,7 @@ impl LaneAudit {
     /// Appends a snapshot of all streams to `out`.
     pub fn snapshot(&self, out: &mut Vec<u8>) {
         snapshot::write_numbers([SNAPSHOT_VERSION.into(), self.streams.len() as u64], out);
-        self.write_streams(out);
+        self.streams.iter().for_each(|stream| snapshot::write(stream, out));
     }
 
     /// Parses the output of [`LaneAudit::snapshot`]. Trailing bytes are an error.
@@ -408,7 +416,10 @@ impl LaneAudit {
         let mut audit = Self::default();
         let [version, streams] = snapshot::read_numbers(&mut fields).ok_or(SnapshotError)?;
         let is_valid = version == u64::from(SNAPSHOT_VERSION)
-            && (0..streams).all(|_| snapshot::read(&mut fields).is_some_and(|stream| audit.insert(stream)));
+            && (0..streams).all(|_| match snapshot::read(&mut fields) {
+                Some(Record::Whole(stream)) => audit.insert(stream),
+                Some(Record::WithoutPast(_)) | None => false,
+            });
         if is_valid && fields.0.is_empty() { Ok(audit) } else { Err(SnapshotError) }
     }
 }

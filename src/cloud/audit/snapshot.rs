@@ -15,6 +15,8 @@ use tidegate_common::sys::fields::FieldReader;
 const CLOSED: u64 = 1;
 /// Flag of a stream: its retired runs follow the tracked ones.
 const HAS_RETIRED: u64 = 2;
+/// Flag of a stream: only its last tracked run follows. Its *past*, the other runs, is that of its previous record.
+const KEEPS_PAST: u64 = 4;
 /// Flag of a retired run: its number of lost events follows.
 const PARTIAL: u64 = 2;
 /// Flag of a retired run: its predecessor is the run before it in the list.
@@ -22,24 +24,57 @@ const AFTER_PREVIOUS: u64 = 4;
 /// Flag of a retired run: the key of its predecessor follows.
 const AFTER_OTHER: u64 = 8;
 
+/// A stream as it was read.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Record {
+    Whole(StreamAudit),
+    WithoutPast(StreamAudit),
+}
+
 pub fn write(stream: &StreamAudit, out: &mut Vec<u8>) {
-    let Balance { delivered, lost, accepted, .. } = stream.retired.totals;
     let has_retired = stream.retired.count() > 0 || stream.retired.forgotten_through > 0;
-    let flags = flag(CLOSED, stream.closed) | flag(HAS_RETIRED, has_retired);
+    write_tracked(stream, flag(HAS_RETIRED, has_retired), &stream.runs, out);
+    if has_retired {
+        write_retired(&stream.retired, out);
+    }
+}
+
+pub fn write_without_past(stream: &StreamAudit, out: &mut Vec<u8>) {
+    write_tracked(stream, KEEPS_PAST, &stream.runs[stream.runs.len().saturating_sub(1)..], out);
+}
+
+/// Returns a digest of all that [`write_without_past`] leaves out.
+pub fn digest_of_past(stream: &StreamAudit) -> blake3::Hash {
+    let mut past = Vec::new();
+    write_numbers([stream.runs.len() as u64], &mut past);
+    stream.runs.iter().rev().skip(1).for_each(|run| write_run(run, &mut past));
+    write_retired(&stream.retired, &mut past);
+    blake3::hash(&past)
+}
+
+/// Completes a stream that was read without its past. `previous` loses that past.
+pub fn take_past(stream: &mut StreamAudit, previous: &mut StreamAudit) {
+    previous.runs.pop();
+    previous.runs.append(&mut stream.runs);
+    previous.retired.totals = stream.retired.totals;
+    stream.runs = std::mem::take(&mut previous.runs);
+    stream.retired = std::mem::take(&mut previous.retired);
+}
+
+fn write_tracked(stream: &StreamAudit, flags: u64, runs: &[RunAudit], out: &mut Vec<u8>) {
+    let Balance { delivered, lost, accepted, .. } = stream.retired.totals;
+    let flags = flags | flag(CLOSED, stream.closed);
     write_text(&stream.name, out);
     write_numbers([stream.duplicates, stream.violations, stream.unchecked, delivered, lost, accepted], out);
     write_numbers([stream.first_ms.cast_unsigned(), stream.last_ms.cast_unsigned(), flags], out);
     let disk = stream.disk.as_ref();
     write_id(disk.map(|disk| disk.run), out);
     write_numbers(disk.map_or([0, 0], |disk| [disk.last, disk.confirmed]), out);
-    write_numbers([stream.runs.len() as u64], out);
-    stream.runs.iter().for_each(|run| write_run(run, out));
-    if has_retired {
-        write_retired(&stream.retired, out);
-    }
+    write_numbers([runs.len() as u64], out);
+    runs.iter().for_each(|run| write_run(run, out));
 }
 
-pub fn read(fields: &mut FieldReader<'_>) -> Option<StreamAudit> {
+pub fn read(fields: &mut FieldReader<'_>) -> Option<Record> {
     let name = read_text(fields)?.into();
     let [duplicates, violations, unchecked, delivered, lost, accepted] = read_numbers(fields)?;
     let [first_ms, last_ms, flags] = read_numbers(fields)?;
@@ -48,7 +83,7 @@ pub fn read(fields: &mut FieldReader<'_>) -> Option<StreamAudit> {
     let runs = (0..runs.min(RUNS_MAX as u64)).map(|_| read_run(fields)).collect::<Option<_>>()?;
     let mut retired = if flags & HAS_RETIRED == 0 { RetiredRuns::default() } else { read_retired(fields)? };
     retired.totals = Balance { delivered, lost, accepted, ..Balance::default() };
-    Some(StreamAudit {
+    let stream = StreamAudit {
         name,
         runs,
         disk: (!run.is_empty()).then(|| DiskState { run: RunKey::of(run), last, confirmed }),
@@ -60,7 +95,8 @@ pub fn read(fields: &mut FieldReader<'_>) -> Option<StreamAudit> {
         last_ms: last_ms.cast_signed(),
         closed: flags & CLOSED != 0,
         changed: false,
-    })
+    };
+    Some(if flags & KEEPS_PAST == 0 { Record::Whole(stream) } else { Record::WithoutPast(stream) })
 }
 
 /// Writes each run relative to the one before it, which is usually its predecessor. That takes about 13 bytes.
@@ -250,6 +286,6 @@ mod tests {
         let mut written = Vec::new();
         write(&stream, &mut written);
         let sample = Sample::named("audit-stream.bin").check_bytes(written);
-        assert_eq!(read(&mut FieldReader(&sample)), Some(stream));
+        assert_eq!(read(&mut FieldReader(&sample)), Some(Record::Whole(stream)));
     }
 }

@@ -20,7 +20,7 @@ use super::snapshot;
 use tidegate_store::stored::FileError;
 
 pub const PATH: &str = "history/history.db";
-const PERIODS: &str = "history/periods/";
+pub const PERIODS: &str = "history/periods/";
 
 const INTERVAL: Duration = Duration::from_secs(86_400);
 

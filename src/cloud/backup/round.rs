@@ -29,6 +29,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// An unchanged server writes a small snapshot this often. A reader could otherwise not tell it from a stopped one.
 const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(600);
 
+/// Looking for lost packs lists the whole repository. So the pause between two looks grows with its content, by one second
+/// for this many bytes. A terabyte then takes a few seconds every two hours.
+const BYTES_PER_SECOND_BETWEEN_REPAIRS: u64 = 128 << 20;
+
 /// The result of a round. In each case, the backup has the fleet's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Progress {
@@ -55,6 +59,7 @@ pub struct Rounds {
     complete_at: Option<Instant>,
     written_at: Option<Instant>,
     repaired_at: Option<Instant>,
+    repair_pause: Duration,
     /// When the place became full, or last lost a snapshot for that reason.
     full_at: Option<Instant>,
     /// The part of which the repository has a later state. It stays set, because a lane's numbers catch up by themselves.
@@ -75,6 +80,7 @@ impl Rounds {
             complete_at: None,
             written_at: None,
             repaired_at: None,
+            repair_pause: Duration::ZERO,
             full_at: None,
             behind_in: None,
         }
@@ -165,14 +171,17 @@ impl Rounds {
     fn take_parent(&mut self, writer: &mut Writer) -> Result<Parent, BackupError> {
         writer.repository.ensure_present()?;
         self.ensure_not_behind()?;
-        if self.is_due(self.repaired_at, self.config.backup.interval) {
+        if self.is_due(self.repaired_at, self.config.backup.interval.max(self.repair_pause)) {
             writer.ensure_own()?;
             writer.repair()?;
             self.other_repositories = writer.other_repositories()?;
             self.repaired_at = Some(Instant::now());
             self.parent = None;
         }
-        self.parent.take().map_or_else(|| writer.read_parent(), Ok)
+        let parent = self.parent.take().map_or_else(|| writer.read_parent(), Ok)?;
+        let bytes: u64 = parent.files.values().map(|file| file.bytes).sum();
+        self.repair_pause = Duration::from_secs(bytes / BYTES_PER_SECOND_BETWEEN_REPAIRS);
+        Ok(parent)
     }
 
     fn copy(&mut self, writer: &mut Writer, parent: Parent) -> Result<Progress, BackupError> {

@@ -42,10 +42,18 @@ impl Eraser {
         pending.iter().try_for_each(|erasure| erase(history, erasure))?;
 
         erasure::remove_clean_copy(&history.dir)?;
-        while history.with_database(|database| database.closer().purge_next())?.is_some() {}
+        // Each commit frees the room of the file that was replaced.
+        while history.with_database(|database| database.closer().purge_next())?.is_some() {
+            history.with_database(Database::commit)?;
+        }
         history.with_database(Database::commit)?;
-        if let Err(error) = history.with_database(|database| ErasureWriter::new(database).write_clean_copy()) {
-            let problem = format!("{error}; make sure that its disk has room for a copy of it");
+        let problem = if history.with_database(|database| database.closer().has_deletions())? {
+            Some("the disk of history has no room to write a file anew; free some space".to_owned())
+        } else {
+            let written = history.with_database(|database| ErasureWriter::new(database).write_clean_copy());
+            written.err().map(|error| format!("{error}; make sure that its disk has room for a copy of it"))
+        };
+        if let Some(problem) = problem {
             tracing::warn!(problem, "cannot remove the bytes of erased values from history; retrying");
             erasures.update_progress(HISTORY, |progress| progress.problem = Some(problem));
             self.failed_at = Some(Instant::now());

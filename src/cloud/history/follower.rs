@@ -169,13 +169,13 @@ impl<'f> Follower<'f> {
                 self.repair_if_due()?;
             }
             self.check_clock()?;
-            self.history.lock_progress().problem = None;
-            backoff.reset();
             self.salvage_damaged_files()?;
             // A file would otherwise be written again for each part of the round.
             if self.trim_if_due()? == TrimRound::Finished {
                 self.close_periods()?;
             }
+            self.history.lock_progress().problem = None;
+            backoff.reset();
             if self.stop.is_set_within(POLL_INTERVAL) {
                 return self.commit().map(|()| Ending::Stopped);
             }
@@ -301,6 +301,10 @@ impl<'f> Follower<'f> {
         while self.fill_ratio()? > 1.0 && !self.stop.is_set() {
             if self.history.with_database(|database| database.closer().close_next())?.is_some() {
                 continue;
+            }
+            // The files of the last cut may wait for room on the disk, and then another cut would free nothing.
+            if self.history.with_database(|database| database.closer().has_deletions())? {
+                break;
             }
             let has_halved = self.history.with_database(Database::halve_retention)?;
             if !has_halved {

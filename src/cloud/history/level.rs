@@ -10,6 +10,8 @@ use tidegate_readings::steps::{self, Summary};
 
 pub const MINUTE_MS: i64 = 60_000;
 pub const DAY_MS: i64 = 86_400_000;
+/// Values that are kept for at least this many periods expire by whole periods.
+const WHOLE_PERIODS_MIN: i64 = 16;
 
 /// Buckets with their slots, in order.
 pub type Buckets = Vec<(i64, Summary)>;
@@ -82,6 +84,12 @@ impl Level {
     /// Returns the numbers of the blocks in `period`.
     pub fn blocks_of(self, period: i64) -> Range<i64> {
         period * self.blocks_per_period()..(period + 1) * self.blocks_per_period()
+    }
+
+    /// Returns the steps in which values expire if they are kept for `kept_ms`. A step within a period costs the writing
+    /// of its files, so long times end with whole periods.
+    pub fn expiry_step_ms(self, kept_ms: i64) -> i64 {
+        if kept_ms / self.period_ms >= WHOLE_PERIODS_MIN { self.period_ms } else { self.period_ms.min(DAY_MS) }
     }
 
     fn blocks_per_period(self) -> i64 {

@@ -198,9 +198,7 @@ impl History {
 
     fn connect(&self, verified_bytes_max: u64) -> Result<Database, HistoryError> {
         let database = Database::open(self, verified_bytes_max)?;
-        if !safekeeping::has_other_database(&self.dir) {
-            database.delete_unlisted_files()?;
-        }
+        database.delete_unlisted_files()?;
         Ok(database)
     }
 

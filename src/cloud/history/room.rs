@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::database::Database;
 use super::database::retention::CROWDED_MS;
 use super::database::shares::{ENTRY_BYTES, GatewayShare};
-use super::level::{DAY_MS, Level};
+use super::level::Level;
 use super::{History, HistoryError};
 use tidegate_store::forecast::history::{self as limit, HistoryGrowth};
 use tidegate_store::forecast::{GROWTH_WINDOW_MS_MIN, Growth};
@@ -86,8 +86,7 @@ fn growth_by_level(
     for (index, level) in Level::ALL.into_iter().enumerate() {
         let bytes = share.level_bytes[index].max(0) as f64 * closing_ratios[index] + share.closed_bytes[index] as f64;
         let kept_ms = limit::kept_ms(longest_kept_ms[index], share.halvings).unwrap_or(0);
-        // Values expire by whole periods or days.
-        let covered_ms = age_ms.min(kept_ms + level.period_ms.min(DAY_MS) / 2);
+        let covered_ms = age_ms.min(kept_ms + level.expiry_step_ms(kept_ms) / 2);
         let mut bytes_per_ms = bytes / covered_ms as f64;
         // The finer level follows a change of the rate sooner. Each bucket of this one has at least one of its buckets.
         if let Some(finer) = index.checked_sub(1) {

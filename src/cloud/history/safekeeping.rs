@@ -199,23 +199,24 @@ impl Safekeeper<'_> {
         Ok(())
     }
 
-    /// Replaces the closed database with the backup's copy. After a crash, the next call goes on.
+    /// Replaces the closed database with the backup's copy, unless that would lose more than a damaged file has. After a
+    /// crash, the next call goes on.
     pub(super) fn install_restored_copy(&self) -> Result<(), HistoryError> {
         let restored = self.history.dir.join(RESTORED_FILE);
         // The check at the start finds a copy that cannot be read.
         let listed = file::open_unchanging(&restored).and_then(|sql| periods::listed(&sql, &self.history.dir));
         let lacking = damaged_files::only_damaged(listed.unwrap_or_default())?;
-        if !lacking.is_empty() || !self.reaches_stored_events(&restored).unwrap_or(false) {
-            let gap = self.history.dir.join(GAP_FILE);
-            match quarantined(&self.history.dir, FILE).first() {
-                Some(damaged) => fs::rename(damaged, &gap)?,
-                None => fs::write(&gap, "")?,
-            }
-            quarantine::try_keep(
-                &gap,
-                &[],
-                "the backup's history lacks files, or ends before the oldest stored events",
-            )?;
+        let has_gap = !self.reaches_stored_events(&restored).unwrap_or(false);
+        let lost_periods = damaged_files::quarantined(&self.history.dir);
+        if has_gap && !lost_periods.is_empty() && quarantined(&self.history.dir, FILE).is_empty() {
+            tracing::warn!("the backup's history is too old to heal a file; the present one stays");
+            self.record_gap()?;
+            fs::remove_file(restored)?;
+            return Ok(lost_periods.iter().try_for_each(fs::remove_file)?);
+        }
+        lost_periods.iter().try_for_each(fs::remove_file)?;
+        if has_gap || !lacking.is_empty() {
+            self.record_gap()?;
         }
         lost_files(&self.history.dir).iter().try_for_each(fs::remove_file)?;
         self.history.damaged_files.lock().clear();
@@ -231,6 +232,19 @@ impl Safekeeper<'_> {
         }
         tracing::info!("history has the backup's copy; it catches up from the stored events");
         Ok(())
+    }
+
+    fn record_gap(&self) -> Result<(), HistoryError> {
+        let gap = self.history.dir.join(GAP_FILE);
+        match quarantined(&self.history.dir, FILE).first() {
+            Some(damaged) => fs::rename(damaged, &gap)?,
+            None => fs::write(&gap, "")?,
+        }
+        Ok(quarantine::try_keep(
+            &gap,
+            &[],
+            "the backup's history lacks files, or ends before the oldest stored events",
+        )?)
     }
 
     /// Returns whether the database at `path` has read each lane at least up to its oldest stored log.

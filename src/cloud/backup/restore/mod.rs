@@ -25,7 +25,7 @@ pub use self::view::{SnapshotView, short_id};
 use self::view::{name_in, whole_path};
 use crate::repository::{FileCopy, RepositoryError, Snapshot};
 use crate::snapshot::{self, CONFIG_FILE};
-use crate::{BackupError, topics};
+use crate::{BackupError, history_copy, topics};
 use tidegate_cloud_config::{CloudConfig, Pulsar};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::files;
@@ -224,6 +224,9 @@ impl OpenBackup {
             if let Some(pieces) = view.files.get(path)
                 && self.write_file(pieces, target, progress)?.is_empty()
             {
+                if path == HISTORY_PATH {
+                    self.restore_older_periods(&view, target, progress)?;
+                }
                 let time = Timestamp::from_unix_ms(older.at_ms);
                 let text = format!("{path} is damaged, so its older copy from the snapshot of {time} was used");
                 self.report.borrow_mut().damage.insert(text);
@@ -231,6 +234,21 @@ impl OpenBackup {
             }
         }
         Ok(false)
+    }
+
+    /// Writes the files that only the history of `older` lists, beside its `database`. History reports those that it lacks.
+    fn restore_older_periods(
+        &self,
+        older: &SnapshotView,
+        database: &Path,
+        progress: ProgressFn<'_>,
+    ) -> Result<(), BackupError> {
+        for (path, pieces) in older.files.iter().filter(|(path, _)| !self.view.files.contains_key(*path)) {
+            if let Some(name) = path.strip_prefix(history_copy::PERIODS) {
+                self.write_file(pieces, &database.with_file_name("periods").join(name), progress)?;
+            }
+        }
+        Ok(())
     }
 
     /// Writes those of `pieces` that are intact, and returns the others. If none is intact, it creates no file.

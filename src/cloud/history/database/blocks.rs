@@ -132,6 +132,16 @@ impl<'d> Blocks<'d> {
         self.recent.delete(&numbers)
     }
 
+    /// Like [`Self::delete`], but leaves the files alone that lie before the series' first block or after its last.
+    pub(super) fn delete_all(&self) -> Result<i64> {
+        let all = i64::MIN..i64::MAX;
+        let closed = self.closed.read(&all)?;
+        if let Some((first, last)) = closed.keys().next().zip(closed.keys().next_back()) {
+            self.closed.delete(&(*first..last + 1))?;
+        }
+        self.recent.delete(&all)
+    }
+
     /// Rewrites each block that has slots of `buckets` once. If a slot has a stored bucket, `combine` gets the slot, that
     /// bucket and the new one. Returns the bytes by which the database has grown.
     fn update(

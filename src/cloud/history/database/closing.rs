@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use rusqlite::{Connection, Result, Row, params};
+use rusqlite::{Connection, ErrorCode, Result, Row, params};
 
 use super::blocks::BlockMap;
 use super::period_file::{PeriodFile, PeriodWriter};
@@ -24,6 +24,8 @@ const GRACE_MS: i64 = 120 * MINUTE_MS;
 /// Late blocks wait for this time, unless they have outgrown both their file and the size below.
 const LATE_WAIT_MS: i64 = 360 * MINUTE_MS;
 const LATE_BYTES_MIN: i64 = 1 << 20;
+/// A file for which the disk had no room is tried again after this time.
+const RETRY_MS: i64 = MINUTE_MS;
 /// Syncing a file, and looking for the blocks of a series, take about as long as moving this many bytes.
 const WORK_BYTES_PER_FILE: i64 = 64 << 10;
 const WORK_BYTES_PER_SERIES: i64 = 1 << 10;
@@ -73,7 +75,16 @@ struct FileShare {
     last_number: i64,
 }
 
-type FileShares<'s> = BTreeMap<&'s str, FileShare>;
+type FileShares = BTreeMap<String, FileShare>;
+
+/// A file that is written, but not listed yet.
+struct NewFile {
+    key: FileKey,
+    series: Vec<BandSeries>,
+    /// `None` if no block is left.
+    file: Option<PeriodFile>,
+    shares: FileShares,
+}
 
 impl Closer<'_> {
     /// Writes the next file that is due, if there is one. Returns the work that it took, in bytes.
@@ -81,18 +92,55 @@ impl Closer<'_> {
         if let Some(work_bytes) = self.purge_next()? {
             return Ok(Some(work_bytes));
         }
-        self.next_due()?.map(|key| self.close(key)).transpose()
+        self.next_due()?.map(|key| self.close_or_postpone(key)).transpose()
     }
 
     /// Like [`Self::close_next`], but only for the files that have deleted blocks.
     pub fn purge_next(&mut self) -> Result<Option<i64>> {
-        let query = "select * from files where id = (select min(file) from deletions)";
-        select_one(&self.database.sql, query, [], FileKey::from_row)?.map(|key| self.close(key)).transpose()
+        let running_ms = self.database.clock.running_ms();
+        self.database.postponed.retain(|_, retry_ms| *retry_ms > running_ms);
+        let query = "select * from files where id = (select min(file) from deletions where file > ?)";
+        let mut last_id = 0;
+        while let Some(row) =
+            select_one(&self.database.sql, query, [last_id], |row| FileRow::read(row, &self.database.dir))?
+        {
+            if !self.database.postponed.contains_key(&row.key) {
+                return self.close_or_postpone(row.key).map(Some);
+            }
+            last_id = row.id;
+        }
+        Ok(None)
+    }
+
+    /// Returns whether a file still has the bytes of deleted blocks. After a purge, that is for lack of room.
+    pub fn has_deletions(&self) -> Result<bool> {
+        self.database.sql.prepare_cached("select 1 from deletions")?.exists([])
     }
 
     /// Replaces the file of `key`, and the recent blocks that belong into it, with a new file.
     pub(super) fn close(&mut self, key: FileKey) -> Result<i64> {
-        let old = self.file_row(key)?;
+        self.install(self.write(key)?)
+    }
+
+    /// A full disk must stop neither charts, nor the expiry of other files.
+    fn close_or_postpone(&mut self, key: FileKey) -> Result<i64> {
+        match self.write(key) {
+            // SQLite ends the transaction if its own write has failed.
+            Err(error)
+                if error.sqlite_error_code() == Some(ErrorCode::DiskFull) && !self.database.sql.is_autocommit() =>
+            {
+                if self.database.postponed.is_empty() {
+                    tracing::warn!(%error, "cannot write a file of history; retrying every minute");
+                }
+                self.database.postponed.insert(key, self.database.clock.running_ms() + RETRY_MS);
+                Ok(WORK_BYTES_PER_FILE)
+            }
+            new => self.install(new?),
+        }
+    }
+
+    /// Changes nothing in the database.
+    fn write(&self, key: FileKey) -> Result<NewFile> {
         let series = self.series_of(key)?;
         let path = periods::path_of(&self.database.dir, &new_name(key));
         let mut shares = FileShares::new();
@@ -100,8 +148,11 @@ impl Closer<'_> {
         if written.is_err() {
             files::remove_if_exists(&path).map_err(failed_at(&path))?;
         }
-        let new = written?;
+        Ok(NewFile { key, series, file: written?, shares })
+    }
 
+    fn install(&mut self, NewFile { key, series, file, shares }: NewFile) -> Result<i64> {
+        let old = self.file_row(key)?;
         for of_gateway in series.chunk_by(|one, next| one.gateway == next.gateway) {
             let mut freed_bytes = 0;
             for series in of_gateway {
@@ -112,8 +163,8 @@ impl Closer<'_> {
         if let Some(old) = old {
             self.unlist(old)?;
         }
-        if let Some(new) = new {
-            self.list(key, &new, &shares)?;
+        if let Some(file) = file {
+            self.list(key, &file, &shares)?;
         }
         self.database.waiting.get_mut().remove(&key);
         let ends_backlog = self.database.is_mostly_free()? && self.next_due()?.is_none();
@@ -140,6 +191,9 @@ impl Closer<'_> {
             let start_of = |period| FileKey { level_id: level.id, period, band: 0 };
             let ended = start_of(i64::MIN)..start_of(ended_ms.div_euclid(level.period_ms));
             for (key, waiting) in self.database.waiting.borrow_mut().range_mut(ended) {
+                if self.database.postponed.contains_key(key) {
+                    continue;
+                }
                 if waiting.limits.is_none()
                     && let Some(row) = self.file_row(*key)?
                 {
@@ -163,12 +217,12 @@ impl Closer<'_> {
     }
 
     /// Returns `None` if no block is left.
-    fn write_file<'s>(
+    fn write_file(
         &self,
         key: FileKey,
-        series: &'s [BandSeries],
+        series: &[BandSeries],
         path: &Path,
-        shares: &mut FileShares<'s>,
+        shares: &mut FileShares,
     ) -> Result<Option<PeriodFile>> {
         let folder = self.database.dir.join(FOLDER);
         let mut writer = None;
@@ -177,7 +231,7 @@ impl Closer<'_> {
             if blocks.is_empty() {
                 continue;
             }
-            shares.entry(&one.gateway).or_insert(FileShare::EMPTY).include(&blocks);
+            shares.entry(one.gateway.clone()).or_insert(FileShare::EMPTY).include(&blocks);
             // Without a block, no file is created. So values expire on a full disk too.
             let writer = match &mut writer {
                 Some(writer) => writer,
@@ -205,7 +259,7 @@ impl Closer<'_> {
         Ok(bytes)
     }
 
-    fn list(&mut self, key: FileKey, file: &PeriodFile, shares: &FileShares<'_>) -> Result<()> {
+    fn list(&mut self, key: FileKey, file: &PeriodFile, shares: &FileShares) -> Result<()> {
         let row_bytes = row_bytes_of(shares);
         let file_bytes = file.bytes.cast_signed();
         let values = params![key.level_id, key.band, key.period, file.name(), file_bytes, file.crc, row_bytes];
@@ -276,7 +330,7 @@ pub(super) fn failed_at(path: &Path) -> impl Fn(io::Error) -> rusqlite::Error {
     move |source| to_database_error(FileError { path: path.to_owned(), source })
 }
 
-fn row_bytes_of(shares: &FileShares<'_>) -> i64 {
+fn row_bytes_of(shares: &FileShares) -> i64 {
     shares.values().map(|share| share.row_bytes).sum()
 }
 

@@ -219,6 +219,8 @@ pub struct Database {
     needs_commit: Cell<bool>,
     unsaved: RefCell<UnsavedBlocks>,
     waiting: RefCell<BTreeMap<FileKey, WaitingBlocks>>,
+    /// The files for which the disk had no room, with the running time of their next attempt.
+    postponed: BTreeMap<FileKey, i64>,
     readers: RefCell<Readers>,
     damaged_files: DamagedFiles,
     /// The files that are no longer listed. They are deleted after the next commit.
@@ -275,6 +277,7 @@ impl Database {
             needs_commit: Cell::new(false),
             unsaved: RefCell::default(),
             waiting,
+            postponed: BTreeMap::new(),
             readers: RefCell::default(),
             damaged_files: damaged_files.clone(),
             replaced_files: Vec::new(),
@@ -305,7 +308,7 @@ impl Database {
                 files::remove_if_exists(&file.path).map_err(closing::failed_at(&file.path))?;
             }
         }
-        Ok(())
+        self.delete_unlisted_files()
     }
 
     /// Commits, and moves the log into the file. This connection then writes only the log, also when it is closed.
@@ -333,16 +336,20 @@ impl Database {
         self.sql.total_changes() - self.committed_changes
     }
 
-    /// Deletes the files that the database does not list. Everything must be committed.
+    /// Deletes the files that no database lists. Everything must be committed.
     pub fn delete_unlisted_files(&self) -> Result<()> {
         let listed: BTreeSet<_> = self.period_files()?.into_iter().map(|file| file.path).collect();
-        for entry in fs::read_dir(self.dir.join(periods::FOLDER)).into_iter().flatten().flatten() {
-            let path = entry.path();
-            if path.extension().is_some_and(|extension| extension == "parquet") && !listed.contains(&path) {
-                files::remove_if_exists(&path).map_err(closing::failed_at(&path))?;
-            }
+        let entries = fs::read_dir(self.dir.join(periods::FOLDER)).into_iter().flatten().flatten();
+        let mut unlisted: Vec<_> = entries.map(|entry| entry.path()).collect();
+        unlisted
+            .retain(|path| path.extension().is_some_and(|extension| extension == "parquet") && !listed.contains(path));
+        // This comes after the listing, because the files of the backup's copy can arrive at any time.
+        if unlisted.is_empty() || safekeeping::has_other_database(&self.dir) {
+            return Ok(());
         }
-        Ok(())
+        // The commits of a frozen database were not synced.
+        self.sql.execute_batch("commit; pragma wal_checkpoint(truncate); begin")?;
+        unlisted.iter().try_for_each(|path| files::remove_if_exists(path).map_err(closing::failed_at(path)))
     }
 
     pub fn period_files(&self) -> Result<Vec<PeriodFile>> {

@@ -20,6 +20,7 @@ use super::blocks::{BlockMap, Side};
 use super::period_file::{PeriodFile, PeriodReader, is_lost};
 use super::{Database, checksum, select_all, select_one};
 use crate::level::Level;
+use tidegate_common::sys::files;
 use tidegate_store::stored::FileError;
 
 /// The folder of the files, beside the database.
@@ -175,6 +176,7 @@ pub(super) fn path_of(dir: &Path, name: &str) -> PathBuf {
 }
 
 /// Returns an error that does not count as damage of the database itself.
-pub(super) fn to_database_error(error: impl std::error::Error) -> Error {
-    Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR), Some(error.to_string()))
+pub(super) fn to_database_error(error: FileError) -> Error {
+    let code = if files::is_full(&error.source) { ffi::SQLITE_FULL } else { ffi::SQLITE_IOERR };
+    Error::SqliteFailure(ffi::Error::new(code), Some(error.to_string()))
 }

@@ -229,8 +229,7 @@ impl Database {
         let kept_ms = |level: Level| -> Range<i64> {
             let from_ms = self.kept_from_ms(level, series.halvings, now_ms);
             if series.halvings == 0 {
-                // Each step of this bound costs the writing of a file, unless the whole file goes.
-                from_ms - from_ms.rem_euclid(level.period_ms.min(DAY_MS))..i64::MAX
+                from_ms - from_ms.rem_euclid(level.expiry_step_ms(self.longest_kept_ms(level)))..i64::MAX
             } else if cause == TrimCause::Size {
                 from_ms..(self.clock.unix_ms() + 1).saturating_add(now_ms.saturating_sub(from_ms).max(0))
             } else {
@@ -246,9 +245,9 @@ impl Database {
         self.shares().count(&series.gateway, Level::HOURS, -freed_bytes)
     }
 
-    pub(super) fn delete_series(&mut self, id: i64, gateway: &str) -> Result<()> {
+    pub fn delete_series(&mut self, id: i64, gateway: &str) -> Result<()> {
         for level in Level::ALL {
-            let freed_bytes = self.blocks(id, level).delete(i64::MIN..i64::MAX)?;
+            let freed_bytes = self.blocks(id, level).delete_all()?;
             self.shares().count(gateway, level, -freed_bytes)?;
         }
         self.repairs().remove(id)?;

@@ -1,6 +1,7 @@
 //! Tests the files of closed periods.
 
 use std::collections::BTreeMap;
+use std::process::Command;
 
 use proptest::prelude::*;
 
@@ -146,7 +147,98 @@ fn file_that_the_backup_lacks_too_is_reported_once() {
 }
 
 #[test]
-fn files_of_a_quarantined_database_stay() {
+fn copy_that_is_older_than_the_stored_events_replaces_no_good_database() {
+    let rig = rig_with_days(60);
+    let copy = copy(&rig);
+    for minutes in 1..=3 {
+        rig.store([event("g", "new", START_MS - minutes * MINUTE, json!({"a": minutes}))]);
+    }
+    (0..3).for_each(|number| rig.delete_file(number));
+    let before = rig.series("new", -HOUR..0);
+    fs::remove_file(files(&rig, "hours").pop_first().unwrap().0).unwrap();
+    rig.store([]);
+    assert_eq!(loss_needs_copy(&rig), Some(true));
+    put_back(&rig, &copy);
+    assert_eq!((rig.series("new", -HOUR..0), loss_needs_copy(&rig)), (before, Some(false)));
+}
+
+#[test]
+fn hours_of_a_long_time_expire_without_writing_a_file() {
+    let keep_for = Duration::from_millis(300 * DAY as u64);
+    let rig = Rig::starting_at(START_MS, Settings { keep_for, ..Settings::default() });
+    rig.store((1..300).map(|days| event("g", "d", START_MS - days * DAY, json!({"a": days}))));
+    let before = files(&rig, "hours");
+    for _ in 0..4 {
+        rig.run_for(5 * DAY);
+        rig.store([]);
+    }
+    let after = files(&rig, "hours");
+    let new_files = after.keys().filter(|path| !before.contains_key(*path)).count();
+    assert_eq!(new_files, 1, "only the period that was open");
+    assert!(!after.contains_key(before.first_key_value().unwrap().0));
+}
+
+#[test]
+fn deleted_series_changes_only_the_files_that_have_it() {
+    let rig = rig_with_days(100);
+    rig.store([event("g", "guest", START_MS - 50 * DAY, json!({"a": 1}))]);
+    rig.store([]);
+    let before = files(&rig, "hours");
+    let deleted = rig.history.with_database(|database| {
+        let device = database.catalog().device(None, "guest")?.unwrap();
+        let series = database.catalog().series(device.id)?;
+        database.delete_series(series[0].id, "g")?;
+        database.commit()
+    });
+    deleted.unwrap();
+    rig.store([]);
+    assert_eq!(files(&rig, "hours").keys().filter(|path| !before.contains_key(*path)).count(), 1);
+}
+
+#[test]
+#[ignore = "needs mounts"]
+fn full_disk_postpones_files_and_erasures_but_stops_no_chart() {
+    let rig = Rig::starting_at(START_MS, Settings::default());
+    let disk = SmallDisk::mount(rig.dir.path().join("periods"));
+    let days = |device| (1..40).map(move |days| event("g", device, START_MS - days * DAY, json!({"a": days})));
+    rig.store(days("d").chain(days("badge")));
+    let filler = disk.0.join("filler");
+    fs::write(&filler, vec![0; 2 << 20]).unwrap_err();
+    let before = (month(&rig), files(&rig, "hours"));
+
+    let erasure = Erasure { device: Some("badge".into()), to_ms: START_MS, at_ms: START_MS, ..Erasure::default() };
+    rig.history.stored.erasures.add(erasure);
+    rig.store(days("late"));
+    assert!((month(&rig), files(&rig, "hours")) == before);
+    assert_eq!(rig.series("late", -700 * HOUR..0), before.0);
+
+    fs::remove_file(filler).unwrap();
+    rig.store([]);
+    assert!(before.1.keys().all(|path| !path.exists()));
+    assert_eq!(rig.series("late", -700 * HOUR..0), before.0);
+}
+
+/// A file system of 1 MiB.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn mount(dir: PathBuf) -> Self {
+        fs::create_dir(&dir).unwrap();
+        assert!(
+            Command::new("mount").args(["-t", "tmpfs", "-o", "size=1m", "none"]).arg(&dir).status().unwrap().success()
+        );
+        Self(dir)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+#[test]
+fn files_of_a_quarantined_database_stay_until_the_loss_is_accepted() {
     let rig = rig_with_days(20);
     rig.delete_file(0);
     let before = files(&rig, "");
@@ -154,6 +246,10 @@ fn files_of_a_quarantined_database_stay() {
     fs::write(rig.dir.path().join("history.db"), [7; 8192]).unwrap();
     rig.store([]);
     assert!(files(&rig, "") == before);
+
+    crate::safekeeping::accept(rig.dir.path(), &rig.history.safekeeper().loss().unwrap()).unwrap();
+    rig.history.with_database(Database::commit).unwrap();
+    assert!(files(&rig, "").is_empty());
 }
 
 #[test]

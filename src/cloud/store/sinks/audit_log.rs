@@ -1,14 +1,14 @@
 //! Saves the audit of a files sink in increments, so that a commit costs only what it changes.
 //!
-//! The log is a series of stream states, of which the last one of each stream counts. The state file names the log and
-//! its committed length. A log that has doubled is replaced by a new one.
+//! The log is a series of stream states, each of which updates the one before. The state file names the log and its
+//! committed length. A log that has doubled is replaced by a new one.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
 use super::state::LogExtent;
-use tidegate_audit::LaneAudit;
+use tidegate_audit::{IncrementWriter, LaneAudit};
 use tidegate_common::sys::{files, quarantine, random};
 
 const PREFIX: &str = "state.log-";
@@ -22,6 +22,7 @@ const BYTES_MIN: u64 = 1 << 20;
 #[derive(Default)]
 pub struct AuditLog {
     open: Option<(File, LogExtent)>,
+    writer: IncrementWriter,
     /// Length at which the open log is replaced.
     bytes_max: u64,
     /// Whether no other log is left in the directory.
@@ -37,11 +38,11 @@ impl AuditLog {
         let mut bytes = Vec::new();
         let (mut file, mut extent) = match self.open.take().filter(|(_, extent)| extent.length < self.bytes_max) {
             Some(open) => {
-                audit.changed().for_each(|(.., part)| bytes.extend(part));
+                self.writer.write_changed(audit, &mut bytes);
                 open
             }
             None => {
-                audit.write_streams(&mut bytes);
+                self.writer = IncrementWriter::begin(audit, &mut bytes);
                 self.bytes_max = BYTES_MIN.max(2 * bytes.len() as u64);
                 self.is_alone = false;
                 let name = format!("{PREFIX}{}", random::hex16());

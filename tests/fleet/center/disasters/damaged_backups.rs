@@ -8,11 +8,12 @@ use serde_json::json;
 use super::BackedUpSite;
 use super::backups::objects;
 use super::rounds::flip_a_bit;
-use crate::cloud::history::eventually;
+use crate::cloud::history::{eventually, now_ms};
 use crate::fleet::center::post;
 use crate::support::files::{event_files, is_parquet};
 use crate::support::random::Random;
 use crate::support::server::Server;
+use tidegate_common::event::Timestamp;
 use tidegate_storage::testing::Mount;
 
 /// No other object of these backups is as large as one with the event of [`BackedUpSite::post_large_event`].
@@ -90,6 +91,46 @@ fn damaged_copy_of_a_parquet_file_costs_only_that_file() {
     let name = lost.rsplit('/').next().unwrap();
     eventually("the rule", || plant.site.run("alerts rules").1.contains("too-warm"));
     eventually("an audit that names the file", || plant.site.run("audit").1.contains(name));
+}
+
+#[test]
+fn older_copy_of_history_is_restored_with_its_own_periods() {
+    let mut plant = BackedUpSite::start(1);
+    let periods = plant.site.server.path("data/history/periods");
+    let files = || Vec::from_iter(fs::read_dir(&periods).into_iter().flatten().map(|entry| entry.unwrap().path()));
+    let time = Timestamp::from_unix_ms(now_ms() - 100 * 86_400_000);
+    let mut back_up_old_reading = |device: &str| {
+        let before = files();
+        let event = json!({
+            "specversion": "1.0", "id": "1", "source": "/plant", "subject": device, "type": "reading",
+            "time": time, "data": 71.5,
+        });
+        let request = ureq::post(format!("{}/v1/events", plant.site.gateways[0].url()));
+        request.content_type("application/cloudevents+json").send(event.to_string()).unwrap();
+        plant.site.server.wait_until(&format!("/v1/devices?name={device}"), |page| page["total"] == 1);
+        // A start closes the late readings, and the next one gives their file to the backup.
+        plant.site.server.stop();
+        plant.site.server.restart();
+        eventually("a new file", || files().iter().any(|file| !before.contains(file)));
+        plant.site.server.stop();
+        plant.site.server.restart();
+        plant.site.wait_backup();
+        (files(), objects(&plant.backup()))
+    };
+    let (older_files, older_objects) = back_up_old_reading("boiler");
+    let (_, all_objects) = back_up_old_reading("pump");
+    plant.site.server.kill9();
+    // The fleet's state has a second copy, and history has none.
+    for path in all_objects.keys().filter(|path| !older_objects.contains_key(*path)) {
+        if all_objects.keys().filter(|other| other.file_name() == path.file_name()).count() == 1 {
+            fs::remove_file(path).unwrap();
+        }
+    }
+
+    fs::remove_dir_all(plant.site.server.dir()).unwrap();
+    let said = plant.run_on_backup(&format!("restore --dir {}", plant.site.server.dir().display()), 1);
+    assert!(said.contains("history/history.db is damaged, so its older copy"), "{said}");
+    assert!(older_files.iter().all(|file| file.exists()), "{older_files:?} {said}");
 }
 
 #[test]
