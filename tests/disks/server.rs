@@ -46,6 +46,16 @@ fn quiet_server_with_a_hanging_disk_says_that_it_is_blind() {
 
 #[test]
 #[ignore = "needs root and mounts"]
+fn server_that_stops_on_a_read_only_disk_ends_the_alert_that_it_cannot_keep() {
+    let mut plant = Plant::start(Cell { fault: DiskFault::ReadOnly, is_busy: true, has_restart: false });
+    plant.disk.fail(DiskFault::ReadOnly);
+    assert!(plant.wait_for_critical_alert());
+    plant.center.server.signal("TERM");
+    plant.phone.wait_line("its disk cannot keep this alert");
+}
+
+#[test]
+#[ignore = "needs root and mounts"]
 fn somebody_hears_of_every_disk_fault_of_the_server() {
     thread::scope(|scope| {
         for fault in [DiskFault::ReadOnly, DiskFault::Hanging, DiskFault::NoBlocks, DiskFault::NoInodes] {
@@ -140,6 +150,9 @@ impl Plant {
             let devices = plant.get("/v1/devices")["items"].take();
             devices.as_array().into_iter().flatten().all(|device| device["state"] != "ok")
         });
+        let listed = self.center.run("gateways list", 0);
+        assert!(listed.contains("unknown; last known"), "{listed}");
+        assert!(self.get("/v1/status")["problems"].to_string().contains("the alerts of devices cannot arrive"));
         assert_eq!(self.status_of("/"), Some(200), "the console");
         assert_eq!(self.status_of("/readyz"), Some(503));
         assert_eq!(self.heartbeats(), heartbeats);

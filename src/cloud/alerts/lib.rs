@@ -17,7 +17,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 pub use self::audience::{Audience, console_url};
 pub use self::conditions::{Conditions, ProblemList};
@@ -84,6 +84,8 @@ const SAVED_BYTES_BURST: u64 = 256 << 20;
 const STALLED_AFTER: Duration = Duration::from_secs(120);
 /// A shorter pause of the whole process delays an alert no more than a failed disk may.
 const REPORTED_PAUSE_MS_MIN: i64 = 120_000;
+/// The time that a process on a failed disk gives its receivers when it stops.
+const LAST_MESSAGES_TIME: Duration = Duration::from_secs(3);
 const LISTED_ALERTS_MAX: usize = 500;
 /// Maximum number of alerts whose newest values are looked up in history.
 const COURSES_MAX: usize = 2000;
@@ -319,6 +321,7 @@ impl Alerts {
         let bytes = FORMAT.encode_json(&state);
         file.saved_ms = now.elapsed_ms;
         let Err(error) = files::replace_private(&file.path, &bytes, FILE_MODE) else {
+            self.engine().last_saved_number = state.last_number;
             file.budget.take(bytes.len() as u64);
             file.is_failing = false;
             return;
@@ -328,6 +331,13 @@ impl Alerts {
             tracing::warn!(file = %file.path.display(), %error, "cannot save the state of alerts; they are still sent");
         }
         file.is_failing = true;
+    }
+
+    /// Ends the alerts that the next process will not know, and so could never end. Call it after the last save.
+    pub async fn end_unsaved(&self) {
+        if engine::pauses::end_unsaved(&mut self.engine(), self.now()) {
+            let _ = timeout(LAST_MESSAGES_TIME, self.run_senders()).await;
+        }
     }
 
     /// Runs `work`, which may block, again and again. `pause` gets the time that it took.

@@ -9,9 +9,9 @@
 //!
 //! The age of a proof is counted in ticks, so a process that was starved or frozen gets the time to renew it.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::lane_monitor::{LaneMonitor, blocking_problem};
@@ -20,7 +20,7 @@ use tidegate_cloud_config::{Pulsar, Sink};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_pulsar::names;
-use tidegate_topics::{Cluster, OutgoingMessage, TopicError, WriteError, Writer};
+use tidegate_topics::{Cluster, OutgoingMessage, TopicError, Writer};
 
 /// The name under which a lane's status has the problem that its proof is missing.
 pub const PART: &str = "proof";
@@ -39,7 +39,7 @@ struct ProofWatch {
     missing_after_ticks: u64,
     /// `None` for a sink that needs no probes.
     writer: Option<Writer>,
-    last_error: Mutex<Option<WriteError>>,
+    has_probe_failed: AtomicBool,
 }
 
 /// Starts the task that makes the lane of `monitor` unready while `sink` has no recent proof.
@@ -59,7 +59,7 @@ pub fn start(
         writer = Some(handle);
     }
     let missing_after_ticks = MISSING_AFTER_TICKS + sinks::commit_after(sink).as_secs();
-    let watch = ProofWatch { monitor, missing_after_ticks, writer, last_error: Mutex::default() };
+    let watch = ProofWatch { monitor, missing_after_ticks, writer, has_probe_failed: AtomicBool::new(false) };
     tasks.spawn_contained("proof", async move {
         tokio::select! {
             () = stopping.cancelled() => {}
@@ -97,7 +97,10 @@ impl ProofWatch {
             let error = writer.write(probe).await.err();
             is_first &= error.is_some();
             let pause = if error.is_some() { RETRY_PAUSE } else { PROBE_PAUSE };
-            *self.last_error.lock() = error;
+            let had_failed = self.has_probe_failed.swap(error.is_some(), Relaxed);
+            if let Some(error) = error.filter(|_| !had_failed) {
+                tracing::info!(%error, "the broker has not stored a test write; retrying");
+            }
             sleep(pause).await;
         }
     }
@@ -111,14 +114,12 @@ impl ProofWatch {
         if self.writer.is_none() {
             return "the sink has not answered for over a minute; check its server, and the network to it".to_owned();
         }
-        match &*self.last_error.lock() {
-            Some(error) => format!(
-                "the broker has stored no test write for over a minute; check whether its disk hangs, is full or is \
-                 read-only ({error})"
-            ),
-            None => "no test write has passed through the broker into the sink for over a minute; check whether the \
-                     disk of either hangs, is full or is read-only"
-                .to_owned(),
-        }
+        let text = if self.has_probe_failed.load(Relaxed) {
+            "the broker has stored no test write for over a minute; check whether its disk hangs, is full or is read-only"
+        } else {
+            "no test write has passed through the broker into the sink for over a minute; check whether the disk of \
+             either hangs, is full or is read-only"
+        };
+        text.to_owned()
     }
 }

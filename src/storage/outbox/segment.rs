@@ -313,9 +313,16 @@ pub fn catch_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 /// Converts a sled error into an I/O error, preserving kinds such as a full disk.
 fn io_error(error: sled::Error) -> io::Error {
     match error {
-        sled::Error::Io(e) => e,
+        sled::Error::Io(e) => os_error_in(&e).unwrap_or(e),
         other => io::Error::other(other.to_string()),
     }
+}
+
+/// sled 0.34.7 passes on a copy of an earlier error, whose message is the original's `Debug` text.
+fn os_error_in(copy: &io::Error) -> Option<io::Error> {
+    let debug = copy.get_ref()?.to_string();
+    let (code, _) = debug.split_once("Os { code: ")?.1.split_once(',')?;
+    code.parse().ok().map(io::Error::from_raw_os_error)
 }
 
 #[cfg(test)]
@@ -323,6 +330,14 @@ mod tests {
     use super::super::block::{self, Group};
     use super::super::{Codec, RunId};
     use super::*;
+
+    #[test]
+    fn error_that_sled_has_copied_keeps_its_code() {
+        let original = sled::Error::Io(io::Error::from_raw_os_error(30));
+        let copy = original.clone();
+        assert_eq!(io_error(copy.clone()).to_string(), io_error(original).to_string());
+        assert_eq!(io_error(copy).raw_os_error(), Some(30));
+    }
 
     #[test]
     fn segment_that_fills_slowly_stays_small() {

@@ -449,8 +449,9 @@ fn provisioned(config: &CloudConfig, file: &str, is_standalone: bool) -> Vec<Fin
         }
         Err(ProvisionError::Access { cluster, error }) => {
             let mut diagnosis = error.diagnosis().with_context(&format!("cannot access cluster {cluster}"));
-            if is_standalone && matches!(*error, AdminError::Unreachable { is_port_closed: true, .. }) {
-                diagnosis.remedy = Some(START_STANDALONE.to_owned());
+            if config.is_embedded && matches!(*error, AdminError::Unreachable { is_port_closed: true, .. }) {
+                let remedy = if is_standalone { START_STANDALONE } else { "start the server, which runs this broker" };
+                diagnosis.remedy = Some(remedy.to_owned());
             }
             vec![Finding::from_diagnosis("provisioned", diagnosis, why_unknown, "check pulsar.admin")]
         }

@@ -23,9 +23,9 @@ pub fn further_files(problem: &Problem, files: &[Damage]) -> String {
 
 /// Says why a server whose data disk is not mounted does not start.
 pub fn missing_state(config: CloudConfig) -> Check {
-    Check::blocking(CHECK, move || match fleet_state::ensure_present(&config) {
+    Check::blocking("disk", move || match fleet_state::ensure_present(&config) {
         Ok(()) => Vec::new(),
-        Err(error) => vec![Finding::from_error(CHECK, &error, "the server does not start", "")],
+        Err(error) => vec![Finding::from_error("disk", &error, "the server does not start", "")],
     })
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::finding::Finding;
 use tidegate_common::sys::machine::FileSystem;
-use tidegate_common::sys::quarantine;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_storage::disk_space::{DiskSpace, FREE_BYTES_MIN};
 
 const NAME: &str = "disk";
@@ -56,8 +56,11 @@ pub fn check(target: &DiskTarget) -> Vec<Finding> {
         }
         Err(e) => {
             let what = format!("cannot write and sync in {}: {e}", existing_dir.display());
-            let remedy =
-                format!("free up space, remount it read-write (mount -o remount,rw), or change {}", target.key);
+            let remedy = if files::is_full(&e) {
+                format!("free up space, or change {}", target.key)
+            } else {
+                format!("look for disk errors with dmesg; unmount, fsck and mount the disk, or change {}", target.key)
+            };
             Finding::error(NAME, what, "no events can be accepted", remedy)
         }
     });

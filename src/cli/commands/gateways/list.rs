@@ -4,18 +4,20 @@ use clap::Args;
 use serde_json::Value;
 
 use super::fetch::{describe_reach, reported_raw};
-use crate::client::cloud::CloudArgs;
+use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::client::gateway_state::{labels, last_known_problems, running, state};
 use crate::client::inference::describe_lack;
 use crate::terminal::error::CliError;
+use crate::terminal::output::print_error;
 use crate::terminal::table::table;
 use crate::terminal::text::{ago, document_label, json_line, lasted, or_dash, rough_duration};
 use tidegate_api::call::Call;
 use tidegate_api::gateways::{GatewayView, LinkUsageView, RejectionView};
 use tidegate_api::members::{UnknownKeyList, UnknownKeyView};
 use tidegate_api::routes::Operation;
+use tidegate_api::status::Status;
 use tidegate_common::event::Timestamp;
-use tidegate_fleet::problem::Problem;
+use tidegate_fleet::problem::{Problem, ProblemCode, Severity};
 
 pub const AFTER: &str = "\
   tidegate gateways list --group plant-7
@@ -69,10 +71,11 @@ pub fn list(args: &ListArgs) -> Result<String, CliError> {
     if gateways.is_empty() {
         return Ok(format!("no gateway has reported yet; add one with \"tidegate gateways token create\"\n{unknown}"));
     }
+    let is_current = !warn_of_blind_server(&cloud);
     if args.health {
         return Ok(health(&gateways));
     }
-    Ok(overview(&gateways) + &unknown)
+    Ok(overview(&gateways, is_current) + &unknown)
 }
 
 pub fn show(args: &ShowArgs) -> Result<String, CliError> {
@@ -83,10 +86,11 @@ pub fn show(args: &ShowArgs) -> Result<String, CliError> {
     }
     let gateway: GatewayView = cloud.get(&call)?;
     let gateways = std::slice::from_ref(&gateway);
+    let overview = overview(gateways, !warn_of_blind_server(&cloud));
     if gateway.health.is_none() {
-        return Ok(overview(gateways));
+        return Ok(overview);
     }
-    let mut out = format!("{}\n{}", overview(gateways), health(gateways));
+    let mut out = format!("{overview}\n{}", health(gateways));
     if let Some(raw) = reported_raw(&gateway) {
         let reach = describe_reach(raw.since_ms);
         out += &format!("\n{} keeps {} raw events in {}; {reach}\n", gateway.name, raw.kept, size(raw.bytes));
@@ -97,9 +101,22 @@ pub fn show(args: &ShowArgs) -> Result<String, CliError> {
     Ok(out)
 }
 
-fn overview(gateways: &[GatewayView]) -> String {
+/// Returns whether the server has a problem that may keep the gateways' reports from it.
+fn warn_of_blind_server(cloud: &CloudClient) -> bool {
+    let mut problems = cloud.get::<Status>(Operation::GetStatus).map(|status| status.problems).unwrap_or_default();
+    problems.retain(|problem| {
+        problem.severity == Severity::Critical
+            && matches!(problem.code, ProblemCode::NotStoring | ProblemCode::AlertsBlind)
+    });
+    for problem in &problems {
+        print_error(&format!("warning: this list may be outdated, because {}\n", problem.text()));
+    }
+    !problems.is_empty()
+}
+
+fn overview(gateways: &[GatewayView], is_current: bool) -> String {
     let head = ["GATEWAY", "GROUPS", "LABELS", "JOIN TOKEN", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
-    table(&head, &gateways.iter().flat_map(rows).collect::<Vec<_>>())
+    table(&head, &gateways.iter().flat_map(|gateway| rows(gateway, is_current)).collect::<Vec<_>>())
 }
 
 /// Returns a table of the keys that the cloud does not know, or nothing if there are none.
@@ -197,7 +214,7 @@ pub(super) fn size(bytes: u64) -> String {
 }
 
 /// Returns the gateway's row, and one row per machine if it has clones.
-fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
+fn rows(gateway: &GatewayView, is_current: bool) -> Vec<Vec<String>> {
     let id = &gateway.gateway;
     let mut rows = vec![vec![
         gateway.name_and_id(),
@@ -208,7 +225,7 @@ fn rows(gateway: &GatewayView) -> Vec<Vec<String>> {
         last_seen(gateway),
         or_dash(running(gateway).map(|running| document_label(&running.document))),
         or_dash(gateway.assignment.as_ref().map(|assigned| document_label(&assigned.document))),
-        state(gateway),
+        if is_current { state(gateway) } else { format!("unknown; last known: {}", state(gateway)) },
     ]];
     if gateway.machines.len() < 2 {
         return rows;

@@ -78,6 +78,8 @@ pub struct Engine {
     device_labels: Arc<DeviceLabels>,
     pub wording: Wording,
     pub needs_saving: bool,
+    /// The number of the newest record that is on the disk.
+    pub last_saved_number: u64,
 }
 
 /// The part of the engine that survives a restart.
@@ -126,6 +128,7 @@ impl Default for SavedState {
 impl Engine {
     pub fn restore(saved: SavedState) -> Self {
         Self {
+            last_saved_number: saved.last_number,
             saved,
             pending: BTreeMap::new(),
             device_labels: Arc::default(),

@@ -1,7 +1,7 @@
-//! Reports a time in which the server did not run. Nobody could be told then, so the alert is over when it is sent.
-//! `[pure]`
+//! Tells of the times in which the server does not run. `[pure]`
 
 use super::record::{Cause, Record};
+use super::table::GatewayTable;
 use super::{Engine, Now};
 use tidegate_api::alerts::{Alert, Facts, Key, State};
 use tidegate_readings::rules::{Severity, When};
@@ -9,7 +9,7 @@ use tidegate_readings::rules::{Severity, When};
 /// Stands in for a rule's name.
 const PAUSED_RULE: &str = "server-paused";
 
-/// Notifies of a pause that has ended at `now`.
+/// Notifies of a pause that has ended at `now`. Nobody could be told then, so the alert is over when it is sent.
 pub fn report_pause(engine: &mut Engine, pause_ms: i64, now: Now) {
     let key = Key { rule: PAUSED_RULE.to_owned(), ..Key::default() };
     let text = format!(
@@ -26,4 +26,24 @@ pub fn report_pause(engine: &mut Engine, pause_ms: i64, now: Now) {
     table.devices.entry(String::new()).or_default().push(record);
     table.size += 1;
     engine.note_change(alert);
+}
+
+/// Ends the server's own findings that are not on the disk, and returns whether there were any. The next process reads
+/// the gateways' episodes again.
+pub fn end_unsaved(engine: &mut Engine, now: Now) -> bool {
+    let reason =
+        "the server stops, and its disk cannot keep this alert; a new one comes if the fault outlasts the restart";
+    let mut ended = Vec::new();
+    for record in engine.saved.tables.values_mut().flat_map(GatewayTable::records_mut) {
+        if record.is_firing() && record.number > engine.last_saved_number && matches!(record.cause, Cause::Condition(_))
+        {
+            record.end_unwatched(reason, now);
+            ended.push(record.alert.clone());
+        }
+    }
+    let has_ended_any = !ended.is_empty();
+    for alert in ended {
+        engine.note_change(alert);
+    }
+    has_ended_any
 }

@@ -145,6 +145,10 @@ impl Monitoring {
             let _permit = permit;
             query(&described)
         });
+        // A disk that hangs can keep history locked for good.
+        if self.alerts.as_ref().is_some_and(|alerts| alerts.has_failed_sink()) {
+            return timeout(WAIT_MAX, answering).await.map_err(|_| QueryError::Busy)??;
+        }
         answering.await?
     }
 
@@ -217,9 +221,11 @@ impl Monitoring {
         while stopping.run_until_cancelled(alerts.clone().run(conditions.clone(), self.history())).await.is_some() {
             sleep(RESTART_PAUSE).await;
         }
-        if timeout(STOP_TIMEOUT, spawn_blocking(move || alerts.save())).await.is_err() {
+        let saving = alerts.clone();
+        if timeout(STOP_TIMEOUT, spawn_blocking(move || saving.save())).await.is_err() {
             tracing::debug!("the state of alerts was not saved in time");
         }
+        alerts.end_unsaved().await;
     }
 
     async fn run_history(&self, stopping: &CancellationToken) {

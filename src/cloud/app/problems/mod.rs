@@ -26,6 +26,7 @@ use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::receivers::NotifyFormat;
+use tidegate_config::shared::EPISODES_LANE;
 use tidegate_control::Control;
 use tidegate_fleet::problem::{Problem, ProblemCode, Severity};
 use tidegate_history::History;
@@ -56,6 +57,8 @@ pub(crate) struct WatchedParts {
 
 pub(crate) struct ServerProblems {
     parts: WatchedParts,
+    /// The name of the sink from which the alerts read the episodes.
+    alerts_sink: Option<String>,
     clock: Clock,
     /// The running time at the start.
     started_ms: i64,
@@ -79,6 +82,7 @@ impl ServerProblems {
         let problems = Arc::new(Self {
             parts,
             clock: clock.clone(),
+            alerts_sink: config.local_files().map(|files| files.name.clone()),
             started_ms: clock.running_ms(),
             locked_topics: lock_watch::start(tasks, config),
             forecasts: DiskForecasts::new(config),
@@ -104,7 +108,7 @@ impl ServerProblems {
         let mut survey = Survey::default();
         let lanes: Vec<LaneStatus> = self.parts.lanes.iter().map(LaneMonitor::status).collect();
         for of_sink in lanes.chunk_by(|one, next| one.sink == next.sink) {
-            add_storing(&mut survey, of_sink);
+            add_storing(&mut survey, of_sink, self.alerts_sink.as_ref() == Some(&of_sink[0].sink));
             self.add_upkeep(&mut survey, of_sink);
         }
         self.forecasts.add_to(&mut survey);
@@ -277,12 +281,14 @@ pub fn damage_problem(Damage { file, text, remedy, is_healed }: &Damage) -> Prob
 }
 
 /// `lanes` are those of one sink.
-fn add_storing(survey: &mut Survey, lanes: &[LaneStatus]) {
+fn add_storing(survey: &mut Survey, lanes: &[LaneStatus], feeds_alerts: bool) {
     let stopped = || lanes.iter().filter(|lane| !lane.ready);
     let Some(first) = stopped().next() else { return };
+    let is_blind = feeds_alerts && stopped().any(|lane| lane.lane == EPISODES_LANE);
+    let effect = if is_blind { ". Until then, the alerts of devices cannot arrive" } else { "" };
     let problem = |severity, lane: &LaneStatus, reason: &str| {
         let summary = format!("the sink {} is not storing events", lane.sink);
-        Problem::new(severity, ProblemCode::NotStoring, summary, format!("lane {}: {reason}", lane.lane))
+        Problem::new(severity, ProblemCode::NotStoring, summary, format!("lane {}: {reason}{effect}", lane.lane))
             .about(&lane.sink)
     };
     if let Some((lane, fault)) = stopped().find_map(|lane| Some((lane, sink_fault(lane)?))) {
