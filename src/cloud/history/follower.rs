@@ -172,7 +172,7 @@ impl<'f> Follower<'f> {
             self.salvage_damaged_files()?;
             // A file would otherwise be written again for each part of the round.
             if self.trim_if_due()? == TrimRound::Finished {
-                self.close_periods()?;
+                self.close_periods(CLOSED_BYTES_PER_POLL)?;
             }
             self.history.lock_progress().problem = None;
             backoff.reset();
@@ -333,9 +333,9 @@ impl<'f> Follower<'f> {
         Ok(TrimRound::Unfinished)
     }
 
-    fn close_periods(&self) -> Result<(), HistoryError> {
+    fn close_periods(&self, work_bytes_max: i64) -> Result<(), HistoryError> {
         let mut work_bytes = 0;
-        while work_bytes < CLOSED_BYTES_PER_POLL && !self.stop.is_set() {
+        while work_bytes < work_bytes_max && !self.stop.is_set() {
             let Some(bytes) = self.history.with_database(|database| database.closer().close_next())? else { break };
             work_bytes += bytes;
         }
@@ -388,6 +388,10 @@ impl LaneReader<'_, '_> {
         self.add_batch()?;
         self.follower.history.with_database(|database| database.bookmarks().save(self.dir, bookmark))?;
         self.has_added = false;
+        // A backlog that fills the memory would otherwise pile up in the table, and make each commit larger than the last.
+        if self.follower.history.with_database(|database| Ok(database.has_filled_memory()))? {
+            self.follower.close_periods(i64::MAX)?;
+        }
         self.follower.maintain()
     }
 }

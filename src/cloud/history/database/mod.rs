@@ -217,6 +217,8 @@ pub struct Database {
     was_frozen: bool,
     /// Set after a change that is large, or that a restart could not repeat from the stored events.
     needs_commit: Cell<bool>,
+    /// Whether the changed blocks have reached their limit since the last commit.
+    has_filled_memory: Cell<bool>,
     unsaved: RefCell<UnsavedBlocks>,
     waiting: RefCell<BTreeMap<FileKey, WaitingBlocks>>,
     /// The files for which the disk had no room, with the running time of their next attempt.
@@ -275,6 +277,7 @@ impl Database {
             unsaved_sum,
             was_frozen: false,
             needs_commit: Cell::new(false),
+            has_filled_memory: Cell::new(false),
             unsaved: RefCell::default(),
             waiting,
             postponed: BTreeMap::new(),
@@ -297,6 +300,7 @@ impl Database {
         self.unsaved_sum.save(&self.sql)?;
         self.committed_changes = self.sql.total_changes();
         self.needs_commit.set(false);
+        self.has_filled_memory.set(false);
         if self.was_frozen {
             return self.sql.execute_batch("commit; begin");
         }
@@ -324,7 +328,11 @@ impl Database {
     }
 
     pub fn needs_commit(&self) -> bool {
-        self.needs_commit.get()
+        self.needs_commit.get() || self.has_filled_memory()
+    }
+
+    pub fn has_filled_memory(&self) -> bool {
+        self.has_filled_memory.get()
     }
 
     /// Returns the number of devices and series, as the quota counts them.

@@ -100,7 +100,7 @@ impl RecentBlocks<'_> {
         }
         if unsaved.memory_bytes > memory_bytes_max(self.database) {
             unsaved.save(self.database)?;
-            self.database.needs_commit.set(true);
+            self.database.has_filled_memory.set(true);
         }
         Ok(added_bytes)
     }

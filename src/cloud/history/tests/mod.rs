@@ -82,6 +82,13 @@ impl Rig {
 
     /// Stores `events` in a new file, and lets a new follower catch up.
     fn store(&self, events: impl IntoIterator<Item = Value>) {
+        self.write_file(events);
+        self.history.close_database();
+        follower::run(&self.history, &StopWhenCaughtUp(&self.history));
+        self.history.open_database().unwrap();
+    }
+
+    fn write_file(&self, events: impl IntoIterator<Item = Value>) {
         let lane = self.dir.path().join("telemetry");
         let file_number = self.stored_files.replace(self.stored_files.get() + 1);
         let file = lane.join(format!("2026-01-01T00-00-00Z-{file_number:06}.ndjson.zst"));
@@ -89,10 +96,6 @@ impl Rig {
         fs::write(&file, zstd::encode_all(lines.as_bytes(), 1).unwrap()).unwrap();
         let written = UNIX_EPOCH + Duration::from_millis(self.history.clock.unix_ms_or_zero());
         fs::File::open(file).unwrap().set_modified(written).unwrap();
-
-        self.history.close_database();
-        follower::run(&self.history, &StopWhenCaughtUp(&self.history));
-        self.history.open_database().unwrap();
     }
 
     fn delete_file(&self, number: usize) {

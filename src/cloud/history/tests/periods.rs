@@ -53,6 +53,29 @@ fn database_does_not_grow_with_the_past() {
 }
 
 #[test]
+fn long_backlog_moves_to_files_before_its_end() {
+    /// Stops the follower as soon as there is a file.
+    struct StopAtFirstFile<'r>(&'r Rig);
+
+    impl StopSignal for StopAtFirstFile<'_> {
+        fn is_set(&self) -> bool {
+            self.0.dir.path().join("periods").exists()
+        }
+
+        fn is_set_within(&self, _: Duration) -> bool {
+            true
+        }
+    }
+
+    let rig = Rig::starting_at(START_MS, Settings::default());
+    let data = Value::from_iter((0..500).map(|field| (format!("s{field}"), 1)));
+    // Each reading begins a block of its own, and 160,000 of those fill the memory.
+    rig.write_file((100..500).map(|number| event("g", "d", START_MS - number * 12 * HOUR, data.clone())));
+    follower::run(&rig.history, &StopAtFirstFile(&rig));
+    assert!(!files(&rig, "hours").is_empty() && rig.history.progress().complete_ms.is_none());
+}
+
+#[test]
 fn new_day_changes_no_closed_hours_and_late_reading_only_its_own() {
     let rig = rig_with_days(100);
     let before = files(&rig, "hours");
