@@ -6,7 +6,8 @@
 `year`      200 devices with a year, beside the same with 17 days
 `closing`   the rarer jobs, such as closing periods and merging a day's files, per event that they handle
 `years`     20 devices with two years: history's size, one more day's backup, and charts, beside BEFORE
-`thousand`  1,000 gateways in 1 GB. SIMULATOR is from `cargo build --release -p tidegate-fleet-simulator`.
+`thousand`  1,000 gateways in 1 GB. Their month has an event per device each PAST_HOURS, by default 6. SIMULATOR is
+            from `cargo build --release -p tidegate-fleet-simulator`.
 
 Each device sends every 20 s for MINUTES, by default 31, which include two of history's commits. sensors.py describes
 DATA. `closing` and `years` need the package faketime, and `thousand` needs the control group `memory`.
@@ -78,10 +79,12 @@ class Site:
     def settle(self):
         """Waits until the server has worked off what its past has left."""
         self.catch_up()
+        # The other threads never rest while 1,000 gateways report.
+        used = lambda: sum(joined.cpu_by_thread(self.server.process)[name] for name in ("history", "compaction", "backup"))
         while True:
-            used = joined.cpu(self.server.process)
+            before = used()
             time.sleep(15)
-            if joined.cpu(self.server.process) - used < 0.5:
+            if used() - before < 0.3:
                 return
 
     def restart_with(self, config):
@@ -376,7 +379,7 @@ class SimulatedSite(Site):
 
 
 def thousand(simulator):
-    gateways, past_interval = int(os.environ.get("GATEWAYS", 1000)), int(os.environ.get("PAST_HOURS", 1)) * HOUR
+    gateways, past_interval = int(os.environ.get("GATEWAYS", 1000)), int(os.environ.get("PAST_HOURS", 6)) * HOUR
     devices, site = Fleet(20 * gateways, gateways), SimulatedSite(simulator, gateways)
     now = int(time.time())
     progress("the gateways have joined")

@@ -257,6 +257,10 @@ impl<'d> Drawing<'d> {
 
     /// Adds "no value" at each death, and marks the pieces that could not be split at one.
     fn end_values_at_deaths(&mut self, now_ms: i64) {
+        // Copying the pieces is a large part of a long chart's time.
+        if self.deaths.position(i64::MAX) == 0 && self.deaths_known_from_ms.is_none() {
+            return;
+        }
         let mut pieces = std::mem::take(&mut self.pieces).into_iter().peekable();
         self.pieces.reserve(pieces.len());
         while let Some(mut piece) = pieces.next() {
@@ -319,13 +323,14 @@ impl<'d> Drawing<'d> {
 
     /// Replaces the pieces of the level `coarser` that must be split with their buckets of `level`, where it has all.
     fn split_into(&mut self, database: &Database, level: Level, coarser: Level) -> rusqlite::Result<()> {
-        if !self.pieces.iter().any(|piece| piece.level == Some(coarser) && self.must_split(piece)) {
-            return Ok(());
-        }
-        let mut pieces = Vec::new();
-        for piece in std::mem::take(&mut self.pieces) {
-            let range_ms = coarser.range_ms(coarser.slot_at(piece.summary.first_ms));
+        let first = self.pieces.iter().position(|piece| piece.level == Some(coarser) && self.must_split(piece));
+        let Some(first) = first else { return Ok(()) };
+        let mut pieces = Vec::with_capacity(2 * self.pieces.len());
+        let mut old_pieces = std::mem::take(&mut self.pieces).into_iter();
+        pieces.extend(old_pieces.by_ref().take(first));
+        for piece in old_pieces {
             if piece.level == Some(coarser) && self.must_split(&piece) {
+                let range_ms = coarser.range_ms(coarser.slot_at(piece.summary.first_ms));
                 let finer = database.blocks(self.series.id, level).read(level.slots_in(&range_ms))?;
                 if finer.iter().map(|(_, bucket)| bucket.samples).sum::<i64>() == piece.summary.samples {
                     pieces.extend(finer.into_iter().map(|(_, summary)| Piece::of(summary, level)));
