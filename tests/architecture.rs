@@ -173,6 +173,7 @@ fn no_code_searches_or_edits_our_own_sentences() {
         ("pulsar/admin_error.rs", "Pulsar and the resolver"),
         ("pulsar/wire/error.rs", "Pulsar"),
         ("readings/series/formats.rs", "Sparkplug"),
+        ("storage/outbox/segment.rs", "sled"),
     ];
     let mut wrong = Vec::new();
     for path in product_sources("src").into_iter().chain(files_of_type(Path::new("src/console"), "js")) {

@@ -10,8 +10,8 @@ use super::database::{Database, checksum};
 use super::{History, HistoryError, safekeeping};
 use tidegate_common::sys::quarantine;
 
-/// More damaged files at once point to a fault of the whole folder, which may pass. The database is then quarantined
-/// instead, and the files stay as they are.
+/// Number of files that are quarantined at once. If there are more, and none is intact, that points to a fault of the whole
+/// folder, which may pass. The database is then quarantined instead, and the files stay as they are.
 pub const DAMAGED_FILES_MAX: usize = 8;
 
 /// Notes the files that are missing or cut. Reads them all if they have at most `read_bytes_max`.
@@ -32,14 +32,15 @@ pub fn salvage(history: &History, database: &mut Database) -> Result<(), History
         return Ok(());
     }
     let mut files = database.period_files()?;
+    let listed_count = files.len();
     files.retain(|file| noted.contains(&file.path));
     let files = only_damaged(files)?;
-    if files.len() > DAMAGED_FILES_MAX {
+    if files.len() > DAMAGED_FILES_MAX && files.len() == listed_count {
         return Err(checksum::damage(format!("{} files of its periods are damaged or missing", files.len())).into());
     }
+    files.iter().take(DAMAGED_FILES_MAX).try_for_each(|file| keep(&history.dir, file))?;
+    history.list_quarantined();
     for file in &files {
-        keep(&history.dir, file)?;
-        history.list_quarantined();
         database.closer().salvage(file)?;
     }
     database.commit()?;

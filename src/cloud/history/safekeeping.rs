@@ -67,6 +67,18 @@ impl FrozenFile {
 }
 
 impl Loss {
+    /// Returns the place that the file had before it was quarantined.
+    pub fn original_path(&self) -> PathBuf {
+        if !quarantine::is_quarantined(&self.path) {
+            return self.path.clone();
+        }
+        let path = self.path.with_extension("");
+        match path.file_name().filter(|_| path.extension().is_some_and(|extension| extension == "parquet")) {
+            Some(name) => path.with_file_name(periods::FOLDER).join(name),
+            None => path,
+        }
+    }
+
     fn of_database(path: PathBuf) -> Self {
         let text = "history was damaged, so charts have only the events that are still stored; if no backup has it, \
                     delete this file to accept that";
@@ -314,9 +326,9 @@ pub fn accept(dir: &Path, loss: &Loss) -> std::io::Result<()> {
     files::remove_if_exists(&incoming_path(dir))
 }
 
-/// Returns whether a quarantined database or a copy may list files that the present database does not.
-pub(super) fn has_other_database(dir: &Path) -> bool {
-    is_copy_arriving(dir) || !quarantined(dir, FILE).is_empty()
+/// Returns whether a file that the database does not list may be the only good copy of something that is lost.
+pub(super) fn may_need_unlisted_files(dir: &Path) -> bool {
+    is_copy_arriving(dir) || !lost_files(dir).is_empty()
 }
 
 pub(super) fn is_copy_arriving(dir: &Path) -> bool {

@@ -162,9 +162,7 @@ fn heal_history(dir: &Path, loss: &Loss, copies: &BackupCopies<'_>) -> Result<bo
             fetch_period(&file, copies)?;
         }
         safekeeping::put_back(dir)?;
-        let damaged =
-            if quarantine::is_quarantined(&loss.path) { loss.path.with_extension("") } else { loss.path.clone() };
-        damage::healed(damaged, "the file was damaged or missing; it is back from the backup");
+        damage::healed(loss.original_path(), "the file was damaged or missing; it is back from the backup");
         Ok(true)
     });
     files::remove_if_exists(&incoming)?;

@@ -352,7 +352,7 @@ impl Database {
         unlisted
             .retain(|path| path.extension().is_some_and(|extension| extension == "parquet") && !listed.contains(path));
         // This comes after the listing, because the files of the backup's copy can arrive at any time.
-        if unlisted.is_empty() || safekeeping::has_other_database(&self.dir) {
+        if unlisted.is_empty() || safekeeping::may_need_unlisted_files(&self.dir) {
             return Ok(());
         }
         // The commits of a frozen database were not synced.

@@ -140,6 +140,29 @@ fn lost_file_is_derived_again_while_its_events_are_stored() {
 }
 
 #[test]
+fn many_lost_files_cost_no_others() {
+    let rig = rig_with_days(60);
+    rig.delete_file(0);
+    let hours = files(&rig, "hours");
+    files(&rig, "quarter-hours").keys().take(20).for_each(|path| fs::remove_file(path).unwrap());
+    rig.store([]);
+    assert!(files(&rig, "hours") == hours && !hours.is_empty());
+    assert_eq!(arrived(&rig.series("d", -1400 * HOUR..-800 * HOUR)[0]).len(), 600);
+}
+
+#[test]
+fn file_that_is_put_back_by_hand_stays_until_the_loss_is_accepted() {
+    let rig = rig_with_days(20);
+    let (path, content) = files(&rig, "hours").pop_first().unwrap();
+    fs::remove_file(&path).unwrap();
+    rig.store([]);
+    assert_eq!(rig.history.safekeeper().loss().unwrap().original_path(), path);
+    fs::write(&path, content).unwrap();
+    rig.store([]);
+    assert!(path.exists());
+}
+
+#[test]
 fn check_finds_a_damaged_file_and_the_copy_heals_it() {
     let rig = rig_with_days(20);
     rig.delete_file(0);
