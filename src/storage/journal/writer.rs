@@ -255,12 +255,18 @@ impl Writer {
             let until = match &state.phase {
                 Phase::Failing(_, at) => Some(*at),
                 Phase::Healthy => self.due,
+                Phase::Ready(_) => Some(now + RETRY_MAX),
                 // Only a caller can advance these phases. Ignore `due`, because an expired deadline would cause a busy
                 // loop.
-                Phase::Ready(_) | Phase::Rewriting | Phase::Incomplete(_) => None,
+                Phase::Rewriting | Phase::Incomplete(_) => None,
             };
             let timeout = until.map(|u| u.saturating_duration_since(now));
             state = Self::sleep(&shared, state, 1, timeout);
+            // The caller may put off its rewrite until the limit has grown.
+            if matches!(state.phase, Phase::Ready(_)) {
+                MutexGuard::unlocked(&mut state, || self.log.update_disk_limit());
+                state.disk_limit = self.log.disk_limit;
+            }
         }
     }
 

@@ -104,6 +104,27 @@ async fn journal_loses_nothing_on_externally_filled_disk_and_recovers() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and mounts"]
+async fn journal_that_waits_for_its_rewrite_notices_freed_space() {
+    let mount = Mount::tmpfs(2 << 20);
+    let (journal, _) = open(&mount.path().join("journal"), vast());
+    journal.durable(journal.append(&[b"first"]).unwrap()).await.unwrap();
+    let hog = mount.path().join("hog");
+    fs::write(&hog, vec![0; 1_900_000]).unwrap();
+    fill(&journal).await;
+    fs::File::options().write(true).open(&hog).unwrap().set_len(1_700_000).unwrap();
+    assert!(journal.compaction_due().await);
+    let small_limit = journal.disk_limit();
+
+    fs::remove_file(&hog).unwrap();
+    let freed = Instant::now();
+    while journal.disk_limit() < 600_000 {
+        assert!(freed.elapsed() < Duration::from_secs(60), "the limit is still {small_limit}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test]
 async fn failed_journal_sync_is_permanently_reported_to_all_waiters() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
