@@ -140,7 +140,7 @@ struct StateFile {
     saved_ms: i64,
     /// Whether the last write failed. Only the first of consecutive failures is logged.
     is_failing: bool,
-    /// In bytes, by the elapsed time.
+    /// The bytes that routine saves may still write. It refills with the elapsed time.
     budget: TokenBucket,
 }
 

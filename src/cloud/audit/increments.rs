@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use super::{LaneAudit, snapshot};
 
-/// Writes one series for [`LaneAudit::replace`]. Each of its records must reach the reader.
+/// Writes records for [`LaneAudit::replace`]. A record can depend on earlier ones, so none may be lost.
 #[derive(Default)]
 pub struct IncrementWriter {
     /// The digest of each stream's past at its last whole record.

@@ -24,7 +24,7 @@ const AFTER_PREVIOUS: u64 = 4;
 /// Flag of a retired run: the key of its predecessor follows.
 const AFTER_OTHER: u64 = 8;
 
-/// A stream as it was read.
+/// A decoded stream. It is either complete, or needs the earlier runs from its previous record.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Record {
     Whole(StreamAudit),

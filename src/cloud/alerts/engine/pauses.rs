@@ -1,4 +1,4 @@
-//! Tells of the times in which the server does not run. `[pure]`
+//! Notifies the receivers when the server has paused, or stops with unsaved alerts. `[pure]`
 
 use super::record::{Cause, Record};
 use super::table::GatewayTable;
@@ -28,8 +28,8 @@ pub fn report_pause(engine: &mut Engine, pause_ms: i64, now: Now) {
     engine.note_change(alert);
 }
 
-/// Ends the server's own findings that are not on the disk, and returns whether there were any. The next process reads
-/// the gateways' episodes again.
+/// Ends the unsaved alerts of the server's own checks, and returns whether there were any. Alerts from episodes stay,
+/// because the next process reads those again.
 pub fn end_unsaved(engine: &mut Engine, now: Now) -> bool {
     let reason =
         "the server stops, and its disk cannot keep this alert; a new one comes if the fault outlasts the restart";

@@ -139,7 +139,7 @@ impl Closer<'_> {
         }
     }
 
-    /// Changes nothing in the database.
+    /// Writes the new file of `key`. The database stays unchanged, so a failure needs no rollback.
     fn write(&self, key: FileKey) -> Result<NewFile> {
         let series = self.series_of(key)?;
         let path = periods::path_of(&self.database.dir, &new_name(key));
