@@ -56,7 +56,8 @@ impl ClusterMonitor {
         let mut selector = ClusterSelector::new(*self.current.borrow(), self.clusters.len(), self.delays);
         let [min, max] = CHECK_INTERVAL_RANGE;
         let every = (self.delays.fail_over.min(self.delays.fail_back) / CHECKS_PER_DELAY).clamp(min, max);
-        let (mut stored, mut at_failover) = (0, None::<HashMap<String, u64>>);
+        let mut stored = 0;
+        let mut stuck = StuckLanes::default();
         let mut probes = vec![(Outage::new(self.retry), Instant::now()); self.clusters.len()];
         loop {
             sleep(every).await;
@@ -71,15 +72,20 @@ impl ClusterMonitor {
             let confirmed = |lane: &String| self.metrics.of(lane.as_str()).confirmed.get();
             let now = links.keys().map(confirmed).sum();
             let status = self.outbox.status();
-            let backlog_of = |lane: &String| {
+            let has_backlog = |lane: &String| {
                 let lingering = links.get(lane).map_or(0, |link| link.lingering);
-                let has_backlog = status.iter().any(|l| l.lane == *lane && l.confirmed + lingering < l.last);
-                let had = at_failover.as_ref().map(|had| had.get(lane).copied().unwrap_or(0));
-                has_relevant_backlog(has_backlog, confirmed(lane), had)
+                status.iter().any(|l| l.lane == *lane && l.confirmed + lingering < l.last)
             };
-            let idle = is_idle(links.iter().filter_map(|(lane, link)| Some((link.state, backlog_of(lane)?))));
+            let relevant =
+                links.iter().filter(|(lane, _)| !(has_backlog(lane) && stuck.contains(lane, confirmed(lane))));
+            let idle = is_idle(relevant.map(|(lane, link)| (link.state, has_backlog(lane))));
             selector.record_progress(now != stored || idle, Instant::now());
             stored = now;
+            // A fail-back, which follows below, says nothing about the lanes.
+            if selector.current() != before {
+                let waiting = links.keys().filter(|lane| has_backlog(lane));
+                stuck = StuckLanes(waiting.map(|lane| (lane.clone(), confirmed(lane))).collect());
+            }
             for (number, cluster) in self.clusters.iter().enumerate().take(selector.current()) {
                 if self.connector.traffic.available(1).is_err() {
                     break;
@@ -100,7 +106,6 @@ impl ClusterMonitor {
                 let from = &self.clusters[before].name;
                 let to = &self.clusters[selector.current()].name;
                 tracing::warn!(from, to, "switching event delivery to another Pulsar cluster");
-                at_failover = Some(links.keys().map(|lane| (lane.clone(), confirmed(lane))).collect());
                 self.current.send_replace(selector.current());
             }
         }
@@ -124,13 +129,18 @@ impl ClusterMonitor {
     }
 }
 
-/// Returns whether a lane has unsent events, or `None` if the lane should be ignored when deciding on a cluster
-/// failover.
+/// The lanes whose backlog caused the last failover, each with its count of confirmed events at that time.
 ///
-/// `at_failover` is the lane's `confirmed` count at the last failover. A lane that has made no progress since then has
-/// a problem of its own, and must not force the other lanes from cluster to cluster.
-fn has_relevant_backlog(has_backlog: bool, confirmed: u64, at_failover: Option<u64>) -> Option<bool> {
-    (!has_backlog || at_failover.is_none_or(|had| confirmed > had)).then_some(has_backlog)
+/// A lane that has made no progress since then has a problem of its own, and must not force the other lanes from
+/// cluster to cluster.
+#[derive(Default)]
+struct StuckLanes(HashMap<String, u64>);
+
+impl StuckLanes {
+    /// Returns whether `lane` is still stuck, now that it has `confirmed` events.
+    fn contains(&self, lane: &str, confirmed: u64) -> bool {
+        self.0.get(lane) == Some(&confirmed)
+    }
 }
 
 /// Returns whether the uplink is connected and simply has nothing to send. `lanes` yields each lane's link state and
@@ -148,12 +158,11 @@ mod tests {
 
     #[test]
     fn lane_rejected_by_every_cluster_triggers_at_most_one_failover() {
-        assert_eq!(has_relevant_backlog(true, 0, None), Some(true));
-        assert_eq!(has_relevant_backlog(true, 7, Some(7)), None);
-        assert_eq!(
-            [has_relevant_backlog(true, 8, Some(7)), has_relevant_backlog(false, 7, Some(7))],
-            [Some(true), Some(false)]
-        );
+        assert!(!StuckLanes::default().contains("a", 0));
+        let stuck = StuckLanes(HashMap::from([("a".to_owned(), 7)]));
+        assert!(stuck.contains("a", 7));
+        assert!(!stuck.contains("a", 8), "the lane has made progress");
+        assert!(!stuck.contains("b", 0), "the lane was idle at the failover");
         assert!(!is_idle(std::iter::empty()), "if there is no other lane, it may go on looking");
     }
 

@@ -105,8 +105,9 @@ pub enum LinkEvent {
         generation: u64,
         /// Human-readable cause and remedy.
         why: String,
+        inbox: InboxState,
     },
-    /// The newest message on the gateway's desired-state topic. It is delivered again after every reconnect.
+    /// The newest message on the gateway's desired-state topic. It is delivered again whenever the inbox is reopened.
     Inbox {
         generation: u64,
         /// The Pulsar address from which the message was read.
@@ -129,6 +130,15 @@ pub enum LinkEvent {
         reason: &'static str,
         detail: String,
     },
+}
+
+/// The state of the inbox's reader while the link is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InboxState {
+    /// Only the reports have failed, for example because the server's disk is full.
+    Open,
+    /// The next reader may reach another cluster.
+    Closed,
 }
 
 /// Handle for acknowledging a command. If it is dropped without calling [`CommandAck::done`], the command is

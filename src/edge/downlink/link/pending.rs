@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::{CommandAck, LinkEvent};
+use super::{CommandAck, InboxState, LinkEvent};
 use tidegate_pulsar::wire::{Address, EntryError};
 
 /// Buffers control link events until the application reads them. All device commands are kept, but only the latest
@@ -25,7 +25,7 @@ pub struct Pending {
 #[derive(Debug)]
 enum ConnectionChange {
     Connected,
-    Disconnected { reason: String },
+    Disconnected { reason: String, inbox: InboxState },
 }
 
 impl Pending {
@@ -33,8 +33,13 @@ impl Pending {
         self.state = Some(ConnectionChange::Connected);
     }
 
-    pub fn set_disconnected(&mut self, reason: String) {
-        self.state = Some(ConnectionChange::Disconnected { reason });
+    /// A later failure of the reports does not hide that the inbox was closed.
+    pub fn set_disconnected(&mut self, reason: String, inbox: InboxState) {
+        let inbox = match self.state {
+            Some(ConnectionChange::Disconnected { inbox: InboxState::Closed, .. }) => InboxState::Closed,
+            _ => inbox,
+        };
+        self.state = Some(ConnectionChange::Disconnected { reason, inbox });
     }
 
     /// Buffers the newest desired-state message, replacing any older one. `bytes` is `None` if the topic is empty.
@@ -61,7 +66,9 @@ impl Pending {
         if let Some(state) = self.state.take() {
             return Some(match state {
                 ConnectionChange::Connected => LinkEvent::Connected { generation },
-                ConnectionChange::Disconnected { reason } => LinkEvent::Disconnected { generation, why: reason },
+                ConnectionChange::Disconnected { reason, inbox } => {
+                    LinkEvent::Disconnected { generation, why: reason, inbox }
+                }
             });
         }
         match self.inbox.take() {

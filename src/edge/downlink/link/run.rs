@@ -18,7 +18,9 @@ use super::core::{Effect, Input, Key, LinkChannel, LinkCore};
 use super::pending::Pending;
 use super::reserve::Reserve;
 use super::unpack::Incoming;
-use super::{CommandAck, ControlLinkMetrics, LinkEvent, LinkTarget, ReportError, ReportRequest, Settings, Status};
+use super::{
+    CommandAck, ControlLinkMetrics, InboxState, LinkEvent, LinkTarget, ReportError, ReportRequest, Settings, Status,
+};
 use tidegate_common::net::{ByteCounter, Changes, Failure, Outage};
 use tidegate_common::observe::status::{BrokerFailure, LinkState};
 use tidegate_common::sys::clock::Clock;
@@ -192,6 +194,7 @@ impl Task {
     fn handle(&mut self, input: Input) {
         let Some(core) = &mut self.core else { return };
         let was_connected = core.is_connected();
+        let earlier_inbox = core.inbox_state();
         if let Some(grace) = self.connections.grace() {
             core.set_grace(grace);
             // A connection that is lost has no grace any more, but the link is as slow as before.
@@ -212,6 +215,7 @@ impl Task {
         }
         let Some(core) = &self.core else { return };
         let is_connected = core.is_connected();
+        let inbox = core.inbox_state();
         let in_flight = core.in_flight() as u64;
         self.status.update(|status| status.in_flight = in_flight);
         if was_connected && !is_connected {
@@ -219,8 +223,8 @@ impl Task {
         }
         if !is_connected && let Some(text) = failed {
             self.set_state(LinkState::Down);
-            if was_connected || self.reported.as_ref() != Some(&text) {
-                self.pending.set_disconnected(text.clone());
+            if was_connected || inbox != earlier_inbox || self.reported.as_ref() != Some(&text) {
+                self.pending.set_disconnected(text.clone(), inbox);
                 self.reported = Some(text);
             }
         }
@@ -329,7 +333,7 @@ impl Task {
                 Some(core) if core.is_connected() => self.pending.set_connected(),
                 // Report the next failure again for the new generation.
                 Some(_) => self.reported = None,
-                None => self.pending.set_disconnected(self.why_closed().to_string()),
+                None => self.pending.set_disconnected(self.why_closed().to_string(), InboxState::Closed),
             }
             if should_try_next_address {
                 self.handle(Input::TryNextAddress);
@@ -344,7 +348,7 @@ impl Task {
         self.configured.clone_from(&target.settings);
         let Some(settings) = target.settings else {
             self.set_state(LinkState::Off);
-            self.pending.set_disconnected(ReportError::Off.to_string());
+            self.pending.set_disconnected(ReportError::Off.to_string(), InboxState::Closed);
             return;
         };
         self.reserve = Reserve::new(settings.connector.traffic.clone());
@@ -363,7 +367,7 @@ impl Task {
         let logged = std::mem::take(&mut self.logged);
         self.close().await;
         self.logged = logged;
-        self.pending.set_disconnected(text);
+        self.pending.set_disconnected(text, InboxState::Closed);
         // The delay spreads out the fleet, and slows down two clusters that name each other.
         let at = self.outage.get_or_insert(Outage::new(settings.retry)).failed(Failure::Refused, Instant::now());
         self.start(settings, at);
@@ -393,7 +397,7 @@ impl Task {
         tracing::info!("control link is paused: {text}");
         self.set_state(LinkState::Paused);
         self.status.update(|status| status.paused_by = Some(text.clone()));
-        self.pending.set_disconnected(text.clone());
+        self.pending.set_disconnected(text.clone(), InboxState::Closed);
         self.paused = Some((settings, text));
     }
 

@@ -7,6 +7,7 @@ use super::gateway::Reconfigurable;
 use super::probe::HealthCheck;
 use super::storage::{LoadError, LoadedConfig};
 use super::trial_driver::describe;
+use super::verified_addresses::VerifiedAddresses;
 use super::{ConfigAgent, RunningConfig};
 use tidegate_common::sys::blocking::{BlockingError, run_blocking};
 use tidegate_config::{Changes, EdgeConfig, LocalConfig};
@@ -58,13 +59,15 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             tracing::warn!("{warning}");
         }
         let fallback = self.fallback.take();
-        if self.control.settings() != settings_of(&self.edge, &config).as_ref() {
-            self.reset_verified_addresses();
+        let addresses = if self.control.settings() != settings_of(&self.edge, &config).as_ref() {
+            self.addresses_for_new_link()
         } else if let Some(search) = fallback {
             // The search has verified its addresses with these same settings.
-            self.addresses.replace(search.verified_addresses);
-        }
-        self.apply_config(config).await.map_err(ApplyError::Gateway)?;
+            VerifiedAddresses::new(search.verified_addresses)
+        } else {
+            self.addresses.clone()
+        };
+        self.apply_config(config, addresses).await.map_err(ApplyError::Gateway)?;
         if !is_on_trial {
             self.mark_receipts().await;
             self.save_verified_addresses().await;
@@ -75,12 +78,17 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     /// Applies `config` to the gateway, and does so provisionally during a trial.
-    async fn apply_config(&mut self, config: EdgeConfig) -> Result<Changes, G::Error> {
-        if self.running.is_on_trial() {
-            return self.edge.apply_provisionally(config).await;
-        }
-        let allowed = self.addresses.allowlist(self.local.config(), &config);
-        self.edge.apply(config, allowed).await
+    ///
+    /// A failure keeps the earlier addresses. The control link then stays connected, and would not verify them again.
+    async fn apply_config(&mut self, config: EdgeConfig, addresses: VerifiedAddresses) -> Result<Changes, G::Error> {
+        let changes = if self.running.is_on_trial() {
+            self.edge.apply_provisionally(config).await?
+        } else {
+            let allowed = addresses.allowlist(self.local.config(), &config);
+            self.edge.apply(config, allowed).await?
+        };
+        self.addresses = addresses;
+        Ok(changes)
     }
 
     /// Applies the settings that were held back during a trial, once it is committed. Returns a failure to do so.
@@ -139,12 +147,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.addresses.allowlist(self.local.config(), self.edge.desired_config())
     }
 
-    /// Forgets the addresses that were verified with other link settings. Those saved for the running document count.
-    fn reset_verified_addresses(&mut self) {
+    /// Returns the addresses that still count once the link settings change: those saved for a committed document.
+    fn addresses_for_new_link(&self) -> VerifiedAddresses {
         if self.running.is_on_trial() {
-            self.addresses.replace(Vec::new());
+            VerifiedAddresses::new(Vec::new())
         } else {
-            self.addresses.replace(self.storage.verified_addresses(self.running.source));
+            VerifiedAddresses::new(self.storage.verified_addresses(self.running.source))
         }
     }
 
@@ -274,10 +282,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             tracing::warn!("{warning}");
         }
         let previous = self.local.replace(new);
-        if self.desired_link_settings() != settings_of(&self.edge, &config) {
-            self.reset_verified_addresses();
-        }
-        match self.apply_config(config).await {
+        let addresses = if self.desired_link_settings() == settings_of(&self.edge, &config) {
+            self.addresses.clone()
+        } else {
+            self.addresses_for_new_link()
+        };
+        match self.apply_config(config, addresses).await {
             Ok(changes) => self.finish_reload(&changes),
             Err(error) => {
                 self.local.replace(previous);

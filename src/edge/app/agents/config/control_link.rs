@@ -2,7 +2,7 @@
 
 use super::gateway::Reconfigurable;
 use tidegate_config::EdgeConfig;
-use tidegate_downlink::link::{Link, Settings};
+use tidegate_downlink::link::{InboxState, Link, Settings};
 use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_uplink::LinkUser;
 
@@ -15,7 +15,7 @@ pub(super) struct ControlLink {
     /// The generation in which the settings last changed.
     settings_since: u64,
     state: ConnectionState,
-    /// The highest number of a verified assignment that was read on this connection.
+    /// The highest number of a verified assignment that was read since the inbox was opened.
     highest_seen: AssignmentNumber,
 }
 
@@ -75,9 +75,12 @@ impl ControlLink {
         }
     }
 
-    pub fn note_disconnected(&mut self) {
+    /// An inbox that stays open does not deliver its assignment again, so that one still counts.
+    pub fn note_disconnected(&mut self, inbox: InboxState) {
         self.state = ConnectionState::Down;
-        self.highest_seen = AssignmentNumber::default();
+        if inbox == InboxState::Closed {
+            self.highest_seen = AssignmentNumber::default();
+        }
     }
 
     pub fn note_assignment(&mut self, number: AssignmentNumber) {

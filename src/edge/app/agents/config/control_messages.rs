@@ -35,8 +35,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 self.report_models();
                 self.confirm_connection().await;
             }
-            LinkEvent::Disconnected { generation, why: detail } if generation == self.control.generation() => {
-                self.control.note_disconnected();
+            LinkEvent::Disconnected { generation, why: detail, inbox } if generation == self.control.generation() => {
+                self.control.note_disconnected(inbox);
                 self.reporter.link_down();
                 self.handle(Input::Disconnected { generation, detail }).await;
             }

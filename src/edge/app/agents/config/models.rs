@@ -85,7 +85,7 @@ impl ModelReports {
     pub async fn changed(&mut self) {
         if let Some(receiver) = &mut self.starting {
             let models = receiver.await.ok().flatten();
-            *self = Self { unstored: self.unstored, ..Self::new(models) };
+            *self = Self { unstored: self.unstored, successor: self.successor.take(), ..Self::new(models) };
             if self.agent.is_some() {
                 return;
             }

@@ -9,15 +9,12 @@ use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
 
 /// The broker addresses at which the assignment of the running configuration was found.
+#[derive(Clone)]
 pub(super) struct VerifiedAddresses(Vec<Address>);
 
 impl VerifiedAddresses {
     pub fn new(addresses: Vec<Address>) -> Self {
         Self(addresses)
-    }
-
-    pub fn replace(&mut self, addresses: Vec<Address>) {
-        self.0 = addresses;
     }
 
     pub fn contains(&self, address: &Address) -> bool {

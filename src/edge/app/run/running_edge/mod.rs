@@ -28,7 +28,7 @@ use tidegate_common::sys::blocking::{BlockingError, spawn_blocking};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::command::{self, CommandError};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::edge::Downlink;
+use tidegate_config::edge::{Downlink, Lane};
 use tidegate_config::inference::Inference as InferenceTable;
 use tidegate_config::modbus::Span;
 use tidegate_config::{Changes, EPISODES_LANE, EdgeConfig};
@@ -181,11 +181,17 @@ impl RunningEdge {
         Ok(opened.await.map_err(ReconfigureError::LaneAborted)??)
     }
 
-    async fn reconfigure(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, ReconfigureError> {
+    /// Puts `new` into effect. `tried_lanes` are the lanes of the document that is on trial afterward.
+    async fn reconfigure(
+        &mut self,
+        new: EdgeConfig,
+        allowed: AddressAllowlist,
+        tried_lanes: &[Lane],
+    ) -> Result<Changes, ReconfigureError> {
         let mut changes = Changes::between(&self.config, &new);
         // The lanes that only a reverted document had have never been given an event.
-        for lane in self.on_trial.take().iter().flat_map(|tried| &tried.lanes) {
-            if self.config.lanes.iter().chain(&new.lanes).all(|kept| kept.name != lane.name) {
+        for lane in self.on_trial.iter().flat_map(|tried| &tried.lanes) {
+            if self.config.lanes.iter().chain(&new.lanes).chain(tried_lanes).all(|kept| kept.name != lane.name) {
                 self.outbox.retire(&lane.name);
                 changes.lanes = true;
             }
@@ -319,7 +325,8 @@ impl Reconfigurable for RunningEdge {
     /// The larger of the old and the new disk budget applies. So do the larger data limits, without which the
     /// control link may be unable to connect, or a lane to deliver.
     ///
-    /// Fails if a listener that `new` adds cannot be opened.
+    /// Fails if a listener that `new` adds cannot be opened. After any other failure, the earlier document remains on
+    /// trial, so a failed reload does not take it from the commit.
     async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, ReconfigureError> {
         let changes = Changes::between(&self.config, &new);
         let earlier_listeners = self.config.listeners();
@@ -329,9 +336,7 @@ impl Reconfigurable for RunningEdge {
         let closes_mqtt = earlier_listeners.iter().any(|it| !it.protocol.is_http() && !new_listeners.contains(it));
         let moves_clients = closes_mqtt && self.broker.counts().connections > 0;
         self.listeners.hold_new_mqtt(changes.mappings && !moves_clients);
-        self.reconfigure(provisional_config(&self.config, &new), self.allowlist.clone()).await?;
-        // That has retired the lanes of an earlier trial.
-        self.open_lanes(&new).await?;
+        self.reconfigure(provisional_config(&self.config, &new), self.allowlist.clone(), &new.lanes).await?;
         self.on_trial = Some(new);
         let mut faults = self.listeners.faults().snapshot().into_iter();
         match faults.find(|(listener, _)| !earlier_listeners.contains(listener)) {
@@ -370,7 +375,8 @@ impl Reconfigurable for RunningEdge {
     }
 
     async fn apply(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, ReconfigureError> {
-        let changes = self.reconfigure(new, allowed).await;
+        let changes = self.reconfigure(new, allowed, &[]).await;
+        self.on_trial = None;
         self.listeners.hold_new_mqtt(false);
         let changes = changes?;
         // Not during a trial, because a revert could not take back a closed episode or a siren.

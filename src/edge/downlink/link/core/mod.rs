@@ -16,7 +16,7 @@ use pulsar::message::proto::BaseCommand;
 use strum::VariantArray as _;
 
 use super::unpack::Incoming;
-use super::{RECEIPT_MAX, ReportError, Settings};
+use super::{InboxState, RECEIPT_MAX, ReportError, Settings};
 use last_message::LastMessageSearch;
 use opening::Step;
 use tidegate_common::net::{Failure, Grace, Outage};
@@ -225,6 +225,13 @@ impl LinkCore {
     /// Returns whether both the desired-state reader and the status report producer are open.
     pub fn is_connected(&self) -> bool {
         self.connected
+    }
+
+    pub fn inbox_state(&self) -> InboxState {
+        match self.slot(LinkChannel::Inbox).state {
+            ChannelState::Open { .. } => InboxState::Open,
+            ChannelState::Waiting(_) | ChannelState::Opening(_) => InboxState::Closed,
+        }
     }
 
     /// Returns the number of reports that have no receipt yet.
