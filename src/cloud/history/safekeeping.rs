@@ -34,6 +34,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 /// After an error, the follower gets only the time limit divided by this.
 const RESTART_SHARE: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// One poll adds at most this to a wait, because the follower cannot work while the machine is paused.
+const POLL_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The side of a running history that the backup and the scrub use.
 pub struct Safekeeper<'h> {
@@ -165,8 +167,9 @@ impl Safekeeper<'_> {
 
     fn verified(&self, timeout: Duration, pace: &mut dyn FnMut(u64) -> bool) -> Result<FrozenFile, HistoryError> {
         let mut frozen = self.request_freeze();
-        let started = Instant::now();
+        let mut waited = Duration::ZERO;
         loop {
+            let poll_started = Instant::now();
             let is_frozen = frozen.is_frozen.load(SeqCst);
             if self.awaits_copy() {
                 return Err(HistoryError::AwaitingCopy);
@@ -175,16 +178,17 @@ impl Safekeeper<'_> {
                 break;
             }
             // The follower keeps its last error until it has caught up again.
-            if started.elapsed() > timeout / RESTART_SHARE
+            if waited > timeout / RESTART_SHARE
                 && let Some(problem) = self.history.progress().problem
             {
                 return Err(HistoryError::Stopped { problem });
             }
-            if started.elapsed() > timeout || !pace(0) {
+            if waited > timeout || !pace(0) {
                 let busy = HistoryError::Stopped { problem: "it is busy".to_owned() };
                 return Err(if self.history.is_opening() { HistoryError::Opening } else { busy });
             }
             std::thread::sleep(POLL_INTERVAL);
+            waited += poll_started.elapsed().min(POLL_TIME_MAX);
         }
         let outcome = if frozen.path.try_exists()? {
             file::verify_unchanging(&frozen.path, pace)

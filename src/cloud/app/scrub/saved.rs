@@ -10,6 +10,9 @@ use tidegate_api::damage::Damage;
 
 pub const DAY_MS: i64 = 86_400_000;
 const PASS_INTERVAL_MS: i64 = 30 * DAY_MS;
+/// The delay after a failed pass. It doubles with each further failure, because a retry reads all later steps again.
+const FIRST_RETRY_MS: i64 = 60_000;
+const RETRY_MS_MAX: i64 = DAY_MS;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedScrub {
@@ -20,6 +23,9 @@ pub struct SavedScrub {
     pub complete_ms: Option<i64>,
     /// Why the last pass could not read everything.
     pub problem: Option<String>,
+    /// The delay after the last pass, or 0 unless that pass has failed in this process.
+    #[serde(skip)]
+    pub retry_ms: i64,
     /// The entries of the list that the next process would not find again.
     pub damage: Vec<Damage>,
     /// When those have last changed.
@@ -46,14 +52,16 @@ impl SavedScrub {
         !(1..=PASS_INTERVAL_MS + DAY_MS).contains(&self.due_ms.saturating_sub(now_ms))
     }
 
-    /// A pass with a problem goes on a day later, at the step that has failed. It starts over once a month all the same.
+    /// A pass with a problem goes on after a delay, at the step that has failed. It starts over once a month all the same.
     pub fn end_pass(&mut self, problem: Option<String>, now_ms: i64) {
         if problem.is_none() {
             self.position = None;
             self.complete_ms = Some(now_ms);
+            self.retry_ms = 0;
             self.due_ms = now_ms.saturating_add(PASS_INTERVAL_MS);
         } else {
-            self.due_ms = now_ms.saturating_add(DAY_MS);
+            self.retry_ms = (2 * self.retry_ms).clamp(FIRST_RETRY_MS, RETRY_MS_MAX);
+            self.due_ms = now_ms.saturating_add(self.retry_ms);
             if self.due_ms / PASS_INTERVAL_MS != now_ms / PASS_INTERVAL_MS {
                 self.position = None;
             }
@@ -74,10 +82,28 @@ mod tests {
     }
 
     #[test]
+    fn failed_pass_is_retried_after_a_minute_then_less_often() {
+        fn minutes_until_retry(saved: &mut SavedScrub) -> i64 {
+            let now_ms = saved.due_ms;
+            saved.end_pass(Some("no answer".to_owned()), now_ms);
+            assert!(!saved.is_due(now_ms));
+            (saved.due_ms - now_ms) / 60_000
+        }
+
+        let mut saved = SavedScrub::default();
+        for minutes in [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 1440, 1440] {
+            assert_eq!(minutes_until_retry(&mut saved), minutes);
+        }
+        saved.end_pass(None, saved.due_ms);
+        assert_eq!(saved.problem, None);
+        assert_eq!(minutes_until_retry(&mut saved), 1);
+    }
+
+    #[test]
     fn failing_step_does_not_stop_the_monthly_pass() {
         let mut saved = SavedScrub::default();
         let mut restarts = 0;
-        for _ in 0..60 {
+        while saved.due_ms < 60 * DAY_MS {
             saved.position = Some(Position::History);
             saved.end_pass(Some("no answer".to_owned()), saved.due_ms);
             restarts += usize::from(saved.position.is_none());
