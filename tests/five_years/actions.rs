@@ -127,9 +127,11 @@ impl Scenario {
                 // Opening the old key gives the new one its passphrase.
                 let old = world.server.path("offline-keys/root-1.key");
                 world.command(&format!("keys rotate root --yes --key {spare} --key {}", old.display()));
+                self.wait_for_trust_bundle();
             }
             ServerStep::Rotate(key) => {
                 world.command(&format!("keys rotate {key} --yes"));
+                self.wait_for_trust_bundle();
             }
             ServerStep::Push => {
                 let document = format!("[http]\nmax_batch = {}\n", max_batch_of(self.truth.plant.documents + 1));
@@ -199,6 +201,15 @@ impl Scenario {
                 self.world.command(&format!("gateways remove {} --yes", name_of(index)));
             }
             GatewayStep::MissRestore => self.restore_server_without(index),
+        }
+    }
+
+    /// Waits until each healthy gateway has reported the new trust bundle, because the next step may skip years.
+    fn wait_for_trust_bundle(&mut self) {
+        for machine in self.delivering() {
+            if !self.truth.plant.gateways[machine].has_wrong_clock() {
+                self.wait_until(|world, _| oracle::shows_trust_bundle(world, machine));
+            }
         }
     }
 
@@ -301,11 +312,13 @@ impl Scenario {
             }
         };
         self.pause();
-        // One gateway holds the rollout up until the backup is made. The others get as far as they can.
+        // One gateway holds the rollout up until the backup is made. The others finish first, because the skip
+        // to that backup is longer than a trial.
         let delivering = self.delivering();
         let slow = delivering[self.steps % delivering.len()];
         self.world.machines[slow].link.silence(true);
         self.start_rollout(&command, None);
+        self.wait_until(|world, truth| oracle::has_successes(world, truth, delivering.len() - 1));
         self.keep_next_backup();
         self.world.machines[slow].link.silence(false);
         self.wait_until(oracle::check_rollout);

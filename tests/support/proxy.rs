@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+/// The name of each thread of a proxy, by which a test finds them in `/proc`.
+pub const THREAD_NAME: &str = "test-proxy";
+
 /// Forwards 127.0.0.1:port to a broker.
 pub struct Proxy {
     port: u16,
@@ -254,7 +257,6 @@ fn queue(mut from: TcpStream, mut into: TcpStream, state: &State) {
     let _ = from.shutdown(Shutdown::Read);
 }
 
-#[allow(clippy::disallowed_methods)] // a test's helper, outside the program
 fn spawn(work: impl FnOnce() + Send + 'static) {
-    std::thread::spawn(work);
+    std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn(work).unwrap();
 }

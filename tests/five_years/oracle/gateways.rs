@@ -70,6 +70,13 @@ pub fn check_rollout(world: &World, truth: &Truth) -> Verdict {
     require(is_completed || is_aborted, || format!("the rollout does not end: {view}"))
 }
 
+/// Checks that the server knows of at least `count` gateways on which the last rollout has succeeded.
+pub fn has_successes(world: &World, truth: &Truth, count: usize) -> Verdict {
+    let Some(rollout) = &truth.last_rollout else { return Ok(()) };
+    let view: Value = world.get(&format!("/v1/rollouts/{}", rollout.id))?;
+    require(view["succeeded"].as_u64() >= Some(count as u64), || format!("{count} gateways should succeed: {view}"))
+}
+
 /// Checks that the list says "ok" about exactly those gateways that are.
 pub fn check_list(world: &World, truth: &Truth) -> Verdict {
     let list = world.try_command("gateways list")?;
@@ -125,6 +132,11 @@ pub fn shows_wrong_clock(world: &World, machine: usize) -> Verdict {
     require(has_problem(&view, &ProblemCode::ClockWrong), || {
         format!("false ok: the wrong clock is not shown: {view:?}")
     })
+}
+
+pub fn shows_trust_bundle(world: &World, machine: usize) -> Verdict {
+    let view: GatewayView = world.get(&format!("/v1/gateways/{}", name_of(machine)))?;
+    require(!view.lacks_trust_bundle, || format!("the new trust bundle is not reported: {view:?}"))
 }
 
 pub fn shows_clone(world: &World, original: usize) -> Verdict {

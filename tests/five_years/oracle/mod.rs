@@ -15,7 +15,7 @@ use super::truth::{ServerState, Truth};
 use super::world::World;
 
 pub use self::events::has_stored;
-pub use self::gateways::{check_rollout, shows_clone, shows_wrong_clock};
+pub use self::gateways::{check_rollout, has_successes, shows_clone, shows_trust_bundle, shows_wrong_clock};
 
 const CLOCK_WRONG: &str = "clock-wrong";
 

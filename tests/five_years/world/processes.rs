@@ -5,6 +5,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::support::proxy;
+
 /// Longer than the slices in which a process with moved clocks waits, so that it has seen a skip.
 const LOOK: Duration = Duration::from_millis(28);
 /// The processor time that a process without work may use in one look. The slices cost some.
@@ -35,11 +37,14 @@ pub fn environment_variable(pid: u32, name: &str) -> Option<String> {
 /// Watches the processes for a moment, and returns whether they had no work.
 ///
 /// On a busy machine, a thread with work may get no processor time. So each process must also be seen with all its
-/// threads asleep.
+/// threads asleep. The same holds for the links: both ends sleep while a proxy has yet to forward a report.
 pub fn are_idle(pids: &[u32]) -> bool {
     let begun = Instant::now();
     let before_ns: Vec<u64> = pids.iter().copied().map(processor_ns).collect();
     std::thread::sleep(LOOK);
+    if is_any_link_awake() {
+        return false;
+    }
     let mut awake = pids.to_vec();
     loop {
         awake.retain(|pid| threads(*pid).iter().any(|thread| is_awake(thread)));
@@ -51,8 +56,17 @@ pub fn are_idle(pids: &[u32]) -> bool {
         }
         std::thread::sleep(Duration::from_millis(3));
     }
+    if is_any_link_awake() {
+        return false;
+    }
     let looks = (begun.elapsed().as_nanos() / LOOK.as_nanos()) as u64;
     pids.iter().zip(before_ns).all(|(pid, before_ns)| processor_ns(*pid).abs_diff(before_ns) < looks * IDLE_NS_MAX)
+}
+
+fn is_any_link_awake() -> bool {
+    let is_link =
+        |thread: &Path| read_start(&thread.join("comm")).is_some_and(|name| name.trim() == proxy::THREAD_NAME);
+    threads(std::process::id()).iter().any(|thread| is_awake(thread) && is_link(thread))
 }
 
 fn is_awake(thread: &Path) -> bool {
