@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tidegate_control::state::rollout::ACTIVE_MAX;
 use tidegate_fleet::release::processor;
 
 use crate::support::binary;
@@ -24,9 +26,13 @@ const PATIENCE: Duration = Duration::from_secs(900);
 
 const GATEWAY_URL: &str = "http://127.0.0.1:8800";
 
+/// One lock for each rollout that the server runs at a time. Sites share them, because there are more sites.
+static ROLLOUT_SLOTS: [Mutex<()>; ACTIVE_MAX] = [const { Mutex::new(()) }; ACTIVE_MAX];
+
 /// A gateway behind a carrier.
 struct Site<'s> {
     name: String,
+    rollout_slot: &'static Mutex<()>,
     server: &'s Server,
     gateway: Tidegate,
     curl: PathBuf,
@@ -50,7 +56,8 @@ impl<'s> Site<'s> {
         let (code, out, err) = run(&program, &["join", &server.join_token(&[]), "--config", config.to_str().unwrap()]);
         assert_eq!(code, 0, "{name} cannot join:\n{out}{err}");
         let gateway = Tidegate::start_with_file(&program, "edge", config, ([127, 0, 0, 1], 8800).into());
-        let site = Self { name, server, gateway, curl, carrier, started, dir };
+        let rollout_slot = &ROLLOUT_SLOTS[number as usize % ACTIVE_MAX];
+        let site = Self { name, rollout_slot, server, gateway, curl, carrier, started, dir };
         site.wait("is online", || site.view()["present"] == true);
         site
     }
@@ -108,6 +115,12 @@ impl<'s> Site<'s> {
         let (code, out, err) = self.server.cli(&Vec::from_iter(line.split(' ')));
         assert_eq!(code, 0, "tidegate {line}:\n{out}{err}\n{}", self.gateway.log_tail());
         out
+    }
+
+    /// Runs a command that starts a rollout, and holds the site's slot until that has completed.
+    fn roll_out(&self, line: &str) {
+        let _slot = self.rollout_slot.lock();
+        self.ok(&format!("{line} --gateway NAME --wait"));
     }
 
     fn restart(&mut self) {
@@ -196,7 +209,7 @@ fn journey<'s>(server: &'s Server, phone: &Receiver, number: u64, faults: &Fault
     site.wait("has raised the alert", || !phone.lines(&alert).is_empty());
 
     // This setting needs a new connection, which must be made within the trial.
-    site.ok("config set uplink.keep_alive=100s --gateway NAME --wait");
+    site.roll_out("config set uplink.keep_alive=100s");
     assert!(!site.gateway.log().contains("was not adopted"), "{}", site.gateway.log_tail());
     site.log("has committed the push");
 
@@ -212,7 +225,7 @@ fn journey<'s>(server: &'s Server, phone: &Receiver, number: u64, faults: &Fault
     let file = site.dir.path().join("model.bin");
     fs::write(&file, &model).unwrap();
     site.ok(&format!("model publish NAME {}", file.display()));
-    site.ok("model rollout NAME 1 --gateway NAME --soak 0s --wait");
+    site.roll_out("model rollout NAME 1 --soak 0s");
     let active = site.dir.path().join("data/models").join(&site.name).join("current/model");
     assert!(fs::read(active).unwrap() == model);
     site.log("has the model");
@@ -272,7 +285,7 @@ fn upgrade(site: &Site<'_>) {
     let file = site.dir.path().join("release");
     fs::write(&file, [release_script("9.0.1", "").into_bytes(), noise(1, 300_000)].concat()).unwrap();
     site.ok(&format!("release publish 9.0.1 {}={}", processor(), file.display()));
-    site.ok("release rollout 9.0.1 --gateway NAME --soak 0s --wait");
+    site.roll_out("release rollout 9.0.1 --soak 0s");
     site.wait("has upgraded", || site.ok("gateways show NAME").contains("9.0.1"));
 }
 
