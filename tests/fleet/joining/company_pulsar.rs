@@ -122,10 +122,12 @@ fn fleet_runs_with_a_tenant_admin_and_tokens_of_a_minute() {
 
     let second = join(&mut server, "press-8");
     consume(&company, &mut server, [&gateway, &second]);
-    ok(&server, "gateways revoke press-8");
-    ok(&server, "gateways remove press-8");
+    // The doctor comes first: a revocation unloads the shared topics in the background, and lookups fail meanwhile.
     let (code, out, err) = gateway.cli(&["doctor"]);
     assert_eq!(code, 0, "{out}{err}");
+    ok(&server, "gateways revoke press-8");
+    ok(&server, "gateways remove press-8");
+    deliver_count(&mut server, &gateway, BACKLOG + 1);
     grow_fleet(&company, &server);
 }
 
@@ -192,9 +194,7 @@ fn push(server: &Server) {
 fn outlive_tokens(server: &mut Server, gateway: &mut Gateway) {
     let start = gateway.log().len();
     gateway.wait_for("four renewals", PATIENCE, |gateway| gateway.log()[start..].matches("renewed the").count() >= 4);
-    post(gateway, "counter", &json!({ "n": BACKLOG }).to_string());
-    let last = BACKLOG.to_string();
-    server.wait_until("/v1/series?device=counter&name=n", |chart| chart["series"][0]["text"] == last);
+    deliver_count(server, gateway, BACKLOG);
     let log = &gateway.log()[start..];
     assert!(!log.contains("WARN"), "{log}");
 }
@@ -235,6 +235,13 @@ fn grow_fleet(company: &Company, server: &Server) {
     company.clusters[0].broker.admin("POST", "namespaces/plant/models/permissions/gw.*", r#"["consume"]"#);
     let confirmed = ok(server, "broker provision");
     assert!(confirmed.contains("allow all joined gateways to produce telemetry/telemetry"), "{confirmed}");
+}
+
+/// Posts a reading of the counter, and waits until the server shows it.
+fn deliver_count(server: &mut Server, gateway: &Gateway, count: u64) {
+    post(gateway, "counter", &json!({ "n": count }).to_string());
+    let last = count.to_string();
+    server.wait_until("/v1/series?device=counter&name=n", |chart| chart["series"][0]["text"] == last);
 }
 
 fn ok(server: &Server, line: &str) -> String {
