@@ -1,7 +1,10 @@
 //! Tests where a pushed document sends events and when it is reverted. Covers two clusters that both accept events, and
 //! an address that fails after the commit.
 
+use std::net::TcpListener;
 use std::time::Duration;
+
+use serde_json::Value;
 
 use crate::support::broker::Broker;
 use crate::support::count::count;
@@ -139,6 +142,48 @@ async fn committed_document_is_reverted_when_its_broker_address_dies() {
     let counted = count(&site.broker.service_url(), &site.topic());
     assert_eq!((counted.distinct, counted.missing), (counted.messages, 0), "{counted:?}");
     assert!(counted.messages >= accepted && accepted > 0, "{accepted} accepted, {counted:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_reach_pushed_address_after_next_document_cannot_be_applied() {
+    let mut site = start_site("places-taken", "30s", "").await;
+    let (_proxy, pushed) = start_proxy(&site);
+    let committed = site.push_document(&format!("[uplink]\npulsar = [\"{pushed}\"]\n")).await;
+    assert_eq!(site.outcome(committed).await.0, Outcome::Committed);
+
+    // This document changes the link too, but fails before the link reconnects.
+    let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = other_program.local_addr().unwrap();
+    let failing = site.push_document(&format!("[http]\nlisten = \"{taken}\"\n")).await;
+    let (outcome, _, detail) = site.outcome(failing).await;
+    assert!(outcome == Outcome::Reverted && detail.contains("cannot listen"), "{outcome:?}: {detail}");
+
+    // A lane checks its address only when it connects.
+    site.broker.unload("places-taken/telemetry/telemetry");
+    let request = web::post(format!("{}/v1/devices/press/events", site.gateways[0].url()));
+    assert_eq!(request.content_type("application/json").send("{}").unwrap().status(), 202);
+    site.gateways[0].process.wait_drained(SOON);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn document_is_committed_although_reports_fail_during_its_trial() {
+    let dir = tempfile::tempdir().unwrap();
+    let started = dir.path().join("started");
+    let healthy = dir.path().join("healthy");
+    let script = format!("touch {started:?}; until [ -e {healthy:?} ]; do sleep 0.1; done");
+    let mut site =
+        start_site("places-reports", "80s", &format!("health_command = ['/bin/sh', '-c', {script:?}]\n")).await;
+    let number = site.push_document("[http]\nmax_batch = 7\n").await;
+    eventually("the health check", SOON, || started.exists(), |has_started| *has_started).await;
+
+    // The inbox stays open, so the gateway does not read its assignment again.
+    site.broker.unload("places-reports/reports/gateways");
+    let link = || site.gateways[0].downlink_status()["link"].take();
+    let has_reopened = |link: &Value| link["state"] == "up" && link["last_error"].to_string().contains("reports/");
+    eventually("a new producer of reports", SOON, link, has_reopened).await;
+    std::fs::write(&healthy, "").unwrap();
+    let (outcome, _, detail) = site.outcome(number).await;
+    assert_eq!(outcome, Outcome::Committed, "{detail}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::broker::Broker;
+use crate::support::broker::{Broker, Options};
 use crate::support::joining::{fake_token, start_gateway};
 use crate::support::process::{Tidegate, run};
 use crate::support::uplink::{InProcessUplink, config};
 use crate::support::{binary, web};
 use crate::support::{eventually, setup, topic};
-use tidegate_config::edge::Standby;
+use tidegate_common::observe::status::{LinkState, LinkStatus};
+use tidegate_config::edge::{Compression, Lane, Standby};
 
 const TOPIC: &str = "persistent://two/telemetry/telemetry";
 const WITHIN: Duration = Duration::from_secs(60);
@@ -74,6 +75,35 @@ async fn events_fail_over_to_standby_cluster_while_primary_is_down() {
     assert!(seen[1..].iter().all(|times| *times > 0), "each has arrived");
     // Only events in flight when the first cluster died can be in both.
     assert!(seen[1..=1000].iter().chain(&seen[at_west as usize + 1..]).all(|times| *times == 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_lane_prevents_no_failover_after_return_to_cluster_that_stores_nothing() {
+    let east = Broker::start_with(Options { proxied: true, ..Options::default() });
+    let west = Broker::start();
+    for broker in [&east, &west] {
+        broker.create_namespace("two/telemetry");
+        broker.admin("PUT", &TOPIC.replace("://", "/"), "");
+        broker.admin("PUT", "persistent/two/telemetry/urgent", "");
+    }
+    // Producers open, so the cluster looks healthy. No event gets through.
+    east.proxy().lose_writes_above(Some(2000));
+    let mut config = config(&east.service_url(), "two");
+    config.lanes.push(Lane::unconfigured("urgent"));
+    config.uplink.compression = Compression::None;
+    config.uplink.cluster = "east".to_owned();
+    config.uplink.standby = vec![Standby { cluster: "west".to_owned(), url: west.service_url() }];
+    config.uplink.fail_over_after = Duration::from_secs(3);
+    config.uplink.fail_back_after = Duration::from_secs(10);
+    config.uplink.failover_resend = Duration::ZERO;
+    let mut edge = InProcessUplink::start(config);
+
+    for _ in 0..2 {
+        let is_at_east = |link: &LinkStatus| link.cluster.as_deref() == Some("east") && link.state == LinkState::Up;
+        eventually("the first cluster", WITHIN, || edge.link(), is_at_east).await;
+        edge.append(1, 1, 10_000).await;
+        eventually("a failover", WITHIN, || edge.confirmed(), |confirmed| *confirmed == edge.appended).await;
+    }
 }
 
 #[test]

@@ -103,6 +103,23 @@ async fn eviction_policy_of_pushed_document_takes_effect_only_after_commit() {
 }
 
 #[tokio::test]
+async fn failed_reload_keeps_the_document_on_trial() {
+    let (dir, mut local) = testing::config(&["a"]);
+    local.http.listen.set_port(0);
+    local.mqtt.listen = None;
+    let mut pushed = local.clone();
+    pushed.lanes[0].on_full = OnFull::DropOldest;
+    let mut reloaded = pushed.clone();
+    reloaded.identity.jwt_key_file = Some(dir.path().join("missing.pem"));
+
+    let mut live = running(&local);
+    live.apply_provisionally(pushed).await.unwrap();
+    live.apply_provisionally(reloaded).await.unwrap_err();
+    live.commit().await.unwrap();
+    assert_eq!(live.config.lanes[0].on_full, OnFull::DropOldest);
+}
+
+#[tokio::test]
 async fn removed_bridge_is_not_reported_as_down() {
     let (_dir, without) = testing::config(&["a"]);
     let bridge = Bridge { name: "hall".to_owned(), url: "mqtt://127.0.0.1:1".to_owned(), ..Bridge::default() };
