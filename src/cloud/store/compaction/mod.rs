@@ -217,12 +217,28 @@ impl Compaction {
     }
 
     fn convert(&mut self, logs: &[StoredFile], now: Instant) -> Result<(), CompactionError> {
+        let logs = self.first_within_size_step(logs);
         let converted = convert::convert(logs, self.span_ms_max(), &self.stopping);
         for day in self.install(converted, logs)? {
             let due_at = self.pending.get(&day).map_or(now, |folder| folder.due_at.min(now));
             self.pending.insert(day, PendingFolder { changed_at: now, due_at });
         }
         Ok(())
+    }
+
+    /// Returns the first of `logs`, and the following ones that may share a file with it.
+    ///
+    /// `max_bytes` deletes whole files. A file with a whole backlog would take the newest events with the oldest.
+    fn first_within_size_step<'l>(&self, logs: &'l [StoredFile]) -> &'l [StoredFile] {
+        let Some(max_bytes) = self.config.max_bytes else { return logs };
+        let mut bytes = 0;
+        for (index, log) in logs.iter().enumerate() {
+            bytes += log.bytes;
+            if index > 0 && bytes > max_bytes / u64::from(retention::STEPS) {
+                return &logs[..index];
+            }
+        }
+        logs
     }
 
     /// Does one merge in a folder, or else prepares its uploads. `next_log` is the oldest that waits for conversion.

@@ -359,3 +359,15 @@ fn file_is_uploaded_only_once_its_duplicates_are_merged() {
     assert!(lane.parquet_files().iter().all(StoredFile::is_ready));
     assert_eq!(lane.rows(), 30);
 }
+
+#[test]
+fn backlog_is_converted_in_steps_of_the_size_limit() {
+    let mut lane = Lane::new();
+    for _ in 0..6 {
+        lane.commit(50, true);
+    }
+    let largest_log = listing::closed_logs(&lane.dir()).unwrap().iter().map(|log| log.bytes).max().unwrap();
+    lane.config.max_bytes = Some(largest_log * u64::from(retention::STEPS));
+    assert_eq!(lane.compact(1), None);
+    assert_eq!(lane.rows(), 50);
+}
