@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 /// Maximum size of a secret read from a file, because web servers limit headers to about 8 KiB.
 const SECRET_BYTES_MAX: u64 = 8 << 10;
 
+/// Number of times that `/proc/locks` is read in search of a lock.
+const LOCK_TABLE_READS: usize = 10;
+
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     #[error(transparent)]
@@ -308,25 +311,43 @@ impl LockHolder {
         };
         match file.try_lock_shared() {
             Ok(()) => Ok(Self::Nobody),
-            Err(TryLockError::WouldBlock) => {
-                let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-                Ok(Self::Process(pid_in(&locks, file.metadata()?.ino())))
-            }
+            Err(TryLockError::WouldBlock) => Ok(Self::Process(holder_pid(&file.metadata()?))),
             Err(TryLockError::Error(e)) => Err(e),
         }
     }
 }
 
-/// Finds the PID that holds a lock on `inode` in `/proc/locks`, whose lines look like `1: FLOCK  ADVISORY  WRITE 708
-/// 08:01:1176 0 EOF` (proc_locks(5)).
-fn pid_in(locks: &str, inode: u64) -> Option<u32> {
+/// Looks up the process that holds the lock on `file`.
+///
+/// Linux continues each read of `/proc/locks` at a line number. So a line is missed whenever another process releases a
+/// lock between two reads.
+fn holder_pid(file: &fs::Metadata) -> Option<u32> {
+    let inode = format!(":{}", file.ino());
+    let exact = format!("{:02x}:{:02x}{inode}", rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
+    let mut on_any_device = None;
+    for _ in 0..LOCK_TABLE_READS {
+        // With room to spare, one read returns a whole page of lines.
+        let mut locks = String::with_capacity(64 << 10);
+        File::open("/proc/locks").ok()?.read_to_string(&mut locks).ok()?;
+        if let Some(pid) = pid_in(&locks, &exact) {
+            return Some(pid);
+        }
+        on_any_device = on_any_device.or(pid_in(&locks, &inode));
+    }
+    // On btrfs and overlayfs, `stat` gives another device than the table.
+    on_any_device
+}
+
+/// Finds the PID that holds a lock in `/proc/locks`, whose lines look like `1: FLOCK  ADVISORY  WRITE 708 08:01:1176 0
+/// EOF` (proc_locks(5)). `file_suffix` is the end of the column with device and inode.
+fn pid_in(locks: &str, file_suffix: &str) -> Option<u32> {
     let mut found = locks.lines().filter_map(|line| {
         let mut words = line.split_whitespace().skip(1);
         let kind = words.next()?;
         let mode = words.nth(1)?;
         let pid = words.next()?;
         let file = words.next()?;
-        let same = kind == "FLOCK" && mode == "WRITE" && file.rsplit(':').next()?.parse() == Ok(inode);
+        let same = kind == "FLOCK" && mode == "WRITE" && file.ends_with(file_suffix);
         // PID 0 stands for a process in another container.
         same.then(|| pid.parse().ok().filter(|pid| *pid > 0)).flatten()
     });
@@ -420,7 +441,8 @@ mod tests {
         assert_eq!(LockHolder::of(dir.path()).unwrap(), LockHolder::Nobody);
         let locks = "1: POSIX  ADVISORY  WRITE 7 08:01:42 0 EOF\n2: -> FLOCK  ADVISORY  WRITE 8 08:01:42 0 EOF\n\
                      3: FLOCK  ADVISORY  WRITE 708 08:01:42 0 EOF\n4: FLOCK  ADVISORY  WRITE 0 08:01:43 0 EOF\n";
-        assert_eq!((pid_in(locks, 42), pid_in(locks, 43), pid_in(locks, 1)), (Some(708), None, None));
+        assert_eq!([":42", "08:01:42"].map(|file| pid_in(locks, file)), [Some(708); 2]);
+        assert_eq!([":43", ":2", "08:02:42"].map(|file| pid_in(locks, file)), [None; 3]);
     }
 
     #[test]
