@@ -23,14 +23,15 @@ pub fn size<T>(quick: T, full: T, long: T) -> T {
     }
 }
 
-/// Returns `TIDEGATE_TEST_SEED`, or else a random number from 1 to 2³² that is the same for the whole process.
+/// Returns `TIDEGATE_TEST_SEED`, or else a number from 1 to 2³² that is the same for the whole process. It is random,
+/// except at the size `full`, so that CI judges each commit by the same cases.
 ///
 /// Prints the seed, so that the output of a failed test shows it.
 pub fn seed() -> u64 {
     static RANDOM: LazyLock<u64> = LazyLock::new(|| 1 + (random::bits() >> 32));
     let seed = match variable(SEED_VARIABLE) {
         Some(text) => text.parse().unwrap_or_else(|_| panic!("{SEED_VARIABLE} is {text:?}; set it to a whole number")),
-        None => *RANDOM,
+        None => size(*RANDOM, 1, *RANDOM),
     };
     println!("{SIZE_VARIABLE}={} {SEED_VARIABLE}={seed} repeats this test's choices", size("quick", "full", "long"));
     seed
