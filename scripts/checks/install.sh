@@ -59,8 +59,15 @@ start() {
 }
 stop() {
   [ -e "$m/$name.loop" ] || return 0
-  kill -KILL "$(cat "$m/$name.loop")" 2>/dev/null
-  child=$(cat "$m/$name.child" 2>/dev/null) && kill "$child" && while kill -0 "$child" 2>/dev/null; do sleep 0.05; done
+  local loop children child
+  loop=$(cat "$m/$name.loop")
+  # The loop may have started a program without having noted it yet.
+  kill -STOP "$loop" 2>/dev/null && while [[ $(ps -o stat= -p "$loop") = [RSD]* ]]; do sleep 0.01; done
+  children=$(pgrep -P "$loop")
+  kill -KILL "$loop" 2>/dev/null
+  for child in $children; do
+    kill "$child" 2>/dev/null && while kill -0 "$child" 2>/dev/null; do sleep 0.05; done
+  done
   rm -f "$m/$name.loop" "$m/$name.child"
 }
 active() { [ -e "$m/$name.loop" ] && kill -0 "$(cat "$m/$name.loop")" 2>/dev/null; }

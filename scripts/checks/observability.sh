@@ -59,7 +59,8 @@ curl -fsS -o /dev/null -H 'content-type: application/json' -d '{"n":1}' "http://
 curl -sS -o /dev/null -H 'content-type: application/json' -d '{' "http://$edge/v1/devices/d/events"
 curl -fsS "http://$edge/metrics" >"$work/metrics"
 curl -fsS "http://$cloud/metrics" >>"$work/metrics"
-curl -fsS "http://$server/metrics" | grep '^tidegate_broker_' >>"$work/metrics"
+# The API answers a moment before the broker's metrics are registered.
+for _ in $(seq 600); do curl -fsS "http://$server/metrics" | grep '^tidegate_broker_' >>"$work/metrics" && break; sleep 0.1; done
 
 python3 - "$work/metrics" <<'PYTHON'
 import glob, json, re, subprocess, sys

@@ -201,6 +201,7 @@ mod tests {
             std::fs::write(&path, content).unwrap();
             let error = both(&Credentials::File(path.clone())).await.unwrap_err().to_string();
             assert!(error.contains(why) && error.contains(path.to_str().unwrap()), "{error}");
+            let error = error.replace(path.to_str().unwrap(), "");
             assert!(!error.contains("sec") && !error.contains("ret"), "{error}");
             let error = both(&Credentials::Token(Secret::new(content))).await.unwrap_err().to_string();
             assert!(error.contains(why) && !error.contains("ret"), "{error}");

@@ -1,7 +1,6 @@
 //! Runs the commands of a documentation page, and compares their output with the page's samples.
 
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -16,12 +15,13 @@ pub fn code_blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
 /// Runs `script` in Bash, and returns all that it printed, as an error if it failed. `tidegate` is a script that runs
 /// `prelude` first.
 pub fn run_script(dir: &Path, prelude: &str, script: &str) -> Result<String, String> {
-    let program = dir.join("tidegate");
-    fs::write(&program, format!("#!/bin/sh\n{prelude}\nexec {:?} \"$@\"\n", binary())).unwrap();
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::write(dir.join("wrapper"), format!("#!/bin/sh\n{prelude}\nexec {:?} \"$@\"\n", binary())).unwrap();
     let log = File::create(dir.join("script.log")).unwrap();
     let mut bash = Command::new("bash");
-    bash.args(["-ec", &format!("PATH=$PWD:$PATH\n{script}")]).current_dir(dir).process_group(0);
+    // Bash copies the wrapper. Another test's child could inherit a file that is written here, and make it "busy".
+    bash.args(["-ec", &format!("install wrapper tidegate\nPATH=$PWD:$PATH\n{script}")])
+        .current_dir(dir)
+        .process_group(0);
     let mut bash = bash.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
     let status = bash.wait().unwrap();
     // A script that failed has left its background jobs.

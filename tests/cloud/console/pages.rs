@@ -110,7 +110,8 @@ impl Visit {
         };
         eventually("a week", || span_ms() > 9000 * MINUTE_MS);
         let chart = "figure[aria-label^=pressure]";
-        browser.type_in(chart, &format!("{LEFT}{LEFT}"));
+        // The last quarters of an hour have fewer readings, because the test has run since it posted them.
+        browser.type_in(chart, &LEFT.to_string().repeat(4));
         browser.wait("#charts", |text| text.contains("3 readings)"));
         browser.drag(chart, 0, 60);
         eventually("the zoom", || span_ms() < 3000 * MINUTE_MS);
