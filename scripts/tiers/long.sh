@@ -71,7 +71,8 @@ run_part() {
       ;;
     all-on-pulsar-*)
       export TIDEGATE_TEST_SIZE=full
-      on_shared_pulsar nextest long 3 'binary(end_to_end) - test(/^fleet::power_cuts::/)' \
+      # The two longest campaigns use the embedded broker in any case, and have parts of their own.
+      on_shared_pulsar nextest long 3 'binary(end_to_end) - test(/^fleet::power_cuts::|ten_random_carriers/)' \
         --partition "hash:${1##*-}/$PULSAR_SHARES"
       ;;
     readme)

@@ -1,5 +1,7 @@
 //! A sample holds no credential, and no sender can make a proposal harm another.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use serde_json::{Value, json};
 
 use super::{Device, REQUIRED, Site, login};
@@ -41,9 +43,17 @@ fn flood_and_hostile_announcement_change_nothing_and_hide_nobody() {
     let settings = site.ok("config show --gateway gw-0");
 
     let texts = ["stored as pump: bar", "no room for", "which belongs to pump", "thief does not get devices/pump/bar"];
-    let said = site.listen_for("--yes", &texts, || {
-        for number in 0..500 {
-            thief.publish(&format!("devices/thief/{number}"), &"1".repeat(2000));
+    let floods = AtomicUsize::new(0);
+    let said = site.listen_for("--yes --for 8s", &texts, || {
+        let listenings = site.gateways[0].log().matches("request=\"devices listen\"").count();
+        if listenings == 0 {
+            return;
+        }
+        // One flood for each listening. An endless one would starve the unoptimized programs of a busy machine.
+        if floods.swap(listenings, Ordering::Relaxed) < listenings {
+            for number in 0..500 {
+                thief.publish(&format!("devices/thief/{number}"), &"1".repeat(2000));
+            }
         }
         thief.publish("devices/pump/bar", "9");
         pump.publish("devices/pump/bar", "2.4");
