@@ -25,6 +25,12 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - name: Add swap, because the full program for armv7 needs all of a runner's 16 GB
+        run: |
+          sudo fallocate --length 8G /mnt/build.swap
+          sudo chmod 600 /mnt/build.swap
+          sudo mkswap /mnt/build.swap
+          sudo swapon /mnt/build.swap
       # The cross compilers and Rust's libraries for ARM are Debian's packages.
       - run: >-
           docker run --rm --volume "$PWD:/tidegate" --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)"
