@@ -162,8 +162,10 @@ public class PulsarCases {
         var active = receiveAny(consumers, 1).get(0).consumer();
         send(producer, span(1, 10));
         acknowledge(active, expect(active, span(1, 10)).subList(0, 4));
-        active.close();
         consumers.remove(active);
+        // The standby gets nothing yet. The wait also keeps Pulsar from skipping; see src/cloud/store/contiguity.rs.
+        same(consumers.get(0).receive(2000, MILLISECONDS), null);
+        active.close();
         expect(consumers.get(0), span(5, 10));
     }
 

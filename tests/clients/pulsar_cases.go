@@ -173,6 +173,9 @@ func failover() {
 	}
 	send(producer, span(1, 10)...)
 	acknowledge(active, expect(active, span(1, 10)...)[:4]...)
+	// The standby gets nothing yet. The wait also keeps Pulsar from skipping; see src/cloud/store/contiguity.rs.
+	time.Sleep(2 * time.Second)
+	same(len(standby.Chan()), 0)
 	active.Close()
 	expect(standby, span(5, 10)...)
 }

@@ -210,8 +210,10 @@ def failover(topic):
     send(producer, range(1, 10))
     for message in expect(active, range(1, 10))[:4]:
         active.acknowledge(message)
-    active.close()
     consumers.remove(active)
+    # The standby gets nothing yet. The wait also keeps Pulsar from skipping; see src/cloud/store/contiguity.rs.
+    refused(pulsar.Timeout, lambda: consumers[0].receive(2000))
+    active.close()
     expect(consumers[0], range(5, 10))
 
 
