@@ -42,6 +42,12 @@ pub enum TopicError {
          its disk is slow"
     )]
     Silent { topic: String, seconds: u64 },
+    /// The keys topic lacks the generation of tag secrets that this process's files give.
+    #[error(
+        "topic {topic} has no record of this process's join secret and token key yet; check that the control process \
+         runs with the same files, and what its log says"
+    )]
+    UnknownJoinSecret { topic: String },
     #[error("the broker closed topic {topic}, which was moved to another broker, unloaded or deleted")]
     Closed { topic: String },
     /// The cluster has only a copy of the fleet's topics.

@@ -205,7 +205,11 @@ impl KeysTopic {
             let _ = self.apply_record(&mut shared.state, Record::new(self.replica.now_ms(), "", change));
         }
         shared.state.records = records;
-        shared.progress.keys.is_current = true;
+    }
+
+    /// Wakes the tasks that can work only when the topic counts as read.
+    pub(super) fn announce_read(&self) {
+        self.changed.notify_one();
         self.revocations_due.notify_one();
         self.cleanups_due.notify_one();
     }

@@ -51,16 +51,20 @@ impl Session {
     }
 
     async fn read_keys(&self) {
+        let losses = self.topics.keys.writer.loss_watch();
+        self.follow(ReaderId::Keys, None, losses, |entry| self.apply_keys(entry)).await;
+    }
+
+    fn apply_keys(&self, entry: Option<Entry>) {
         let keys = &self.topics.keys;
-        let apply = |entry: Option<Entry>| {
-            match entry {
-                Some(entry) => keys.apply(&entry),
-                None => keys.caught_up(),
+        match entry {
+            Some(entry) => {
+                keys.apply(&entry);
+                keys.changed.notify_one();
+                self.changed.notify_one();
             }
-            keys.changed.notify_one();
-            self.changed.notify_one();
-        };
-        self.follow(ReaderId::Keys, None, keys.writer.loss_watch(), apply).await;
+            None => keys.caught_up(),
+        }
     }
 
     async fn read_log(&self) {
@@ -73,11 +77,8 @@ impl Session {
                     snapshot.restore(&mut replica.lock());
                 }
             }
-            None => {
-                // The whole log is read, so the snapshot's last event will not come any more.
-                awaited = None;
-                self.changed.notify_one();
-            }
+            // The whole log is read, so the snapshot's last event will not come any more.
+            None => awaited = None,
         };
         self.follow(ReaderId::Log, after, LossWatch::new(self.topic_of(ReaderId::Log)), apply).await;
     }
@@ -183,6 +184,11 @@ impl Session {
             TopicEvent::CaughtUp => {
                 apply(None);
                 self.topics.replica.caught_up(reader);
+                // A task that is woken before the topic counts as read would go back to sleep, and miss its work.
+                self.changed.notify_one();
+                if reader == ReaderId::Keys {
+                    self.topics.keys.announce_read();
+                }
             }
             TopicEvent::Problem(reason) => {
                 if reader == ReaderId::Descriptions {
@@ -202,5 +208,49 @@ impl Session {
             ReaderId::Descriptions => names::descriptions_topic(tenant),
             ReaderId::Reports { partition } => shard::reports_topic(tenant, partition),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::{Arc, OnceLock};
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+    use crate::topics::{KeysTopic, TopicInputs};
+    use tidegate_cloud_config::CloudConfig;
+    use tidegate_common::observe::metrics::Metrics;
+    use tidegate_common::sys::clock::Clock;
+    use tidegate_common::sys::tasks::Tasks;
+
+    /// Stands for a task that another thread runs as soon as it is woken.
+    struct PromptTask {
+        keys: Arc<KeysTopic>,
+        found_topic_read: OnceLock<bool>,
+    }
+
+    impl Wake for PromptTask {
+        fn wake(self: Arc<Self>) {
+            self.found_topic_read.get_or_init(|| self.keys.require_read().is_ok());
+        }
+    }
+
+    #[tokio::test]
+    async fn tasks_are_woken_only_once_the_keys_topic_counts_as_read() {
+        let (config, metrics) = (CloudConfig::default(), Metrics::default());
+        let topics = ControlTopics::open(&Tasks::new(), &config, TopicInputs::default(), &Clock::system(), &metrics);
+        let session = Session { topics: topics.unwrap(), stop: CancellationToken::new(), changed: Notify::new() };
+        let keys = &session.topics.keys;
+        let waits =
+            [pin!(keys.changed.notified()), pin!(keys.cleanups_due.notified()), pin!(session.changed.notified())];
+        let tasks = waits.map(|wait| {
+            let task = Arc::new(PromptTask { keys: keys.clone(), found_topic_read: OnceLock::new() });
+            assert!(wait.poll(&mut Context::from_waker(&Waker::from(task.clone()))).is_pending());
+            task
+        });
+
+        session.handle(ReaderId::Keys, TopicEvent::CaughtUp, |entry| session.apply_keys(entry));
+        assert_eq!(tasks.map(|task| task.found_topic_read.get().copied()), [Some(true); 3]);
     }
 }

@@ -159,7 +159,7 @@ impl Senders {
         let mut lacks_generation = self.0.lacks_generation.subscribe();
         let recorded = tokio::time::timeout(CATCH_UP_MAX, lacks_generation.wait_for(|is_lacking| !is_lacking));
         if recorded.await.is_err() {
-            return Err(TopicError::Silent { topic: self.0.keys_topic.clone(), seconds: CATCH_UP_MAX.as_secs() });
+            return Err(TopicError::UnknownJoinSecret { topic: self.0.keys_topic.clone() });
         }
         Ok(())
     }
