@@ -151,8 +151,11 @@ fn cloud_exits_with_temporary_failure_when_sink_directory_is_unavailable() {
     // Not even root can create a directory below a file.
     let (disk, config) = (dir.path().join("disk"), dir.path().join("cloud.toml"));
     std::fs::write(&disk, "").unwrap();
-    let (http, events) = (free_port(), disk.join("events"));
-    let text = format!("[http]\nlisten = \"127.0.0.1:{http}\"\n[[sink]]\nkind = \"files\"\ndir = {events:?}\n");
+    let (http, data, events) = (free_port(), dir.path().join("data"), disk.join("events"));
+    let text = format!(
+        "[cloud]\ndata_dir = {data:?}\n[http]\nlisten = \"127.0.0.1:{http}\"\n\
+         [[sink]]\nkind = \"files\"\ndir = {events:?}\n"
+    );
     let args = ["cloud", "--config", config.to_str().unwrap()];
     let start = || crate::support::process::run(binary(), &args);
     // With 64 systemd would not start it again.
