@@ -21,8 +21,8 @@ the right architecture, and prints its size. Its bill of materials is DIR/tidega
                  build with Debian's Rust packages; installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
                  and C compiler; all three targets, and the default for aarch64 and armv7
 
-A build takes 10 to 25 minutes of processor time with --edge, and 25 to 75 with inference, which the full program has too.
-For armv7, it needs 7 GiB of memory with --edge, 9 with --inference, and 16 for the full program. For x86_64, it needs half.
+A build takes 10 to 25 minutes of processor time with --edge, and 25 to 85 with inference, which the full program has too.
+For ARM, it needs up to 7 GiB of memory with --edge, 9 with --inference, and 16 for the full program. For x86_64, it needs half.
 
 With glibc, host names are resolved through /etc/hosts and DNS as configured in /etc/nsswitch.conf. Other name services
 (mDNS, LDAP) are not available in a static binary.

@@ -25,7 +25,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: Add swap, because the full program for armv7 needs all of a runner's 16 GB
+      - name: Add swap, because the full programs for ARM need all of a runner's 16 GB
         run: |
           sudo fallocate --length 8G /mnt/build.swap
           sudo chmod 600 /mnt/build.swap
