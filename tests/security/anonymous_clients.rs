@@ -4,14 +4,14 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_fleet::artifact::Sha256Digest;
 
 use crate::support::ports::{address_in_network, free_port};
-use crate::support::process::{Tidegate, run};
+use crate::support::process::{Tidegate, pause_since, run};
 use crate::support::{binary, web};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -261,6 +261,13 @@ fn gateway_rejects_json_array_in_place_of_object() {
 fn support_bundle_includes_protected_cloud_status_but_not_its_token() {
     for more in ["", OPERATORS] {
         let cloud = Server::cloud(&format!("anonymous_view = false\n{more}"));
+        // The problem is listed only after the lane's first attempt to connect.
+        let token = if more.is_empty() { cloud.local_token() } else { bearer("wall") };
+        let begun = Instant::now();
+        while !cloud.local("GET /v1/status", &token, "").1.contains("lane telemetry: cannot connect") {
+            assert!(begun.elapsed() < PATIENCE, "{}", cloud.process.log_tail());
+            std::thread::sleep(pause_since(begun));
+        }
         let (out, token_file) = (cloud.dir.path().join("bundle.tar.gz"), cloud.dir.path().join("wall.token"));
         fs::write(&token_file, "wall\n").unwrap();
         let program = crate::support::process::program(binary());
