@@ -13,7 +13,7 @@ usage: scripts/release.sh --key FILE [aarch64] [armv7] [x86_64] [--out DIR] [--p
 
 Makes the files of a release for the named targets (default: all three). Paths are relative to the repository.
 
-  tidegate-edge-VERSION-TARGET.tar.gz     for gateways: the static program, service files, example configuration and guides
+  tidegate-edge-VERSION-TARGET.tar.gz     for gateways: the static program, service files, guides, examples and dashboards
   tidegate-edge-inference-….tar.gz        the same with a larger program, which also scores events with models
   tidegate-VERSION-TARGET.tar.gz          for servers and operators: like the second, but also with the cloud and the broker
   tidegate_VERSION-1_ARCHITECTURE.deb     the Debian package
@@ -92,8 +92,8 @@ check_program() { # TARGET PROGRAM [OPTION OF build.sh]
 # NAME PROGRAM: keeps the repository's layout, in which install.sh finds its files.
 make_archive() {
   install -D "$2" "$work/$1/tidegate"
-  cp -r --parents deploy/install.sh deploy/systemd deploy/openrc config docs examples/fleet README.md \
-    CHANGELOG.md SECURITY.md LICENSE "$work/$1"
+  copy_guides "$work/$1"
+  cp -r config CHANGELOG.md LICENSE "$work/$1"
   pack 0 -c -C "$work" "$1" | gzip -9n >"$work/out/$1.tar.gz"
 }
 

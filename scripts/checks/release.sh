@@ -56,9 +56,11 @@ ok "archives, package, root file system, bill of materials and installer have th
 mkdir "$work/unpacked"
 tar -xf "$files/$name.tar.gz" -C "$work/unpacked"
 dpkg-deb --extract "$files/$deb" "$work/unpacked"
-diff -rq docs "$work/unpacked/$name/docs" || no "the archive has other documentation"
-diff -rq docs "$work/unpacked/usr/share/doc/tidegate/docs" || no "the package has other documentation"
-ok "archive and package have all of docs/"
+for folder in docs deploy examples; do
+  diff -rq -x __pycache__ "$folder" "$work/unpacked/$name/$folder" || no "the archive has another $folder/"
+  diff -rq -x __pycache__ "$folder" "$work/unpacked/usr/share/doc/tidegate/$folder" || no "the package has another $folder/"
+done
+ok "archive and package have the guides, and the files that those tell their readers to copy"
 
 # The release workflow packages and signs on different machines.
 (umask 077 && scripts/release.sh "$target" --programs "$work" --unsigned --out "$work/again" >/dev/null)

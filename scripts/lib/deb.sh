@@ -4,6 +4,9 @@
 # runner TARGET: prints the command that runs the target's programs on this machine.
 runner() { if [ "$1" = "$(uname -m)" ]; then echo env; else echo "qemu-${1/armv7/arm}-static"; fi; }
 
+# copy_guides DIR: copies the guides, and the examples, dashboards and other files that they tell their readers to use.
+copy_guides() { tar -c --exclude=__pycache__ README.md SECURITY.md docs deploy examples | tar -x --no-same-owner -C "$1"; }
+
 # make_deb PROGRAM TARGET VERSION DIR [OPTION OF dpkg-deb …]: writes DIR/tidegate_VERSION-1_ARCHITECTURE.deb.
 # The package depends on no library, because a released program is static.
 make_deb() (
@@ -24,7 +27,7 @@ make_deb() (
   # Not in usr/share/doc, which may be excluded. The first installation creates the files in /etc/tidegate from these.
   install -D -m 644 -t "$share/tidegate" config/{edge.toml,cloud.toml,devices.toml,policy.rego}
   mkdir -p "$share"/{doc/tidegate,man/man1,bash-completion/completions}
-  cp -r docs README.md SECURITY.md "$share/doc/tidegate"
+  copy_guides "$share/doc/tidegate"
   printf 'Copyright: The authors of Tidegate\nLicense: Apache-2.0\n\n' | cat - LICENSE >"$share/doc/tidegate/copyright"
   "$(runner "$target")" "$program" --completions bash >"$share/bash-completion/completions/tidegate"
   "$(runner "$target")" "$program" --man "$share/man/man1" >/dev/null
