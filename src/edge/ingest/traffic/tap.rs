@@ -220,3 +220,24 @@ fn memory_of(announced: &[Announcement]) -> usize {
     let of_one = |one: &Announcement| ENTRY_BYTES + one.sender.client.len() + one.texts().map(str::len).sum::<usize>();
     announced.iter().map(of_one).sum()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sender_that_comes_after_a_flood_is_recorded() {
+        let sender = |device: &str| Sender { device: device.to_owned(), ..Sender::default() };
+        let mut recording = Recording::default();
+        for number in 0..10_000 {
+            recording.add(&sender("flood"), &format!("flood/{number}"), b"1", Outcome::Local);
+        }
+        let left_out = recording.left_out;
+        assert!(left_out > 0, "the flood must fill the recording");
+
+        recording.add(&sender("pump"), "pump/bar", b"2.4", Outcome::Local);
+
+        assert!(recording.messages.values().any(|message| message.topic == "pump/bar"));
+        assert_eq!(recording.left_out, left_out);
+    }
+}
