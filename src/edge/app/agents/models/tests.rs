@@ -49,7 +49,8 @@ impl Engine for Says {
                 std::thread::sleep(SLOW);
                 Ok(vec![1.0; count])
             }
-            b"crashes" if !tried_out => panic!("in the model"),
+            // `panic!` would print a backtrace, which can take a busy machine longer than the version is observed.
+            b"crashes" if !tried_out => std::panic::resume_unwind(Box::new("in the model")),
             _ => Ok(vec![1.0; count]),
         }
     }
