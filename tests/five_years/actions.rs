@@ -17,6 +17,9 @@ use crate::support::process::program;
 
 /// The time that is skipped between two checks. It is well below the timeouts of trials.
 const TICK: Duration = Duration::from_secs(15);
+/// Replaces [`TICK`] while a release is on trial. The release is proven only 15 s before its trial ends, and a skip over
+/// both moments lets the supervisor judge first.
+const TRIAL_TICK: Duration = Duration::from_secs(5);
 /// Tidegate must be right within this much of its own time. A dead link may take ten minutes to show, and the end of a
 /// flapping alert is held back for fifteen.
 const SETTLE_MS_MAX: i64 = HOUR_MS / 2;
@@ -410,13 +413,17 @@ impl Scenario {
         loop {
             if self.world.wait_until_idle() {
                 // A release on trial gives no sign of life during a skip, so after a long one it would count as hung.
-                if !self.world.machines.iter().any(Machine::is_trying_release) {
+                if !self.is_trying_release() {
                     return self.world.skip(time);
                 }
-                self.world.skip(TICK);
+                self.world.skip(TRIAL_TICK);
             }
             assert!(self.world.now_ms() - begun_ms < SETTLE_MS_MAX, "a process never rests, or a trial never ends");
         }
+    }
+
+    fn is_trying_release(&self) -> bool {
+        self.world.machines.iter().any(Machine::is_trying_release)
     }
 
     fn settle(&mut self) {
@@ -434,7 +441,7 @@ impl Scenario {
             let waited_ms = self.world.now_ms() - begun_ms;
             assert!(waited_ms < SETTLE_MS_MAX, "after {} minutes: {error}", waited_ms / 60_000);
             if is_idle {
-                self.world.skip(TICK);
+                self.world.skip(if self.is_trying_release() { TRIAL_TICK } else { TICK });
             }
         }
     }
