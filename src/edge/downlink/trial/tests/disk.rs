@@ -179,7 +179,12 @@ fn trial_state_is_loadable_after_kill_at_any_moment() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(dir.path()).unwrap();
     let (mut committed, mut settled, mut trials) = (0, 0, 0);
-    for round in 0..size(18, 60, 600) {
+    let rounds = size(18, 60, 600);
+    for round in 0..rounds * 10 {
+        // On a busy machine, all kills of a short run can miss the trials.
+        if round >= rounds && trials > 0 {
+            break;
+        }
         for (c, s) in run_child(dir.path(), round * 997 % 1300) {
             (committed, settled) = (committed.max(c), settled.max(s));
         }
