@@ -22,7 +22,7 @@ use super::score_stats::{ScoreRecord, ScoreStats};
 use super::self_test;
 use super::unusual::Explainer;
 use super::verifier::VerifierSlot;
-use super::worker::{LoadedModel, Loader, Worker};
+use super::worker::{LoadedModel, Loader, Worker, WorkerStats};
 use tidegate_common::event::Event;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::blocking::spawn_blocking;
@@ -314,7 +314,7 @@ impl Scorer {
     }
 
     /// Loads `version` if necessary, checks that it is active, and observes it on incoming events for at most
-    /// `observe_for`, or longer if its first scores are late.
+    /// `observe_for`, or longer if its first scores are late or still in flight.
     ///
     /// The error explains why the version should not be used. The check passes if no events arrive.
     pub async fn check(&self, version: u64, observe_for: Duration) -> Result<(), UnhealthyError> {
@@ -341,8 +341,10 @@ impl Scorer {
             tokio::time::sleep(CHECK_INTERVAL).await;
             stats = worker.stats();
         }
-        while stats.is_mostly_late() && stats.timeouts < TIMEOUTS_MIN && started.elapsed() < observe_for * DOUBT_FACTOR
-        {
+        let is_undecided = |stats: WorkerStats| {
+            stats.awaits_first_score() || (stats.is_mostly_late() && stats.timeouts < TIMEOUTS_MIN)
+        };
+        while is_undecided(stats) && started.elapsed() < observe_for * DOUBT_FACTOR {
             tokio::time::sleep(CHECK_INTERVAL).await;
             stats = worker.stats();
         }

@@ -78,6 +78,8 @@ pub struct WorkerStats {
     /// Missed deadlines. Jobs that have waited at the same time count once, because one stall makes them all late.
     pub timeouts: u64,
     last_timeout: Option<Instant>,
+    /// Jobs whose outcomes are not counted yet.
+    jobs_in_flight: u64,
 }
 
 impl WorkerStats {
@@ -87,6 +89,11 @@ impl WorkerStats {
 
     pub fn is_mostly_late(self) -> bool {
         self.late * 2 > self.events()
+    }
+
+    /// Returns whether the model has got events, but has neither scored one nor missed a deadline so far.
+    pub fn awaits_first_score(self) -> bool {
+        self.events() == 0 && self.jobs_in_flight > 0
     }
 
     fn count_timeout(&mut self, submitted: Instant, deadline: Instant) {
@@ -200,16 +207,19 @@ impl Worker {
         let job =
             ScoreJob { events, place, deadline, outcomes: outcomes.clone(), explanations: explanations.clone(), done };
         match self.queue.try_send(job) {
-            Ok(()) => Ok(PendingScores {
-                worker: self.clone(),
-                ticket,
-                count,
-                submitted: now,
-                deadline,
-                outcomes,
-                explanations,
-                done: is_done,
-            }),
+            Ok(()) => {
+                self.stats.lock().jobs_in_flight += 1;
+                Ok(PendingScores {
+                    worker: self.clone(),
+                    ticket,
+                    count,
+                    submitted: now,
+                    deadline,
+                    outcomes,
+                    explanations,
+                    done: is_done,
+                })
+            }
             // The model is stuck or cannot keep up, so count this as a late result.
             Err(TrySendError::Full(_)) => {
                 self.breaker().record(ticket, false, now);
@@ -226,6 +236,7 @@ impl Worker {
 
     fn count(&self, outcomes: &[Outcome]) {
         let mut tally = self.stats.lock();
+        tally.jobs_in_flight -= 1;
         for outcome in outcomes {
             match outcome {
                 Ok(_) => tally.scored += 1,

@@ -201,6 +201,18 @@ async fn one_stall_does_not_make_a_version_unhealthy() {
 }
 
 #[tokio::test]
+async fn check_waits_for_a_score_that_outlasts_it() {
+    let site = with(b"sleep 600000", Config { latency_max: Duration::from_secs(1), ..anomaly() }).await;
+    let events = async {
+        for _ in 0..3 {
+            site.score_one(1.0, 2.0).await;
+        }
+    };
+    let ((), result) = tokio::join!(events, site.inference.check("anomaly", 1, Duration::from_millis(800)));
+    assert!(matches!(result, Err(UnhealthyError::Slow { late: 3, .. })), "{result:?}");
+}
+
+#[tokio::test]
 async fn slow_version_is_found_although_its_events_are_rare() {
     let observe_for = Duration::from_secs(2);
     let site = with(b"sleep 600000", Config { latency_max: Duration::from_millis(50), ..anomaly() }).await;
