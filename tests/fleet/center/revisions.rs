@@ -111,7 +111,9 @@ fn apply_makes_the_fleet_match_a_directory_once() {
     site.commit(&[("fleet", &batch(100)), ("group/plant", WARN)]);
     site.fails(&format!("{apply} --yes"), 64, "group/plant.toml is no layer");
     site.commit(&[("fleet", &batch(101)), ("gateways/gw-1", &batch(5))]);
-    site.fails(&apply, 64, "  - log.level = \"warn\"  (removed)\n");
+    site.file("git/groups/plant.toml.txt", WARN);
+    let said = site.fails(&apply, 64, "  - log.level = \"warn\"  (removed)\n");
+    assert!(said.contains("groups/plant.toml.txt has settings, but is not read"), "{said}");
     let said = site.ok(&format!("{apply} --yes"));
     assert!(said.contains("  - http.max_batch = 100\n  + http.max_batch = 101\n"), "{said}");
     assert_eq!(site.ok(&apply), "the fleet matches the directory\n");

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::difference::NAME_KEYS;
 use super::directory::secrets::variable_for;
-use super::directory::{ALERTS_FILE, GATEWAYS_FILE, SERIES_FILE, toml_files};
+use super::directory::{ALERTS_FILE, GATEWAYS_FILE, SERIES_FILE, all_files, is_toml};
 use super::layers_of;
 use super::plan::fleet::{Fleet, Revision};
 use crate::client::cloud::{CloudArgs, CloudClient, print_cloud_warnings};
@@ -50,7 +50,7 @@ struct Export {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let dir = &args.dir;
     if dir.exists()
-        && let Some((_, path)) = toml_files(dir)?.first()
+        && let Some((_, path)) = all_files(dir)?.iter().find(|(_, path)| is_toml(path))
     {
         return Err(CliError::usage(format!(
             "{} exists; export to a new directory, and compare the two",

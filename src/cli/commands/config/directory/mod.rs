@@ -30,18 +30,21 @@ pub struct Directory {
     pub series: Option<DescriptionsFile>,
     /// The variables that [`ALERTS_FILE`] names, and that are not set.
     pub unset_for_alerts: Vec<String>,
+    /// The files that have settings, and are not read because of their names, such as `gateways/press-7.toml.txt`.
+    pub misnamed: Vec<PathBuf>,
 }
 
 impl Directory {
     /// `known` has the server's gateways. Messages call the documents `version`.
     pub fn read(dir: &Path, known: &Inventory, version: u64) -> Result<Self, CliError> {
-        let mut paths = toml_files(dir)?;
+        let (mut paths, others): (Vec<_>, Vec<_>) = all_files(dir)?.into_iter().partition(|(_, path)| is_toml(path));
         if paths.is_empty() {
             return Err(CliError::usage(format!(
                 "{} has no TOML file; check the path, or let `tidegate config export` write the directory",
                 dir.display()
             )));
         }
+        let misnamed = others.into_iter().map(|(_, path)| path).filter(|path| is_misnamed(path)).collect();
         let mut take = |name: &str| {
             let position = paths.iter().position(|(_, path)| *path == dir.join(name));
             position.map(|position| paths.remove(position).1)
@@ -64,7 +67,7 @@ impl Directory {
             series = Some(file.map_err(config_error)?);
         }
         let layers = layers::read(dir, paths, &gateways, version)?;
-        Ok(Self { layers, listed, gateways, alerts, series, unset_for_alerts })
+        Ok(Self { layers, listed, gateways, alerts, series, unset_for_alerts, misnamed })
     }
 
     /// Returns whether the directory has a say in the rules that gateways get.
@@ -73,9 +76,13 @@ impl Directory {
     }
 }
 
-/// Returns the TOML files below `dir`, each with its folder's path from there. A file in a wrong folder must be an error,
-/// because its layer would otherwise be removed.
-pub fn toml_files(dir: &Path) -> Result<Vec<(String, PathBuf)>, CliError> {
+pub fn is_toml(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"))
+}
+
+/// Returns the files below `dir` that are not hidden, each with its folder's path from there. A file in a wrong folder must
+/// be noticed, because its layer would otherwise be removed.
+pub fn all_files(dir: &Path) -> Result<Vec<(String, PathBuf)>, CliError> {
     let mut files = Vec::new();
     let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
@@ -89,12 +96,29 @@ pub fn toml_files(dir: &Path) -> Result<Vec<(String, PathBuf)>, CliError> {
             }
             if path.is_dir() && folder.components().count() < FOLDER_DEPTH_MAX {
                 folders.push(folder.join(entry.file_name()));
-            } else if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml")) {
+            } else {
                 files.push((folder.display().to_string(), path));
             }
         }
     }
     Ok(files)
+}
+
+/// Returns whether a file with another extension has TOML tables, and is no copy such as `plant.toml~` beside `plant.toml`.
+fn is_misnamed(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let original = match name.split_once(".toml") {
+        Some((stem, _)) => path.with_file_name(format!("{stem}.toml")),
+        None => path.with_extension("toml"),
+    };
+    // Reading a named pipe would wait for its writer.
+    if original.exists() || !path.is_file() {
+        return false;
+    }
+    let Some(content) = read_file(path).ok().and_then(|text| text.parse::<toml::Table>().ok()) else {
+        return false;
+    };
+    content.values().any(|value| value.is_table() || value.is_array())
 }
 
 #[cfg(test)]
@@ -108,5 +132,23 @@ mod tests {
         std::fs::write(dir.path().join("groups/eu/stores.toml"), "").unwrap();
         let error = Directory::read(dir.path(), &Inventory::default(), 1).err().unwrap();
         assert!(error.message.contains("stores.toml is no layer"), "{error}");
+    }
+
+    #[test]
+    fn settings_under_another_extension_are_noticed() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = "[log]\nlevel = \"warn\"\n";
+        let misnamed = ["groups/north", "groups/south.tml", "groups/west.toml.txt"];
+        let copies = ["groups/plant.toml~", "groups/plant.toml.orig", "groups/plant.bak"];
+        std::fs::create_dir(dir.path().join("groups")).unwrap();
+        for name in misnamed.iter().chain(&copies).chain(&["groups/plant.toml"]) {
+            std::fs::write(dir.path().join(name), settings).unwrap();
+        }
+        std::fs::write(dir.path().join("groups/README.md"), "# Our groups\n").unwrap();
+        std::fs::write(dir.path().join("secrets.env"), "BRIDGE_PASSWORD=\"example\"\n").unwrap();
+
+        let mut directory = Directory::read(dir.path(), &Inventory::default(), 1).unwrap();
+        directory.misnamed.sort();
+        assert_eq!(directory.misnamed, misnamed.map(|name| dir.path().join(name)));
     }
 }

@@ -71,8 +71,11 @@ impl Plan {
     }
 
     pub fn warnings(&self) -> Vec<String> {
-        let Directory { layers, listed, gateways, .. } = &self.directory;
+        let Directory { layers, listed, gateways, misnamed, .. } = &self.directory;
         let mut warnings = Vec::from_iter(layers.values().flat_map(|file| file.warnings.clone()));
+        for path in misnamed {
+            warnings.push(format!("{} has settings, but is not read; let its name end in .toml", path.display()));
+        }
         for (place, file) in layers.iter().filter(|(place, _)| self.layers.changed.contains(place)) {
             if let Place::Gateway(id) = place
                 && !gateways.0.contains_key(&**id)
