@@ -6,6 +6,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
 . scripts/lib/not_run.sh
+. scripts/lib/deb.sh
 has dpkg || cannot_run 'the release' 'it needs dpkg'
 need_rust
 need cc=build-essential python3=python3 shellcheck=shellcheck openssl=openssl jq=jq
@@ -60,7 +61,11 @@ for folder in docs deploy examples; do
   diff -rq -x __pycache__ "$folder" "$work/unpacked/$name/$folder" || no "the archive has another $folder/"
   diff -rq -x __pycache__ "$folder" "$work/unpacked/usr/share/doc/tidegate/$folder" || no "the package has another $folder/"
 done
-ok "archive and package have the guides, and the files that those tell their readers to copy"
+for root in "$name" usr/share/doc/tidegate; do
+  [ -f "$work/unpacked/$root/SECURITY.md" ] || no "$root has no SECURITY.md"
+  (cd "$work/unpacked/$root" && linked_files | xargs ls -d >/dev/null) || no "a guide in $root links to a missing file"
+done
+ok "archive and package have the guides, and the files that those link to or tell their readers to copy"
 
 # The release workflow packages and signs on different machines.
 (umask 077 && scripts/release.sh "$target" --programs "$work" --unsigned --out "$work/again" >/dev/null)

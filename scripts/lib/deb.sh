@@ -4,8 +4,17 @@
 # runner TARGET: prints the command that runs the target's programs on this machine.
 runner() { if [ "$1" = "$(uname -m)" ]; then echo env; else echo "qemu-${1/armv7/arm}-static"; fi; }
 
-# copy_guides DIR: copies the guides, and the examples, dashboards and other files that they tell their readers to use.
-copy_guides() { tar -c --exclude=__pycache__ README.md SECURITY.md docs deploy examples | tar -x --no-same-owner -C "$1"; }
+# linked_files: prints the path of each file or folder that a guide links to.
+linked_files() {
+  grep -roP --include='*.md' '\]\((?!\w+:)\K[^)#\s]+' README.md docs | sed 's|[^/]*\.md:||' |
+    xargs realpath --canonicalize-missing --relative-to=. | LC_ALL=C sort -u
+}
+
+# copy_guides DIR: copies the guides, the files that they link to, and the examples and dashboards that they name.
+copy_guides() {
+  linked_files | grep -vE '^(README\.md|docs|deploy|examples)(/|$)' |
+    tar -c --exclude=__pycache__ README.md docs deploy examples --files-from=- | tar -x --no-same-owner -C "$1"
+}
 
 # make_deb PROGRAM TARGET VERSION DIR [OPTION OF dpkg-deb …]: writes DIR/tidegate_VERSION-1_ARCHITECTURE.deb.
 # The package depends on no library, because a released program is static.
