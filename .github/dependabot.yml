@@ -18,10 +18,6 @@ updates:
       - dependency-name: idna_adapter
       - dependency-name: prost
         versions: [">= 0.14"]
-      - dependency-name: rcgen
-        versions: [">= 0.14.10, < 0.15"]
-      - dependency-name: regorus
-        versions: [">= 0.6"]
       # The outbox reads sled's files itself: docs/decisions/sled.md.
       - dependency-name: sled
 
@@ -37,13 +33,13 @@ updates:
 
   # No release contains the remaining ones: they belong to examples, tests and benchmarks.
   - package-ecosystem: pip
-    directory: /examples/anomaly
+    directories: [/examples/anomaly, /tests]
     schedule:
       interval: quarterly
     cooldown:
       default-days: 7
     groups:
-      example:
+      python:
         patterns: ["*"]
 
   - package-ecosystem: maven

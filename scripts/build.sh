@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 
 usage() {
   cat <<'HELP'
-usage: scripts/build.sh aarch64|x86_64|armv7 [--edge [--inference]] [--symbols] [--with cross|packages|here] [--dir DIR]
+usage: scripts/build.sh aarch64|x86_64|armv7 [--edge [--inference]] [--symbols] [--with here|cross] [--dir DIR]
 
 Builds Tidegate as a static, stripped binary at DIR/tidegate-TARGET (default DIR: dist). Checks that the binary is static and has
 the right architecture, and prints its size. Its bill of materials is DIR/tidegate-TARGET.cdx.json.
@@ -15,11 +15,9 @@ the right architecture, and prints its size. Its bill of materials is DIR/tidega
   --inference    with --edge: DIR/tidegate-edge-inference-TARGET, which also scores events with models. The full program
                  always has inference, so that `model publish` can test a model
   --symbols      keep the names of functions, for a profiler
-  --with cross   build in a container with musl, using `cross` (github.com/cross-rs/cross) and cross.toml; all three targets
-  --with here    build with this machine's Rust and glibc; x86_64 only, and the default for it
-  --with packages
-                 build with Debian's Rust packages; installs rustc-web, cargo-web, and the target's libstd-rust-web-dev
-                 and C compiler; all three targets, and the default for aarch64 and armv7
+  --with here    build with this machine's Rust and glibc (the default). For another processor, this adds the target with
+                 rustup, and installs Debian's C compiler for it
+  --with cross   build in a container with musl, using `cross` (github.com/cross-rs/cross) and cross.toml
 
 A build takes 10 to 25 minutes of processor time with --edge, and 25 to 85 with inference, which the full program has too.
 For ARM, it needs up to 7 GiB of memory with --edge, 9 with --inference, and 16 for the full program. For x86_64, it needs half.
@@ -31,7 +29,7 @@ HELP
 
 fail() { echo "build.sh: $1" >&2; exit "${2:-1}"; }
 
-name=tidegate variant='' target='' with='' dir=dist symbols=()
+name=tidegate variant='' target='' with=here dir=dist symbols=()
 while [ $# -gt 0 ]; do
   case $1 in
     -h|--help) usage; exit 0 ;;
@@ -54,9 +52,9 @@ case $name in
   *) fail '--inference needs --edge; the full program always has inference' 64 ;;
 esac
 case $target in
-  x86_64) with=${with:-here} machine='Advanced Micro Devices X86-64' triple=x86_64-unknown-linux-gnu ;;
-  aarch64) with=${with:-packages} machine=AArch64 triple=aarch64-unknown-linux-gnu ;;
-  armv7) with=${with:-packages} machine=ARM triple=armv7-unknown-linux-gnueabihf ;;
+  x86_64) machine='Advanced Micro Devices X86-64' triple=x86_64-unknown-linux-gnu architecture=amd64 compiler=x86_64-linux-gnu ;;
+  aarch64) machine=AArch64 triple=aarch64-unknown-linux-gnu architecture=arm64 compiler=aarch64-linux-gnu ;;
+  armv7) machine=ARM triple=armv7-unknown-linux-gnueabihf architecture=armhf compiler=arm-linux-gnueabihf ;;
 esac
 # Cargo would use RUSTFLAGS instead of the flags below, and the binary would not be static. A wrapper may belong to another Rust.
 unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WORKSPACE_WRAPPER
@@ -71,47 +69,28 @@ need python3=python3
 
 case $with in
   cross)
-    command -v cross >/dev/null || fail 'cross is missing. Install it ("cargo install cross"; it needs Docker or Podman), or use --with packages' 64
+    command -v cross >/dev/null || fail 'cross is missing. Install it ("cargo install cross"; it needs Docker or Podman), or use --with here' 64
     case $target in armv7) triple=armv7-unknown-linux-musleabihf ;; *) triple=$target-unknown-linux-musl ;; esac
     CROSS_CONFIG=cross.toml cross "${build[@]}" --target $triple
     ;;
   here)
-    [ $target = "$(uname -m)" ] || fail "this machine is $(uname -m); use --with packages or --with cross" 64
-    need_rust || fail 'on Debian, use --with packages instead' 64
+    need_rust
     need protoc=protobuf-compiler cc=build-essential readelf=binutils
-    CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS="$flags" cargo "${build[@]}" --target $triple
-    ;;
-  packages)
-    need protoc=protobuf-compiler cc=build-essential readelf=binutils
-    need_package ca-certificates # cargo needs them for downloads, but its package only recommends them
-    [ -x /usr/bin/rustc ] && [ -x /usr/bin/cargo ] || need_package rustc-web cargo-web
-    # Not installed automatically: this removes Debian's regular rustc and cargo, which may be in use.
-    need_new_rust /usr/bin/cargo 'apt-get install rustc-web cargo-web (as root; it removes rustc and cargo)'
+    if [ ! -d "$(rustc --print target-libdir --target $triple)" ]; then
+      rustup target add $triple || fail "Rust's library for $triple is missing. Install Rust with rustup, or use --with cross" 64
+    fi
+    if [ $target != "$(uname -m)" ]; then
+      linker=$compiler-gcc
+      need "$linker=gcc-${compiler/_/-}"
+      need_package libc6-dev-$architecture-cross
+    fi
+    # With the default linker of binutils 2.40, the program with inference crashes before main.
+    [ $target != armv7 ] || flags+=' -C link-arg=-fuse-ld=gold'
     variable=${triple//-/_}
     variable=CARGO_TARGET_${variable^^}
-    case $target in
-      x86_64) architecture='' ;;
-      aarch64) architecture=arm64 compiler=aarch64-linux-gnu ;;
-      # With the default linker of binutils 2.40, the program with inference crashes before main.
-      armv7) architecture=armhf compiler=arm-linux-gnueabihf flags+=' -C link-arg=-fuse-ld=gold' ;;
-    esac
-    if [ -z "$architecture" ]; then
-      need_package libstd-rust-web-dev
-    else
-      need "$compiler-gcc=gcc-$compiler"
-      need_package libc6-dev-$architecture-cross
-      if [ ! -e /usr/lib/rustlib/$triple/lib ]; then
-        as_root dpkg --add-architecture $architecture
-        need_package libstd-rust-web-dev:$architecture
-      fi
-      linker=$compiler-gcc
-      export "${variable}_LINKER=$linker"
-    fi
-    # Use absolute paths, because another Rust may be first in PATH. A different rustc version needs its own target directory.
-    export CARGO=/usr/bin/cargo RUSTC=/usr/bin/rustc CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/packages
-    env "${variable}_RUSTFLAGS=$flags" /usr/bin/cargo "${build[@]}" --target $triple
+    env "${variable}_LINKER=$linker" "${variable}_RUSTFLAGS=$flags" cargo "${build[@]}" --target $triple
     ;;
-  *) fail "--with must be cross, packages or here, not $with" 64 ;;
+  *) fail "--with must be here or cross, not $with" 64 ;;
 esac
 
 built=${CARGO_TARGET_DIR:-target}/$triple/dist/tidegate

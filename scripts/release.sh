@@ -28,7 +28,7 @@ Makes the files of a release for the named targets (default: all three). Paths a
   --unsigned       leave out the checksums and their signature, so that the key is absent while the code of dependencies runs
   --sign DIR       only add the checksums and their signature to the files of --unsigned in DIR; this needs just openssl
   --programs DIR   do not build; package the programs in DIR
-  --with HOW       passed to scripts/build.sh (default: packages, which needs Debian 12 on x86-64)
+  --with HOW       passed to scripts/build.sh (default: here)
   --tag TAG        stop unless TAG is "v" and the version in Cargo.toml
 
 Each program is started once, under qemu if it is for another architecture. The same programs, source and tools give the same
@@ -41,7 +41,7 @@ fail() { echo "release.sh: $1" >&2; exit "${2:-1}"; }
 # The programs of each target, and their options of build.sh.
 declare -rA VARIANTS=([tidegate]='' [tidegate-edge]=--edge [tidegate-edge-inference]='--edge --inference')
 
-targets=() out=dist/release programs='' with=packages tag='' key='' unsigned='' sign=''
+targets=() out=dist/release programs='' with=here tag='' key='' unsigned='' sign=''
 while [ $# -gt 0 ]; do
   case $1 in
     -h|--help) usage; exit 0 ;;

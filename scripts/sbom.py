@@ -4,7 +4,7 @@
 usage: scripts/sbom.py PROGRAM TRIPLE C_COMPILER [CARGO'S FEATURE OPTIONS]
 
 It lists the crates that are linked for this target and these features, Rust's standard library, and the C runtime. Macros, build
-scripts and tests are left out. The variables CARGO and RUSTC choose the toolchain.
+scripts and tests are left out.
 """
 import hashlib
 import json
@@ -31,7 +31,7 @@ def crates(triple, features):
     checksums = {(name, version): checksum for name, version, checksum
                  in re.findall(r'name = "(.*)"\nversion = "(.*)"\nsource = .*\nchecksum = "(.*)"', Path("Cargo.lock").read_text())}
     # Selects the same package as the build, so that features are unified alike.
-    trees = output(os.environ.get("CARGO", "cargo"), "tree", "--quiet", "--locked", "--package", "tidegate", "--target", triple, *features,
+    trees = output("cargo", "tree", "--quiet", "--locked", "--package", "tidegate", "--target", triple, *features,
                    "--edges", "normal,no-proc-macro", "--prefix", "depth", "--format", " {p}|{l}")
     if not trees.startswith("0 tidegate v"):
         sys.exit(f"sbom.py: cargo tree starts with {trees[:40]!r} instead of the package tidegate")
@@ -60,7 +60,7 @@ def debian_version(compiler, library):
 
 
 def runtime(triple, compiler):
-    rust = component("rust-std", output(os.environ.get("RUSTC", "rustc"), "--version").split()[1], "MIT OR Apache-2.0")
+    rust = component("rust-std", output("rustc", "--version").split()[1], "MIT OR Apache-2.0")
     if "musl" in triple:
         return [rust, component("musl", None, "MIT")]
     return [rust, component("glibc", debian_version(compiler, "libc.a"), "LGPL-2.1-or-later"),

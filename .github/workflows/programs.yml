@@ -31,10 +31,11 @@ jobs:
           sudo chmod 600 /mnt/build.swap
           sudo mkswap /mnt/build.swap
           sudo swapon /mnt/build.swap
-      # The cross compilers and Rust's libraries for ARM are Debian's packages.
+      # The C compilers for ARM are Debian's packages.
       - run: >-
           docker run --rm --volume "$PWD:/tidegate" --env SOURCE_DATE_EPOCH="$(git log -1 --format=%ct)"
-          debian:12 /tidegate/scripts/build.sh ${{ matrix.target }} ${{ matrix.program.build }} --with packages
+          --env RUSTUP_TOOLCHAIN=1.100.1 rust:1.100.1-bookworm
+          /tidegate/scripts/build.sh ${{ matrix.target }} ${{ matrix.program.build }}
       - uses: actions/upload-artifact@v7
         with:
           name: program-${{ matrix.program.name }}-${{ matrix.target }}
@@ -62,7 +63,7 @@ jobs:
       - run: >-
           chmod +x dist/* &&
           docker run --rm --init --privileged --volume "$PWD:/tidegate"
-          debian:12 /tidegate/scripts/checks/static.sh ${{ matrix.target }} ${{ matrix.program.check }}
+          python:3.14-bookworm /tidegate/scripts/checks/static.sh ${{ matrix.target }} ${{ matrix.program.check }}
           --binary dist/${{ matrix.program.name }}-${{ matrix.target }} --server dist/tidegate-x86_64
 
   package:

@@ -45,9 +45,10 @@ if ! [ -x "$TIDEGATE_BIN" ]; then
 fi
 
 . scripts/lib/anomaly.sh
+python=$PWD/.work/anomaly/bin/python
 
 # Small models train faster on one thread while a gateway shares the processor.
 export TIDEGATE_BIN OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1
 cd "$caller"
-if [ "$1" = --measure ]; then exec "$venv/bin/python" -B "$example/measure.py" "${@:2}"; fi
-exec "$venv/bin/python" -B "$example/demo.py" "$@"
+if [ "$1" = --measure ]; then exec "$python" -B "$example/measure.py" "${@:2}"; fi
+exec "$python" -B "$example/demo.py" "$@"

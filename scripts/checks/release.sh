@@ -196,7 +196,7 @@ cp --parents Cargo.toml scripts/release.sh scripts/lib/{need,deb}.sh "$work/copy
 printf '#!/bin/sh\necho "build.sh $*"\n' | install /dev/stdin "$work/copy/scripts/build.sh"
 refuses 'is missing; run scripts/build.sh' "$work/copy/scripts/release.sh" "$target" --unsigned
 grep '^build.sh ' "$work/out" | sort |
-  cmp - <(printf "build.sh $target --with packages --dir dist%s\n" '' ' --edge' ' --edge --inference') || no "a program is not built"
+  cmp - <(printf "build.sh $target --with here --dir dist%s\n" '' ' --edge' ' --edge --inference') || no "a program is not built"
 ok "without --programs, build.sh is asked for every program that is packaged"
 
 shellcheck -x scripts/release.sh scripts/publish.sh scripts/checks/release.sh scripts/checks/static.sh scripts/site.sh

@@ -33,7 +33,7 @@ cd "$work"
 unset NOT_RUN_LIST "${!TIDEGATE_@}"
 PATH=$work/bin:$PATH
 script bin/id 'echo 1000'
-script bin/rustc 'echo rustc 1.91.0'
+script bin/rustc 'echo rustc 1.999.0'
 script bin/cargo 'echo "cargo $*"' '[ "$*" != "deny fetch db" ]'
 script bin/unit 'echo "test mounts ... ignored, needs root"' 'echo "test result: ok. 1 passed; finished in 0s"'
 script scripts/checks/all.sh '. scripts/lib/not_run.sh' 'not_run "a step" "its reason"' 'finish_steps 2'

@@ -74,32 +74,28 @@ need_package() {
 
 # need_rust: installs Rust if there is none, and checks that it is recent enough.
 need_rust() {
-  # shellcheck source=/dev/null
-  [ ! -f "$HOME/.cargo/env" ] || . "$HOME/.cargo/env"
-  if ! has cargo && can_install; then
-    update_package_lists
-    # Debian 12 has no rustup, but keeps a recent Rust for building browsers.
-    if is_available rustup; then
-      need_package rustup ca-certificates && rustup toolchain install stable
-    elif is_available cargo-web; then
-      need_package rustc-web cargo-web ca-certificates
-    fi
-  fi
-  if ! has cargo; then
-    echo "missing: Rust (cargo). Install it with rustup, see the page 'Install Rust' on rust-lang.org, and try again." >&2
+  local minor home=${CARGO_HOME:-$HOME/.cargo}
+  has cargo || [ -x "$home/bin/cargo" ] || install_rust || return
+  has cargo || PATH=$home/bin:$PATH
+  minor=$(cargo --version | sed -E 's/^cargo 1\.([0-9]+).*/\1/')
+  if [ "$minor" -lt 100 ]; then
+    echo "Rust 1.$minor is too old; 1.100 is needed. Run \"rustup update stable\", or install rustup from rust-lang.org." >&2
     return 64
   fi
-  need_new_rust cargo 'rustup update stable'
 }
 
-# need_new_rust CARGO COMMAND: checks the version of CARGO, and suggests COMMAND if it is too old.
-need_new_rust() {
-  local minor
-  minor=$("$1" --version | sed -E 's/^cargo 1\.([0-9]+).*/\1/')
-  if [ "$minor" -lt 91 ]; then
-    echo "Rust 1.$minor is too old; 1.91 is needed. Run: $2" >&2
-    return 64
-  fi
+# Installs Rust for this user, with its own installer. Debian's packages are too old.
+install_rust() {
+  local installer=$tools_dir/rustup-init
+  need curl=curl || return
+  ! can_install || need_package ca-certificates
+  echo "installing Rust with rustup; add ${CARGO_HOME:-$HOME/.cargo}/bin to your PATH to use it yourself" >&2
+  curl -fsS --max-time 600 --create-dirs -o "$installer" \
+    "https://static.rust-lang.org/rustup/dist/$(uname -m)-unknown-linux-gnu/rustup-init" &&
+    chmod +x "$installer" &&
+    "$installer" -y --quiet --no-modify-path --profile minimal --component clippy,rustfmt >/dev/null && return
+  echo "missing: Rust (cargo). Install it with rustup, see the page 'Install Rust' on rust-lang.org, and try again." >&2
+  return 64
 }
 
 # try_conda_tool NAME VERSION: installs conda-forge's package for this user, unless the tool is in PATH. Fails without
@@ -154,11 +150,26 @@ try_java() {
   export JAVA_HOME=$own/lib/jvm
 }
 
-# pip_install VENV ARGUMENT …: pip would also compile the packages' own tests, which nothing here imports.
-pip_install() {
-  "$1/bin/pip" install -q --no-compile "${@:2}"
+# need_venv VENV REQUIREMENTS: makes a virtual environment with the packages of this file, unless it has them already.
+# Its Python is the one of .python-version, if need be from conda-forge: pulsar-client and YDF have no build for 3.15.
+need_venv() {
+  local version python
+  version=$(<.python-version)
+  ! cat .python-version "$2" | cmp -s - "$1/installed" || return 0
+  python=python$version
+  if ! "$python" -c 'import ensurepip' 2>/dev/null; then
+    python=$tools_dir/$python/bin/python
+    [ -x "$python" ] || with_lock conda micromamba create -y -q -p "${python%/bin/*}" -c conda-forge "python=$version" >/dev/null || {
+      echo "missing: python$version with its module venv. Install it, or micromamba, and try again." >&2
+      return 64
+    }
+  fi
+  "$python" -m venv --clear "$1"
+  # pip would also compile the packages' own tests, which nothing here imports.
+  "$1/bin/pip" install -q --no-compile -r "$2"
   # Like pip, this tolerates files that are meant for another version of Python.
   "$1/bin/python" -m compileall -qq -x '/site-packages/.*/tests?/' "$1/lib" || true
+  cat .python-version "$2" >"$1/installed"
 }
 
 need_nextest() { need_tool cargo-nextest 0.9.132; }

@@ -2,7 +2,8 @@
 # Source this to install MQTT.js and the Dapr SDK, which the ingest tests use as clients, axe-core for the browser
 # tests, and the tools of scripts/checks/console.sh. They go to .work/node.
 node="$PWD/.work/node"
-node_packages=(mqtt@5.16.0 @dapr/dapr@3.18.0 axe-core@4.14.1 prettier@3.6.2 typescript@5.9.3 openapi-typescript@7.10.1)
+# openapi-typescript needs TypeScript 5.
+node_packages=(mqtt@5.18.1 @dapr/dapr@3.19.0 axe-core@4.14.2 prettier@3.10.3 typescript@5.9.3 openapi-typescript@7.13.0)
 install_node_packages() {
   local package
   for package in "${node_packages[@]}"; do

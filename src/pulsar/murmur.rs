@@ -10,12 +10,11 @@ pub fn java(key: &[u8]) -> u32 {
     const C2: u32 = 0x1b87_3593;
     let mix = |k: u32| k.wrapping_mul(C1).rotate_left(15).wrapping_mul(C2);
     let mut hash = 0u32;
-    let mut words = key.chunks_exact(4);
-    for word in &mut words {
-        let k = u32::from_le_bytes([word[0], word[1], word[2], word[3]]);
+    let (words, rest) = key.as_chunks();
+    for word in words {
+        let k = u32::from_le_bytes(*word);
         hash = (hash ^ mix(k)).rotate_left(13).wrapping_mul(5).wrapping_add(0xe654_6b64);
     }
-    let rest = words.remainder();
     if !rest.is_empty() {
         hash ^= mix(rest.iter().rev().fold(0, |k, byte| (k << 8) | u32::from(*byte)));
     }

@@ -104,7 +104,7 @@ pub mod faults {
         if let Some(observer) = OBSERVER.get() {
             observer(call);
         }
-        let left = LEFT.fetch_update(Ordering::AcqRel, Ordering::Acquire, |left| left.checked_sub(1));
+        let left = LEFT.try_update(Ordering::AcqRel, Ordering::Acquire, |left| left.checked_sub(1));
         if left != Ok(1) {
             return false;
         }
@@ -236,7 +236,7 @@ pub mod faults {
         ($($name:ident($($arg:ident: $type:ty),*) -> $answer:ty = $number:ident($($given:expr),*) if $counts:expr;)*) => {$(
             // SAFETY: the name and signature match libc's, and the arguments are forwarded unchanged.
             #[unsafe(no_mangle)]
-            extern "C" fn $name($($arg: $type),*) -> $answer {
+            unsafe extern "C" fn $name($($arg: $type),*) -> $answer {
                 if $counts && fails(stringify!($name)) {
                     return -1;
                 }
@@ -247,7 +247,7 @@ pub mod faults {
     }
 
     faulted! {
-        write(fd: i32, bytes: *const u8, len: usize) -> isize = SYS_write(fd, bytes, len) if is_file(fd);
+        write(fd: i32, bytes: *const libc::c_void, len: usize) -> isize = SYS_write(fd, bytes, len) if is_file(fd);
         ftruncate64(fd: i32, len: i64) -> i32 = SYS_ftruncate(fd, len) if true;
         open64(path: *const libc::c_char, flags: i32, mode: u32) -> i32 = SYS_openat(libc::AT_FDCWD, path, flags, mode)
             if flags & libc::O_CREAT != 0;

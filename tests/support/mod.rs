@@ -91,11 +91,10 @@ pub use tidegate_common::testing::seeds;
 /// Returns the program under test, which Cargo has built together with the calling test, benchmark or demo.
 pub fn binary() -> &'static Path {
     static PATH: LazyLock<PathBuf> = LazyLock::new(|| {
-        // Cargo has set this for running tests only since 1.94.
         if let Some(path) = std::env::var_os("CARGO_BIN_EXE_tidegate") {
             return path.into();
         }
-        // The caller is in `deps` or `examples`, beside the program.
+        // The demo is in `examples`, beside the program.
         std::env::current_exe().unwrap().parent().unwrap().with_file_name("tidegate")
     });
     &PATH

@@ -44,7 +44,7 @@ runs:
         --volume "$(command -v helm):/usr/local/bin/helm"
         --volume "$(command -v micromamba):/usr/local/bin/micromamba"
         --volume "$HOME/debian/registry:/usr/local/cargo/registry" --volume "$HOME/debian/cache:/root/.cache"
-        --env CI --env RUSTUP_TOOLCHAIN=1.95.0 rust:1.95.0-bookworm
+        --env CI --env RUSTUP_TOOLCHAIN=1.100.1 rust:1.100.1-bookworm
         bash -ec "rustup component add clippy rustfmt; $COMMAND; cargo clean --workspace"
     - id: owner
       if: inputs.save-cache == 'true' && github.ref == 'refs/heads/main' && steps.cache.outputs.cache-hit != 'true'

@@ -44,9 +44,8 @@ impl Head {
 
     pub fn encode(&self, salt: u64, position: u64) -> [u8; HEAD_BYTES] {
         let mut out = [0; HEAD_BYTES];
-        for (field, number) in out.chunks_exact_mut(4).zip([self.length, self.entry, self.settled, self.body_crc]) {
-            field.copy_from_slice(&number.to_le_bytes());
-        }
+        let numbers = [self.length, self.entry, self.settled, self.body_crc];
+        out[..16].copy_from_slice(numbers.map(u32::to_le_bytes).as_flattened());
         let checksum = crc(&[&salt.to_le_bytes(), &position.to_le_bytes(), &out[..16]]);
         out[16..].copy_from_slice(&checksum.to_le_bytes());
         out

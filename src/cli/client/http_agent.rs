@@ -9,6 +9,7 @@ use ureq::tls::TlsConfig;
 use ureq::typestate::AgentScope;
 
 use tidegate_common::net::ProxyRule;
+use tidegate_common::security::tls::crypto_provider;
 
 /// Configures a client for `url`. A proxy from the environment is not used for this machine, because it would see the
 /// local token.
@@ -33,7 +34,7 @@ pub fn direct(timeout: Duration) -> ConfigBuilder<AgentScope> {
 pub fn unverified(timeout: Duration) -> ConfigBuilder<AgentScope> {
     let tls = TlsConfig::builder()
         .disable_verification(true)
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(Arc::new(crypto_provider()))
         .build();
     direct(timeout).tls_config(tls)
 }

@@ -174,7 +174,7 @@ enum Command {
 /// Parses the process's arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
     // Use ring for all TLS. Installing it twice in one process, as tests do, is harmless.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = tidegate_common::security::tls::crypto_provider().install_default();
     let parsed = without_empty_variables(help::command())
         .try_get_matches()
         .and_then(|mut found| Cli::from_arg_matches_mut(&mut found));

@@ -216,7 +216,7 @@ fn agent(receiver: &Receiver) -> Result<Agent, SendError> {
             for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
                 roots.push(Certificate::from_der(&der.map_err(|_| SendError::Ca)?).to_owned());
             }
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = Arc::new(tls::crypto_provider());
             TlsConfig::builder().root_certs(roots.into()).unversioned_rustls_crypto_provider(provider).build()
         }
     };

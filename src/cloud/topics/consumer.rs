@@ -309,7 +309,7 @@ mod tests {
         let (mut consumer, driver, mut broker) = subscribed();
         let sent = Cell::new(0);
         let sends = async {
-            for entry in 0.. {
+            for entry in 0..u64::MAX {
                 let size = if entry < 1000 { 16 << 10 } else { 1 << 20 };
                 broker.write_all(&delivered(entry, size)).await.unwrap();
                 sent.set(sent.get() + size);
@@ -357,7 +357,7 @@ mod tests {
         let (_consumer, driver, broker) = subscribed();
         let (mut input, mut output) = split(broker);
         let sends = async {
-            for entry in 0.. {
+            for entry in 0..u64::MAX {
                 output.write_all(&delivered(entry, 1 << 20)).await.unwrap();
             }
         };

@@ -199,6 +199,7 @@ mod tests {
     use rustls::CertificateError;
 
     use super::*;
+    use crate::security::tls::crypto_provider;
 
     /// Issues a server certificate that is valid from the year `from` to the year `until`.
     fn server(authority: &CertifiedIssuer<'_, KeyPair>, from: i32, until: i32) -> CertificateDer<'static> {
@@ -224,7 +225,7 @@ mod tests {
         let name = format!("{AUTHORITY_NAME}1");
         let [ours, impostor, public] = [name.as_str(), name.as_str(), "a public authority"].map(authority_named);
         let cas = [&ours, &public].map(|ca| ca.as_ref().der().clone());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crypto_provider());
         let of_bundle = SkewTolerantServerVerifier::of_bundle(&cas, provider.clone()).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(cas);
@@ -246,8 +247,7 @@ mod tests {
         let ours = authority();
         let mut roots = RootCertStore::empty();
         roots.add(ours.as_ref().der().clone()).unwrap();
-        let verifier =
-            SkewTolerantServerVerifier::new(roots, Arc::new(rustls::crypto::ring::default_provider())).unwrap();
+        let verifier = SkewTolerantServerVerifier::new(roots, Arc::new(crypto_provider())).unwrap();
         let judge = |certificate: &CertificateDer<'_>, year: u64| {
             let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_556_952));
             let name = ServerName::try_from("pulsar.example").unwrap();

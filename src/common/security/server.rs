@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::gauge::Gauge;
-use rustls::crypto::ring;
 use rustls::server::{NoClientAuth, ServerSessionMemoryCache, WebPkiClientVerifier, danger::ClientCertVerifier};
 use rustls::{HandshakeKind, ServerConfig, version};
 use rustls_pki_types::pem::PemObject as _;
@@ -354,7 +353,7 @@ fn read(config: &Tls, clock: &Clock) -> Result<LoadedTls, ServerTlsError> {
         TlsVersion::V13 => &[&version::TLS13],
     };
     let setup = |e: rustls::Error| ServerTlsError::Setup(e.to_string());
-    let mut server = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut server = ServerConfig::builder_with_provider(Arc::new(tls::crypto_provider()))
         .with_protocol_versions(versions)
         .map_err(setup)?
         .with_client_cert_verifier(verifier)
@@ -366,7 +365,7 @@ fn read(config: &Tls, clock: &Clock) -> Result<LoadedTls, ServerTlsError> {
             other => setup(other),
         })?;
     match config.stored_sessions {
-        None => server.ticketer = ring::Ticketer::new().map_err(setup)?,
+        None => server.ticketer = rustls::crypto::ring::Ticketer::new().map_err(setup)?,
         Some(sessions) => {
             server.session_storage = ServerSessionMemoryCache::new(sessions);
             // Each handshake uses up one ticket. Spare ones would push other clients' sessions out of the cache.
@@ -399,7 +398,7 @@ fn verifier(
     }
     let (ca_certificates, roots) = tls::private_roots(path).map_err(ServerTlsError::ClientCa)?;
     expiries.extend(Expiry::of(path, &ca_certificates));
-    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
+    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(tls::crypto_provider()));
     let builder = if mode == ClientCertificates::Optional { builder.allow_unauthenticated() } else { builder };
     let verifier = builder.build().map_err(|e| ServerTlsError::Setup(e.to_string()))?;
     Ok(Arc::new(SkewTolerantClientVerifier::new(verifier, clock.clone())))

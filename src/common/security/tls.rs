@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -108,10 +109,16 @@ pub fn client_trusting(
     Ok(config)
 }
 
+/// Returns the algorithms of all TLS connections, which are those of ring.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange; docs/reference/security.md says so")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Like [`client`], but returns a configuration for ureq, which builds its own rustls client.
 pub fn web(ca_file: Option<&Path>) -> Result<TlsConfig, TlsError> {
     // Without a crypto provider, ureq panics on the first HTTPS request.
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     Ok(TlsConfig::builder().root_certs(web_roots(ca_file)?).unversioned_rustls_crypto_provider(provider).build())
 }
 
@@ -152,7 +159,7 @@ fn build(
     if authorities.is_empty() {
         roots.roots = webpki_roots::TLS_SERVER_ROOTS.to_vec();
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let verifier = match source {
         CaSource::Configuration => SkewTolerantServerVerifier::new(roots, provider.clone())?,
         CaSource::TrustBundle => SkewTolerantServerVerifier::of_bundle(authorities, provider.clone())?,

@@ -11,8 +11,7 @@ const TOKEN_BYTES_MIN: usize = 47;
 
 /// Truncates `text` without splitting a UTF-8 character, so the result may be shorter than `bytes_max`.
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
-    // `str::floor_char_boundary` needs Rust 1.91.
-    (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    &text[..text.floor_char_boundary(bytes_max)]
 }
 
 /// Returns whether `c` can end a line, control a terminal or change the direction of text (Unicode's `Bidi_Control`).

@@ -31,7 +31,7 @@ async function listen(url, signal, on) {
       } else if (answer.body) {
         on.open();
         const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-        for (let rest = "", read; !(read = await reader.read()).done && !signal.aborted; ) {
+        for (let rest = "", read; !(read = await reader.read()).done && !signal.aborted;) {
           const messages = (rest + read.value).split("\n\n");
           rest = messages.pop() ?? "";
           for (const lines of messages.map((message) => message.split("\n"))) {

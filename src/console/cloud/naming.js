@@ -47,7 +47,7 @@ export async function nameDevice({ gateway, device, labels }, search) {
   const query = new URLSearchParams({ gateway, device, name: search, hidden: "true", ...NO_TIME });
   const series = [];
   let total = 1;
-  for (let offset = 0; offset < Math.min(total, SERIES_MAX); ) {
+  for (let offset = 0; offset < Math.min(total, SERIES_MAX);) {
     const page = await ask(`/v1/series?${query}&offset=${offset}`).catch(showFailure);
     if (!page) return;
     series.push(...page.series.filter((one) => one.unit_until_ms === null));

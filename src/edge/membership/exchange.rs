@@ -30,6 +30,7 @@ use super::state::State;
 use super::store::StoreError;
 use tidegate_common::net::{ByteCounter, DialError, DialedAddress, Progress};
 use tidegate_common::security::clock_skew::SkewTolerantServerVerifier;
+use tidegate_common::security::tls::crypto_provider;
 use tidegate_common::sys::BoxError;
 use tidegate_config::edge::Uplink;
 use tidegate_fleet::artifact::CaCertificate;
@@ -205,7 +206,7 @@ fn verify_certificate(
     cas: &[CaCertificate],
 ) -> Result<(), CertificateError> {
     let cas: Vec<_> = cas.iter().map(|ca| CertificateDer::from(ca.0.as_slice())).collect();
-    let provider = Arc::new(crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let verifier =
         SkewTolerantServerVerifier::of_bundle(&cas, provider).map_err(|e| CertificateError::UnusableCas(e.into()))?;
     let (server, intermediates) = chain.split_first().ok_or(CertificateError::Missing)?;
@@ -276,7 +277,7 @@ impl TrustedConnection {
 
 /// Each connection gets its own configuration, so that no session is resumed without a certificate.
 fn client_config() -> Result<Arc<ClientConfig>, rustls::Error> {
-    let provider = Arc::new(crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let verifier = Arc::new(DeferredVerifier(provider.signature_verification_algorithms));
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     Ok(Arc::new(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))

@@ -11,6 +11,7 @@ use super::contact::Contact;
 use super::state::{Applicant, NameChoice, Outcome, State};
 use super::store::{self, Store, new_key};
 use super::{JoinError, JoinOptions, join, prepare, store_token};
+use tidegate_common::security::tls::crypto_provider;
 use tidegate_config::joined::{FILES, LocalNames};
 use tidegate_config::{Env, LocalConfig};
 use tidegate_fleet::artifact::{BrokerAccess, BundleChain, CaCertificate, SecretKey, TrustBundle};
@@ -338,7 +339,7 @@ fn renewal_is_saved_on_a_full_disk() {
 async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
     let [real, impostors] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
     let key = PrivatePkcs8KeyDer::from(impostors.signing_key.serialize_der());
-    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(crypto_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let tls = Arc::new(tls.with_single_cert(vec![impostors.cert.der().clone()], key.into()).unwrap());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -68,9 +68,7 @@ impl Header {
         out[8..12].copy_from_slice(&VERSION.to_le_bytes());
         out[12..16].copy_from_slice(&self.previous_len.to_le_bytes());
         let words = [self.number, self.salt, self.previous, self.void_below, self.rewrite];
-        for (field, word) in out[16..56].chunks_exact_mut(8).zip(words) {
-            field.copy_from_slice(&word.to_le_bytes());
-        }
+        out[16..56].copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
         out[56..60].copy_from_slice(&self.carried.to_le_bytes());
         let crc = CRC32C.checksum(&out[..60]);
         out[60..].copy_from_slice(&crc.to_le_bytes());

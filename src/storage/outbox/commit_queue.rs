@@ -37,7 +37,7 @@ const DEFER_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// One value for each event of an append. Most appends have a single event, which needs no allocation.
-pub type PerEvent<T> = SmallVec<[T; 1]>;
+pub type PerEvent<T> = SmallVec<T, 1>;
 
 /// A batch of encoded events that is queued for the thread that writes a lane to disk.
 #[derive(Debug)]

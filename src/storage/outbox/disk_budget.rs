@@ -167,7 +167,7 @@ impl DiskBudget {
             });
         }
         let fits = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= max);
-        let Err(used) = self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) else { return Ok(()) };
+        let Err(used) = self.used.try_update(Ordering::AcqRel, Ordering::Acquire, fits) else { return Ok(()) };
         let reason = format!(
             "{used} of outbox.max_bytes = {} bytes are used; raise it, or wait until the uplink has delivered more \
              events",

@@ -194,7 +194,7 @@ mod tests {
             behind in 0..100_000_u64,
         ) {
             let cuts: Vec<u64> = cuts.into_iter().collect();
-            let mut losses: Vec<Loss> = cuts.chunks_exact(2).zip(&reasons)
+            let mut losses: Vec<Loss> = cuts.as_chunks::<2>().0.iter().zip(&reasons)
                 .map(|(cut, reason)| Loss::all((cut[0], cut[1] - 1), LossReason::VARIANTS[*reason], 0))
                 .collect();
             let turn = order.index(losses.len());

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use socket2::{Domain, Socket, Type};
 use tidegate_common::security::certificates;
+use tidegate_common::security::tls::crypto_provider;
 use tidegate_common::sys::limits::raise_open_files;
 
 use crate::support::gateway::Gateway;
@@ -30,7 +31,7 @@ pub(super) fn silent_connections(port: u16, count: usize) -> Vec<TcpStream> {
 fn unfinished_joins(server: &Server, count: usize) -> Vec<TcpStream> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates::read(&server.ca_file()).unwrap());
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = ClientConfig::builder_with_provider(Arc::new(crypto_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     let config = Arc::new(config.with_no_client_auth());
     let request = format!(

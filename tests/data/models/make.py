@@ -227,8 +227,20 @@ for name, text in {
         all, last = RNN<hidden_size = 1, activations = ["Relu"]>(steps, w, r)
         score = Squeeze(last, first)
     }""",
+    "spectrum": """(float[N, 2] x) => (float[N, 1] score) <int64[1] last = {2}, int64 length = {3}> {
+        signal = Unsqueeze(x, last)
+        bins = DFT<onesided = 1>(signal, length)
+        flat = Flatten(bins)
+        score = ReduceMax<axes = [1]>(flat)
+    }""",
+    "one-margin": """(float[N, 2] x) => (float[N, 2] score) {
+        label, score = ai.onnx.ml.LinearClassifier<
+            classlabels_ints = [0, 1], coefficients = [1.0, 2.0], intercepts = [0.5]
+        >(x)
+    }""",
 }.items():
-    model = onnx.parser.parse_model(f'<ir_version: 8, opset_import: ["" : 13]> model {text}')
+    opsets = {"spectrum": '"" : 17', "one-margin": '"" : 13, "ai.onnx.ml" : 1'}.get(name, '"" : 13')
+    model = onnx.parser.parse_model(f"<ir_version: 8, opset_import: [{opsets}]> model {text}")
     onnxruntime.InferenceSession(model.SerializeToString())
     save(name, model)
 

@@ -197,7 +197,7 @@ pub fn copy_dir(from: &Path, to: &Path) {
 /// Returns a client that checks no certificate. This process has the real time, in which the server's renewed ones are
 /// not valid yet. The commands have the server's time, and do check them.
 fn agent_for_any_date() -> ureq::Agent {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tidegate_common::security::tls::crypto_provider());
     let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider).disable_verification(true).build();
     web::config().tls_config(tls).proxy(None).timeout_global(Some(PATIENCE)).build().into()
 }

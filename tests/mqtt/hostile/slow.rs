@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use tidegate_common::security::tls::crypto_provider;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -48,7 +49,9 @@ async fn slow_mqtt_handshakes_are_closed_at_connect_timeout() {
     let (plain, tls, ws) = (gateway.mqtt, gateway.mqtts, gateway.ws);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(gateway.path("ca.pem")).unwrap()).unwrap();
-    let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let client = ClientConfig::builder_with_provider(crypto_provider().into());
+    let client =
+        client.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
     let (longest, _) = gateway
         .under_attack(async move {

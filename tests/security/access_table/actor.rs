@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use tidegate_common::security::tls::crypto_provider;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -175,7 +176,9 @@ async fn connect(machine: &Machine, ip: IpAddr, (port, is_tls): (u16, bool), nam
     }
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(machine.ca_file()).unwrap()).unwrap();
-    let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let config = ClientConfig::builder_with_provider(crypto_provider().into());
+    let config =
+        config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth();
     match TlsConnector::from(Arc::new(config)).connect(ServerName::try_from(name.to_owned()).unwrap(), stream).await {
         Err(_) if name != machine.name => None,
         stream => Some(Box::new(stream.unwrap())),

@@ -203,7 +203,7 @@ impl Installation {
 
 /// Creates the directories of gateway and cloud.
 fn directories(dir: &Path) -> (PathBuf, PathBuf) {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = tidegate_common::security::tls::crypto_provider().install_default();
     let [gateway, cloud] = ["gateway", "cloud"].map(|name| dir.join(name));
     for dir in [&gateway, &cloud] {
         fs::create_dir(dir).unwrap();

@@ -10,6 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
+use tidegate_common::security::tls::crypto_provider;
 use tidegate_common::sys::hex::to_hex;
 use tidegate_identity::secrets;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,7 +29,7 @@ pub const SOON: Duration = Duration::from_secs(60);
 
 /// Starts a gateway with these `[identity]` keys, this devices file and additional sections.
 pub fn start_gateway(identity: &str, devices: &str, more: &str) -> Gateway {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crypto_provider().install_default();
     let builder = Gateway::builder().name("gate").https().mqtt("").mqtts().wss();
     let at = |name: &str| builder.dir().join(name);
     tidegate(&["keys", "server", "--name", "localhost", "--name", "127.0.0.1", "--dir", text(&at("tls"))]);
@@ -139,7 +140,8 @@ impl Gateway {
         let trusted =
             ["trusted.pem", "tls/ca.pem"].map(|name| self.path(name)).into_iter().find(|file| file.exists()).unwrap();
         roots.add(CertificateDer::from_pem_file(trusted).unwrap()).unwrap();
-        let config = ClientConfig::builder().with_root_certificates(roots);
+        let config = ClientConfig::builder_with_provider(crypto_provider().into());
+        let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
         let config = match certificate {
             None => config.with_no_client_auth(),
             Some([certificate, key]) => {

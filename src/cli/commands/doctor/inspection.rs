@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -17,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use super::finding::Finding;
+use tidegate_common::security::tls::crypto_provider;
 use tidegate_pulsar::wire::{Address, Connector, frame, requests};
 
 /// Time limit for the whole probe.
@@ -55,7 +55,7 @@ pub async fn check(connector: &Connector, address: &Address) -> Option<Finding> 
 /// Returns the issuer of the server's certificate and the answer, or `None` if the TLS handshake fails.
 async fn probe(connector: &Connector, address: &Address) -> Option<(String, Answer)> {
     let deadline = Instant::now() + PROBE_MAX;
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_safe_default_protocol_versions()
         .ok()?
         .dangerous()
@@ -120,6 +120,6 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
+        crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }

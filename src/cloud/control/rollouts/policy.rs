@@ -9,12 +9,8 @@ use regorus::{Engine, Value};
 use tidegate_config::overlay::OverlaidConfig;
 use tidegate_config::settings::policy_input;
 
-/// Maximum size of a policy, in bytes. Real policies have a few hundred lines.
+/// Maximum size of a policy, in bytes. Real policies have a few hundred lines. regorus itself limits their depth.
 pub const POLICY_BYTES_MAX: usize = 64 * 1024;
-
-/// Maximum bracket nesting depth. regorus 0.5.0 parses and evaluates recursively without a limit. A depth of 1000
-/// overflowed a 2 MiB stack in a debug build, which aborts the process.
-const NESTING_MAX: usize = 64;
 
 /// Maximum number of denial reasons returned for one document.
 const REASONS_MAX: usize = 50;
@@ -26,12 +22,6 @@ const DENY: &str = "data.tidegate.deny";
 pub enum PolicyError {
     #[error("{name}: the policy is {bytes} bytes, but the limit is {POLICY_BYTES_MAX}")]
     TooLarge { name: String, bytes: usize },
-    #[error("{name}:{line}: brackets are nested more than {NESTING_MAX} levels deep; split the rule")]
-    TooDeep {
-        name: String,
-        /// Line number, starting at 1.
-        line: usize,
-    },
     #[error("{name}: invalid Rego policy: {reason}")]
     Syntax { name: String, reason: String },
     #[error(
@@ -56,9 +46,6 @@ impl DocumentPolicy {
         let named = || name.to_owned();
         if text.len() > POLICY_BYTES_MAX {
             return Err(PolicyError::TooLarge { name: named(), bytes: text.len() });
-        }
-        if let Some(line) = first_line_deeper_than(NESTING_MAX, text) {
-            return Err(PolicyError::TooDeep { name: named(), line });
         }
         let mut engine = Engine::new();
         let package = engine
@@ -101,54 +88,6 @@ impl DocumentPolicy {
         };
         Ok(reasons.iter().take(REASONS_MAX).map(reason).collect())
     }
-}
-
-/// The part of a policy's text that a character belongs to. The rules are those of the lexer of regorus 0.5.0.
-#[derive(Clone, Copy)]
-enum Region {
-    Code,
-    /// From `#` to the end of the line.
-    Comment,
-    /// A string in double quotes.
-    Quoted,
-    /// The character after a backslash in such a string.
-    Escaped,
-    /// A string in backticks. It has no escapes, and may span lines.
-    Raw,
-}
-
-impl Region {
-    /// Returns the region of the character that follows `character`.
-    fn after(self, character: char) -> Self {
-        match (self, character) {
-            (Self::Code, '#') => Self::Comment,
-            (Self::Code, '"') | (Self::Escaped, _) => Self::Quoted,
-            (Self::Code, '`') => Self::Raw,
-            (Self::Quoted, '\\') => Self::Escaped,
-            (Self::Comment, '\n') | (Self::Quoted, '"') | (Self::Raw, '`') => Self::Code,
-            _ => self,
-        }
-    }
-}
-
-/// Returns the first line, counted from 1, where brackets nest deeper than `depth_max`. Skips strings and comments.
-fn first_line_deeper_than(depth_max: usize, text: &str) -> Option<usize> {
-    let mut region = Region::Code;
-    let mut depth = 0_usize;
-    let mut line = 1;
-    for character in text.chars() {
-        match (region, character) {
-            (Region::Code, '(' | '[' | '{') => depth += 1,
-            (Region::Code, ')' | ']' | '}') => depth = depth.saturating_sub(1),
-            (_, '\n') => line += 1,
-            _ => {}
-        }
-        if depth > depth_max {
-            return Some(line);
-        }
-        region = region.after(character);
-    }
-    None
 }
 
 #[cfg(test)]
@@ -246,31 +185,13 @@ mod tests {
                 ")".repeat(n)
             )
         };
-        assert_eq!(read(&deep(NESTING_MAX)), "");
-        assert_eq!(
-            read(&deep(NESTING_MAX + 1)),
-            "policy.rego:3: brackets are nested more than 64 levels deep; split the rule"
-        );
+        assert_eq!(read(&deep(20)), "");
+        assert!(read(&deep(40)).contains("expression nesting too deep"), "{}", read(&deep(40)));
         // An error in a builtin is a veto.
         let policy = "package tidegate\ndeny contains \"x\" if { to_number(input.log.level) > 3 }";
         let document = check_alone(PushedDocument { name: "p", text: "[log]\nlevel = \"warn\"" }).unwrap();
         let failed = DocumentPolicy::read("p.rego", policy).unwrap().reasons(&document);
         assert!(matches!(failed, Err(PolicyError::Failed { .. })), "{failed:?}");
-    }
-
-    #[test]
-    fn nesting_depth_counts_only_brackets_in_code() {
-        // Each text has a depth of 2, which it reaches in the given line.
-        for (text, line) in [
-            ("[[1], [2]]", 1),
-            (r#"["a) ((b", [1]]"#, 1),
-            (r#"["\"(", "\\", "a#`", [1]]"#, 1),
-            ("[`a)\n((b\\`, [1]]", 2),
-            ("[ # a) ((b \"\n[1]]", 2),
-        ] {
-            assert_eq!(first_line_deeper_than(1, text), Some(line), "{text}");
-            assert_eq!(first_line_deeper_than(2, text), None, "{text}");
-        }
     }
 
     /// The result for a document does not depend on earlier evaluations.

@@ -80,7 +80,7 @@ impl HistoryGrowth {
             halvings.len()
         );
         let remedy = format!("{}, or shorten history.keep_for", remedy(bytes_max, limit.bytes));
-        Prediction { subject, text, remedy: Some(remedy).filter(|_| limit.reached_in_ms < WARNING_MS) }
+        Prediction { subject, text, remedy: (limit.reached_in_ms < WARNING_MS).then_some(remedy) }
     }
 
     /// Returns the halvings of each gateway with which history stays within `limit_bytes`.

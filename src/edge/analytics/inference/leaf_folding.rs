@@ -63,7 +63,7 @@ impl<'g> Folder<'g> {
             let [left, right] = &node.input[..] else { return None };
             let values =
                 self.operand(left, column)?.into_iter().zip(self.operand(right, column)?).map(|(a, b)| f(a, b));
-            Some(PerLeaf { values: values.collect(), ty, ..*column }).filter(|_| column.ty == DataType::Float)
+            (column.ty == DataType::Float).then(|| PerLeaf { values: values.collect(), ty, ..*column })
         };
         match node.op_type.as_str() {
             "Cast" if attribute(node, "to")?.i == DataType::Float as i64 => map(DataType::Float, &|x| x),

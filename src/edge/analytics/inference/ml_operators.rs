@@ -1,4 +1,5 @@
-//! Rewrites the `ai.onnx.ml` operators of scikit-learn's exports that tract 0.22 lacks to standard ones. `[pure]`
+//! Rewrites the `ai.onnx.ml` operators of scikit-learn's exports to standard ones. tract 0.23 has only some of them.
+//! `[pure]`
 //!
 //! The rewrites follow ONNX Runtime, and use only operators that mean the same in every opset from 9 on. A node that
 //! cannot be rewritten stays, and fails the load if the selected output needs it.

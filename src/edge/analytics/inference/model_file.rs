@@ -113,10 +113,14 @@ impl<'g> Walk<'g> {
         if let Some(attribute) = node.attributes.iter().find(|attribute| !attribute.is_among(allowed)) {
             return Err(EngineError::IgnoredAttribute { operator: operator(), attribute: attribute.describe() });
         }
-        // tract 0.22 applies the first scale to all channels.
+        // Before 0.23, tract applied the first scale to all channels. No test has compared its answers since.
         let is_quantizer = ["QuantizeLinear", "DequantizeLinear"].contains(&name.as_str());
         if is_quantizer && node.inputs.get(1).is_some_and(|scale| self.lists.contains(scale.as_str())) {
             return Err(EngineError::ScalePerChannel);
+        }
+        // tract 0.23 neither pads nor cuts the signal to this length.
+        if name == "DFT" && node.inputs.get(1).is_some_and(|length| !length.is_empty()) {
+            return Err(EngineError::IgnoredAttribute { operator: operator(), attribute: "dft_length".to_owned() });
         }
         // An empty name is an input that is left out.
         self.needed.extend(node.inputs.iter().map(String::as_str).filter(|input| !input.is_empty()));
@@ -133,7 +137,7 @@ impl<'g> Walk<'g> {
 }
 
 impl Node {
-    /// tract 0.22 can create the state of a recurrent layer only for a fixed number of rows.
+    /// tract 0.23 can create the state of a recurrent layer only for a fixed number of rows.
     fn lacks_initial_state(&self) -> bool {
         let mut states = match self.operator.as_str() {
             "GRU" | "RNN" => 5..6,

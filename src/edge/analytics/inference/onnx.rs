@@ -8,7 +8,7 @@ use super::graph::GraphBuilder;
 use super::model_file::ModelFile;
 use super::{ml_operators, standard_operators, trees};
 
-type RunnableOnnx = TypedRunnableModel<TypedModel>;
+type RunnableOnnx = Arc<TypedRunnableModel>;
 
 /// A loaded ONNX model. It scores rows in batches if the model allows it, otherwise one at a time.
 struct Onnx {
@@ -28,7 +28,7 @@ pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, EngineE
     let takes_one_row = file.takes_one_row;
     drop(file);
     let mut parsed = parse(bytes)?;
-    parsed.set_output_names([&output])?;
+    parsed.select_outputs_by_name([&output])?;
     check_implemented(&parsed)?;
     let batched = if takes_one_row { None } else { prepare(parsed.clone(), shape, true).ok() };
     let single = batched.is_none();
@@ -47,13 +47,15 @@ pub fn gap_rule(bytes: &[u8]) -> GapRule {
 
 fn parse(bytes: &[u8]) -> TractResult<InferenceModel> {
     // Loading from memory gives tract no base path, so it cannot read external weight files.
-    let onnx = tract_onnx::onnx();
+    let mut onnx = tract_onnx::onnx();
+    // The forms that `ml_operators` does not rewrite must fail the load. tract's own differ from ONNX Runtime's.
+    for operator in ["LinearClassifier", "LinearRegressor", "Normalizer"] {
+        onnx.op_register.0.remove(operator);
+    }
     let mut model = onnx.proto_model_for_read(&mut &*bytes)?;
-    let standard = model.opset_import.iter().find(|opset| ["", "ai.onnx"].contains(&opset.domain.as_str()));
-    let opset = standard.map_or(0, |opset| opset.version);
     if let Some(graph) = &mut model.graph {
         let mut builder = GraphBuilder::default();
-        standard_operators::rewrite(graph, opset, &mut builder);
+        standard_operators::rewrite(graph, &mut builder);
         ml_operators::rewrite(graph, &mut builder);
     }
     onnx.model_for_proto_model(&model)
@@ -124,7 +126,7 @@ impl Onnx {
                 [rows, width] if *rows == batch && *width > 0 => *width,
                 shape => return Err(EngineError::OutputShape { shape: shape.to_vec(), rows: batch }),
             };
-            keep(output.as_slice::<f32>()?, width, &mut kept)?;
+            keep(output.try_as_plain_ram()?.as_slice::<f32>()?, width, &mut kept)?;
         }
         Ok(kept)
     }

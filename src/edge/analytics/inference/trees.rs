@@ -1,4 +1,4 @@
-//! Runs tree ensembles on the tree classifier of tract 0.22, and corrects where it differs from ONNX Runtime. `[pure]`
+//! Runs tree ensembles on the tree classifier of tract 0.23, and corrects where it differs from ONNX Runtime. `[pure]`
 //!
 //! `tests/clients/model-exports.sh` compares the results with scikit-learn, LightGBM and XGBoost.
 
@@ -51,7 +51,7 @@ pub fn regressor(node: &NodeProto, rows: String, builder: &mut GraphBuilder) -> 
 /// Adds the trees of `node`, and returns the sums of the leaves that each row reaches, with a column per class or
 /// target.
 ///
-/// tract computes only these sums, because it picks the wrong label for binary models.
+/// tract computes only these sums, because its labels for binary models differ from ONNX Runtime's.
 fn sum_leaves(node: &NodeProto, rows: String, columns: i64, builder: &mut GraphBuilder) -> Option<String> {
     let columns = Some(columns).filter(|columns| (1..=COLUMNS_MAX).contains(columns))?;
     let mut ensemble = NodeProto { op_type: "TreeEnsembleClassifier".to_owned(), input: vec![rows], ..node.clone() };

@@ -71,7 +71,7 @@ impl Request {
             let bit_at = |index: usize| u16::from((data[index / 8] >> (index % 8)) & 1);
             return Ok((0..count).map(bit_at).collect());
         }
-        Ok(data.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect())
+        Ok(data.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect())
     }
 
     /// Returns the RTU `input` behind the echo of this request, which many RS-485 adapters send, or all of it.

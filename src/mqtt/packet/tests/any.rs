@@ -77,7 +77,7 @@ pub(super) fn publish(version: Version) -> BoxedStrategy<Packet> {
                 qos,
                 retain,
                 topic: if leave_out { "".into() } else { topic.into() },
-                packet_id: Some(packet_id).filter(|_| qos != QoS::AtMostOnce),
+                packet_id: (qos != QoS::AtMostOnce).then_some(packet_id),
                 properties,
                 payload,
             }))

@@ -178,11 +178,11 @@ mod tests {
 
     #[test]
     fn model_download_uses_configured_ca_and_follows_no_redirects() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = tempfile::tempdir().unwrap();
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let private = rustls_pki_types::PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-        let server = rustls::ServerConfig::builder().with_no_client_auth();
+        let server = rustls::ServerConfig::builder_with_provider(Arc::new(tls::crypto_provider()));
+        let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let server = Arc::new(server.with_single_cert(vec![made.cert.der().clone()], private).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();

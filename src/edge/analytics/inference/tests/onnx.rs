@@ -85,6 +85,12 @@ fn tract_has_every_standard_operator_of_the_list() {
 }
 
 #[test]
+fn linear_classifier_in_a_form_that_is_not_rewritten_is_refused() {
+    let error = refused("one-margin.onnx", &shape(2));
+    assert!(error.contains("LinearClassifier in this form"), "{error}");
+}
+
+#[test]
 fn value_within_the_graph_is_no_output() {
     let inner = ModelShape { output: Some("sum".to_owned()), ..shape(2) };
     assert!(matches!(open("log.onnx", &inner), Err(EngineError::UnknownOutput { .. })));
@@ -96,6 +102,7 @@ fn model_that_no_gateway_can_load_is_refused_with_its_reason() {
         ("outside.onnx", "second file"),
         ("svm.onnx", "SVMRegressor"),
         ("random.onnx", "Bernoulli"),
+        ("spectrum.onnx", "dft_length"),
         ("make.py", "not an ONNX"),
     ] {
         let error = engine::check_loadable(&file(name)).unwrap_err().to_string();

@@ -164,7 +164,7 @@ async fn tried(file: &[u8]) -> (Option<Fault>, Option<u64>) {
         publisher: Arc::new(Nobody),
     };
     let events = async {
-        for n in 0.. {
+        for n in 0..u64::MAX {
             let event = Event { data: "{\"a\":1}".into(), ..sample(&n.to_string()) };
             inference.submit(vec![event]).finish().await;
             tokio::time::sleep(Duration::from_millis(1)).await;
