@@ -1,5 +1,7 @@
 //! Checks the formats that cross the link against their frozen samples.
 
+use std::assert_matches;
+
 use serde::de::DeserializeOwned;
 use strum::VariantArray as _;
 
@@ -154,7 +156,7 @@ fn model_pack_keeps_its_format() {
     let Body::Piece(piece) = pack::decode(&piece).unwrap().body else { panic!("no piece") };
     assert_eq!(piece.chunks().collect::<Vec<_>>(), [(Hash::of(file), &file[..])]);
     head[4] += 1;
-    assert!(matches!(pack::decode(&head), Err(pack::PackError::UnknownFormat)));
+    assert_matches!(pack::decode(&head), Err(pack::PackError::UnknownFormat));
 }
 
 /// Gateway and cloud each compute these, and compare the results.

@@ -170,6 +170,8 @@ fn thousands(n: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -256,7 +258,7 @@ mod tests {
         assert_eq!(gates.evaluate(&measured(1_034, 128)), GateResult::Failed(words));
         // Five of the first 100 events may be alarms. After a sixth, good events cannot compensate.
         assert_eq!(gates.evaluate(&measured(7, 5)), GateResult::Pending);
-        assert!(matches!(gates.evaluate(&measured(7, 6)), GateResult::Failed(_)));
+        assert_matches!(gates.evaluate(&measured(7, 6)), GateResult::Failed(_));
         assert_eq!(gates.evaluate(&measured(100, 5)), GateResult::Passed);
         let backlog = Gates { backlog_growth_max_bytes: Some(1 << 20), ..Gates::default() };
         assert_eq!(backlog.evaluate(&Measurements::default()), GateResult::Passed, "of what does not score as well");

@@ -1,5 +1,6 @@
 //! The gateway's disk fails.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -169,7 +170,7 @@ fn thaw_while_running(mut store: Store<'_>, fault: DiskFault) {
         store.wait("a critical problem", || has_critical(&store.reported_problems()));
         assert!(!store.reported_problems().to_string().contains("drop-oldest"));
         if fault == DiskFault::Hanging {
-            assert!(matches!(web::get(format!("{url}/readyz")).call(), Err(ureq::Error::StatusCode(503))));
+            assert_matches!(web::get(format!("{url}/readyz")).call(), Err(ureq::Error::StatusCode(503)));
         }
         store.wait("the chest's old value", || store.state_of("chest") == "stale");
     }

@@ -1,6 +1,7 @@
 //! Tests the control link against a real broker under faults: the newest inbox message wins, commands are redelivered
 //! until acknowledged, and reports are stored.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,11 +84,11 @@ async fn control_link_skips_to_the_newest_inbox_message_on_connect() {
     }
     // Offline: no Pulsar at all, then back.
     gateway.link.set(None, 2);
-    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { generation: 2, .. }));
+    assert_matches!(gateway.next().await, LinkEvent::Disconnected { generation: 2, .. });
     write(&client, &inbox("newest"), 2000..2010).await;
     gateway.link.set(Some(settings(&broker.service_url(), "link", "newest")), 3);
     gateway.until_connected(3).await;
-    assert!(matches!(gateway.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2009"));
+    assert_matches!(gateway.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2009");
     gateway.quiet().await;
     // A broker's restart and an unload end the topic's open ledger: the last message is in one before it.
     broker.unload("link/control/inbox-newest");
@@ -270,7 +271,7 @@ async fn control_link_keeps_working_after_compressed_batched_or_oversized_messag
     ] {
         by_tool(options, vec![text]).await.unwrap();
         let heard = gateway.next().await;
-        assert!(matches!(&heard, LinkEvent::Unreadable { reason: r, .. } if *r == reason), "{options}: {heard:?}");
+        assert_matches!(&heard, LinkEvent::Unreadable { reason: r, .. } if *r == reason, "{options}: {heard:?}");
         // A chunked message causes several events.
         while tokio::time::timeout(Duration::from_millis(300), gateway.heard.recv()).await.is_ok() {}
     }
@@ -279,7 +280,7 @@ async fn control_link_keeps_working_after_compressed_batched_or_oversized_messag
     while !matches!(gateway.next().await, LinkEvent::Disconnected { generation: 2, .. }) {}
     gateway.link.set(Some(settings(&url, "link", "tools")), 3);
     gateway.until_connected(3).await;
-    assert!(matches!(gateway.next().await, LinkEvent::Unreadable { generation: 3, .. }));
+    assert_matches!(gateway.next().await, LinkEvent::Unreadable { generation: 3, .. });
     by_tool("none", vec!["after".to_owned()]).await.unwrap();
     assert_eq!(gateway.inbox().await, "after");
     // A permanently invalid command does not block the next one.
@@ -325,9 +326,7 @@ async fn control_link_reconnects_after_network_faults_and_broker_kill_or_change(
     // A half-open connection is detected, and reconnects fail until traffic resumes.
     while gateway.heard.try_recv().is_ok() {}
     broker.proxy().silence(true);
-    assert!(
-        matches!(gateway.next().await, LinkEvent::Disconnected { why, .. } if why.contains("received nothing from"))
-    );
+    assert_matches!(gateway.next().await, LinkEvent::Disconnected { why, .. } if why.contains("received nothing from"));
     let refused = gateway.link.report(&crate::support::control_link::report("rough", 99)).await.unwrap_err();
     assert!(refused.to_string().starts_with("the control link is down: "), "{refused}");
     broker.proxy().silence(false);
@@ -338,7 +337,7 @@ async fn control_link_reconnects_after_network_faults_and_broker_kill_or_change(
     let (_, taken) = gateway.command().await;
     let (_, forgotten) = gateway.command().await;
     broker.kill9();
-    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { .. }));
+    assert_matches!(gateway.next().await, LinkEvent::Disconnected { .. });
     taken.done();
     drop(forgotten);
     broker.restart();
@@ -354,11 +353,11 @@ async fn control_link_reconnects_after_network_faults_and_broker_kill_or_change(
     write(&other_client, &inbox("rough"), 77..78).await;
     gateway.link.set(Some(settings(&other.service_url(), "link", "rough")), 2);
     gateway.until_connected(2).await;
-    assert!(matches!(gateway.next().await, LinkEvent::Inbox { generation: 2, bytes, .. } if bytes == "77"));
+    assert_matches!(gateway.next().await, LinkEvent::Inbox { generation: 2, bytes, .. } if bytes == "77");
     gateway.report(5).await;
     gateway.link.set(Some(settings(&url, "link", "rough")), 3);
     gateway.until_connected(3).await;
-    assert!(matches!(gateway.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2"));
+    assert_matches!(gateway.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2");
     gateway.report(6).await;
     let metrics = gateway.metrics.text().unwrap();
     assert!(metrics.contains("tidegate_control_connected 1\n"), "{metrics}");
@@ -391,7 +390,7 @@ async fn control_link_reconnects_over_tls_with_token() {
     std::fs::write(&token_file, "not.a.token").unwrap();
     let mut gateway = InProcessLink::start("secure");
     gateway.link.set(Some(settings), 1);
-    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { why, .. } if why.contains("uplink.token_file")));
+    assert_matches!(gateway.next().await, LinkEvent::Disconnected { why, .. } if why.contains("uplink.token_file"));
     let claims = serde_json::json!({ "sub": "gateway", "exp": 4_000_000_000_u64 });
     let token = sign_hs256(&BASE64_STANDARD.decode(SIGNING_KEY).unwrap(), &claims);
     std::fs::write(&token_file, token).unwrap();
@@ -399,7 +398,7 @@ async fn control_link_reconnects_over_tls_with_token() {
     assert_eq!(gateway.inbox().await, "0");
     gateway.report(1).await;
     broker.kill9();
-    assert!(matches!(gateway.next().await, LinkEvent::Disconnected { .. }));
+    assert_matches!(gateway.next().await, LinkEvent::Disconnected { .. });
     broker.restart();
     gateway.until_connected(1).await;
     assert_eq!(gateway.inbox().await, "0");

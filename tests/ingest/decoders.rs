@@ -1,5 +1,6 @@
 //! Tests the decoders for Sparkplug B and Influx line protocol against the real binary.
 
+use std::assert_matches;
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
@@ -119,7 +120,7 @@ async fn gateway_is_online_as_sparkplug_primary_host_until_the_key_is_removed() 
         let Reply::Publish { payload, .. } = node.next().await else { panic!("no state") };
         let state: Value = serde_json::from_slice(&payload).unwrap();
         assert!(state["online"] == is_online && state["timestamp"].as_u64() > Some(1_700_000_000_000), "{state}");
-        assert!(matches!(old_node.next().await, Reply::Publish { payload, .. } if payload == word.as_bytes()));
+        assert_matches!(old_node.next().await, Reply::Publish { payload, .. } if payload == word.as_bytes());
     }
     assert_eq!(gateway.stop_and_read_events().await, []);
 }
@@ -209,7 +210,7 @@ async fn influx_lines_of_repeated_qos_2_message_are_stored_once() {
         let publish = client.publish_bytes("lines/web-1", LINES.as_bytes(), 2, 9);
         let publish = if round > 0 { duplicate(publish) } else { publish };
         client.write(&publish).await;
-        assert!(matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. }));
+        assert_matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. });
         if round == 0 {
             gateway.kill_and_restart();
         }

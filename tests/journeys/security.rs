@@ -1,5 +1,6 @@
 //! Devices, gateways and operators authenticate, and their keys can be replaced.
 
+use std::assert_matches;
 use std::fs;
 
 use serde_json::Value;
@@ -35,11 +36,11 @@ async fn device_needs_its_own_credential_until_it_is_disabled() {
     let mut pump = plant.gateway.client(login(&token)).await;
     pump.publish_and_wait("devices/pump-3/reading", "21.6").await;
     pump.publish("devices/pump-4/reading", "21.6", 1).await;
-    assert!(matches!(pump.next().await, Reply::Puback { reason: 0x80.., .. }));
+    assert_matches!(pump.next().await, Reply::Puback { reason: 0x80.., .. });
     let mut stranger = Client::raw(TcpStream::connect(plant.gateway.mqtt).await.unwrap(), true);
     // With a name, the token would count as a password. A debug build takes long to hash one.
     stranger.write(&Options { user: None, ..login("wrong") }.bytes()).await;
-    assert!(matches!(stranger.next().await, Reply::Connack { reason: 0x80.., .. }));
+    assert_matches!(stranger.next().await, Reply::Connack { reason: 0x80.., .. });
 
     plant.ok("devices disable pump-3 --gateway press-7 --wait");
     assert_eq!(post("pump-3", Some(token.as_str())), 401);

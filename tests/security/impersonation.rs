@@ -1,5 +1,7 @@
 //! Tests that no device speaks as another through a mapping, or takes messages and capacity that are meant for another.
 
+use std::assert_matches;
+
 use serde_json::Value;
 
 use crate::security::identity::harness::{
@@ -167,7 +169,7 @@ async fn one_sparkplug_node_cannot_exhaust_rebirth_requests_of_others() {
     let mut name = connect(&gateway, "b", Options::new("b")).await;
     name.subscribe("spBv1.0/b/NCMD/n", 0).await;
     name.publish("spBv1.0/b/NDATA/n", DATA, 0).await;
-    assert!(matches!(name.next().await, Reply::Publish { topic, .. } if topic == "spBv1.0/b/NCMD/n"));
+    assert_matches!(name.next().await, Reply::Publish { topic, .. } if topic == "spBv1.0/b/NCMD/n");
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Tests that no client can forge or flood the log, control an operator's terminal, or put a credential into either.
 
+use std::assert_matches;
 use std::fs;
 use std::process::Command;
 
@@ -100,7 +101,7 @@ fn unauthenticated_client_cannot_cause_a_cloud_log_line_per_request() {
     cloud.wait_for("to listen", SOON, |_| web::get(format!("{url}/healthz")).call().is_ok());
     for n in 0..200 {
         let answer = ureq::delete(format!("{url}/v1/gateways/press-{n}")).call();
-        assert!(matches!(answer, Err(ureq::Error::StatusCode(401 | 403 | 429))), "{answer:?}");
+        assert_matches!(answer, Err(ureq::Error::StatusCode(401 | 403 | 429)));
     }
     assert_throttled(&mut cloud, "denied an API request", 200);
 }

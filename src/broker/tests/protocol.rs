@@ -1,5 +1,7 @@
 //! Tests the parts of the protocol and the admin API that Tidegate's own programs do not use.
 
+use std::assert_matches;
+
 use pulsar::message::proto::{CommandConnect, CommandSeek, base_command::Type};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -67,6 +69,6 @@ async fn broker_admin_api_denies_requests_from_web_pages() {
     ] {
         let request = site.request(method, path).header(header, value).body("").unwrap();
         let outcome = tokio::task::block_in_place(|| run(request));
-        assert!(matches!(outcome, Err(ureq::Error::StatusCode(403))), "{header}: {outcome:?}");
+        assert_matches!(outcome, Err(ureq::Error::StatusCode(403)), "{header}: {outcome:?}");
     }
 }

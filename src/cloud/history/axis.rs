@@ -132,6 +132,8 @@ fn divide_rounding_up(dividend: i64, divisor: i64) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const HOUR_MS: i64 = 3_600_000;
@@ -152,15 +154,15 @@ mod tests {
         let range_ms = SATURDAY_MS..SATURDAY_MS + 130 * DAY_MS;
         let cuts_ms = [8, 38, 69, 100, 128].map(|days| SATURDAY_MS + days * DAY_MS + HOUR_MS);
         assert_eq!(Axis::months(&range_ms, "Europe/Berlin").unwrap().bounds, Bounds::new(range_ms, cuts_ms));
-        assert!(matches!(Axis::months(&(0..70_000 * DAY_MS), "UTC"), Err(AxisError::TooManySteps(_))));
+        assert_matches!(Axis::months(&(0..70_000 * DAY_MS), "UTC"), Err(AxisError::TooManySteps(_)));
     }
 
     #[test]
     fn impossible_steps_are_rejected() {
         let local = |step_ms, zone| Axis::local(&(0..DAY_MS), step_ms, zone).unwrap_err();
-        assert!(matches!(local(7 * HOUR_MS, "UTC"), AxisError::UnevenStep));
-        assert!(matches!(local(0, "UTC"), AxisError::UnevenStep));
-        assert!(matches!(local(1000, "UTC"), AxisError::TooManySteps(86_400)));
-        assert!(matches!(local(HOUR_MS, "Berlin"), AxisError::UnknownZone(_)));
+        assert_matches!(local(7 * HOUR_MS, "UTC"), AxisError::UnevenStep);
+        assert_matches!(local(0, "UTC"), AxisError::UnevenStep);
+        assert_matches!(local(1000, "UTC"), AxisError::TooManySteps(86_400));
+        assert_matches!(local(HOUR_MS, "Berlin"), AxisError::UnknownZone(_));
     }
 }

@@ -202,6 +202,7 @@ fn estimate_bytes(payload: &Payload) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::cell::Cell;
     use std::time::Duration;
 
@@ -289,7 +290,7 @@ mod tests {
         let close = CommandCloseConsumer { consumer_id: CONSUMER, request_id: u64::MAX };
         let (cluster, serving) = broker(vec![BaseCommand { close_consumer: Some(close), ..Default::default() }]).await;
         let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", EntryId { ledger: 1, entry: 1 }), serving);
-        assert!(matches!(fetched, Err(TopicError::Closed { .. })), "{fetched:?}");
+        assert_matches!(fetched, Err(TopicError::Closed { .. }));
     }
 
     /// Otherwise a reader would never find the end of a topic that is never idle.

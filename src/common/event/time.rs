@@ -169,6 +169,8 @@ fn two_digits(bytes: &[u8], at: usize) -> Option<i8> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use proptest::prelude::*;
 
@@ -205,7 +207,7 @@ mod tests {
             "2026-01-31T12:00:00+24:00",
             "2026-01-31T12:00:00Z[UTC]",
         ] {
-            assert!(matches!(Timestamp::parse(text), Err(TimeError::Malformed { .. })), "{text}");
+            assert_matches!(Timestamp::parse(text), Err(TimeError::Malformed { .. }), "{text}");
         }
     }
 

@@ -352,6 +352,8 @@ pub fn describe_offset(ahead_ms: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// A gateway saves these numbers with its data usage.
@@ -401,7 +403,7 @@ mod tests {
         let (clock, hand) = Clock::set_to(noon(1));
         clock.resume(noon(30), None);
         assert_eq!([clock.credential_ms(), clock.expiry_ms()].map(day), [30, 30]);
-        assert!(matches!(clock.fault(), Some(ClockFault::Stale { .. })));
+        assert_matches!(clock.fault(), Some(ClockFault::Stale { .. }));
         hand.store(noon(20), Ordering::Relaxed);
         assert_eq!((day(clock.credential_ms()), clock.fault()), (20, None));
     }

@@ -120,6 +120,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -131,7 +133,7 @@ mod tests {
             assert_eq!(load(&path, 10, |bytes| serde_json::from_slice::<u32>(bytes)), None);
         }
         fs::write(&path, "d").unwrap();
-        assert!(matches!(try_keep(&path, &[], "damaged"), Err(QuarantineError::Full(_))));
+        assert_matches!(try_keep(&path, &[], "damaged"), Err(QuarantineError::Full(_)));
         let kept: Vec<_> = list(dir.path()).iter().map(|path| fs::read_to_string(path).unwrap()).collect();
         assert_eq!(kept, ["a", "b", "c"]);
         assert_eq!(fs::read_to_string(&path).unwrap(), "d");
@@ -147,7 +149,7 @@ mod tests {
         }
         let path = dir.path().join("state");
         fs::write(&path, "").unwrap();
-        assert!(matches!(try_keep(&path, &[], "damaged"), Err(QuarantineError::Full(_))));
+        assert_matches!(try_keep(&path, &[], "damaged"), Err(QuarantineError::Full(_)));
     }
 
     #[test]

@@ -188,6 +188,8 @@ fn split_header(file: &[u8]) -> Option<(&[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::formats::Sample;
 
@@ -217,8 +219,8 @@ mod tests {
     fn reading_tells_missing_damaged_other_version_and_io_errors_apart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        assert!(matches!(FORMAT.read::<u8>(&path), Ok(None)));
-        assert!(matches!(FORMAT.read::<u8>(dir.path()), Err(ReadError::Io(_))));
+        assert_matches!(FORMAT.read::<u8>(&path), Ok(None));
+        assert_matches!(FORMAT.read::<u8>(dir.path()), Err(ReadError::Io(_)));
         for (file, expected) in [
             (b"7".to_vec(), FormatError::Damaged),
             (StateFormat::new("other", 2, 100).encode_json(&7), FormatError::Damaged),
@@ -228,7 +230,7 @@ mod tests {
             (FORMAT.encode_json(&"seven"), FormatError::UnknownContent),
         ] {
             fs::write(&path, file).unwrap();
-            assert!(matches!(FORMAT.read::<u8>(&path), Err(ReadError::Format(error)) if error == expected));
+            assert_matches!(FORMAT.read::<u8>(&path), Err(ReadError::Format(error)) if error == expected);
         }
         FORMAT.write(&path, &7).unwrap();
         assert_eq!(FORMAT.read::<u8>(&path).unwrap(), Some(7));

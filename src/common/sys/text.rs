@@ -96,6 +96,8 @@ pub fn shorten(text: &str, bytes_max: usize) -> Cow<'_, str> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -104,7 +106,7 @@ mod tests {
         assert_eq!(mask_tokens(&format!("ä/tgd_{rest}/x app-eyJ{rest}.b.c")), "ä/[token]/x app-[token]");
         assert_eq!(mask_tokens(&format!("/tgjoin1.{rest}@a:1 tglogin1.{rest}@a:1")), "/[token]@a:1 [token]@a:1");
         let harmless = format!("tgd_short eyJ{rest}{rest} eye.plant.example");
-        assert!(matches!(mask_tokens(&harmless), Cow::Borrowed(_)));
+        assert_matches!(mask_tokens(&harmless), Cow::Borrowed(_));
     }
 
     #[test]

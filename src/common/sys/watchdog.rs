@@ -158,6 +158,8 @@ fn wait_of(status: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const PATIENCE: Duration = Duration::from_secs(30);
@@ -190,9 +192,10 @@ mod tests {
 
     #[test]
     fn watchdog_detects_deadlock_despite_busy_disk() {
-        assert!(matches!(course(|i| Some(i * 1000))[6], Liveness::Stuck(..)));
-        assert!(
-            matches!(course(|i| Some(i * 40))[6], Liveness::DiskStalled(..)),
+        assert_matches!(course(|i| Some(i * 1000))[6], Liveness::Stuck(..));
+        assert_matches!(
+            course(|i| Some(i * 40))[6],
+            Liveness::DiskStalled(..),
             "a card that takes 100 ms for each write"
         );
     }

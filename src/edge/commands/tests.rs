@@ -1,6 +1,7 @@
 //! Tests the async command store: acknowledged commands are durable, pending ones are visible, and dropping a future
 //! loses nothing.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::command::Status;
@@ -117,16 +118,16 @@ async fn waiting(commands: &Commands, device: &str) -> Vec<String> {
 async fn commands_and_their_results_survive_restart() {
     let mut site = Site::new(|_| {});
     for id in ["b", "a"] {
-        assert!(matches!(site.now().add(request("d", id)).await.unwrap(), AddResult::New(_)));
+        assert_matches!(site.now().add(request("d", id)).await.unwrap(), AddResult::New(_));
     }
     site.now().configure("d", None, Bytes::from_static(b"x"), |_| true).await.unwrap();
     let answered = site.now().answer("d", "b", &Outcome::plain(Status::Failed)).await.unwrap();
     assert_eq!(answered, AnswerResult::Accepted(Outcome::plain(Status::Failed)));
     site.again().await;
     assert_eq!(waiting(site.now(), "d").await, ["a"]);
-    assert!(matches!(site.now().add(request("d", "a")).await.unwrap(), AddResult::Repeated(CommandState::Waiting(_))));
+    assert_matches!(site.now().add(request("d", "a")).await.unwrap(), AddResult::Repeated(CommandState::Waiting(_)));
     let before = site.now().answer("d", "b", &Outcome::plain(Status::Done)).await.unwrap();
-    assert!(matches!(before, AnswerResult::Duplicate(c) if c.outcome.status == Status::Failed));
+    assert_matches!(before, AnswerResult::Duplicate(c) if c.outcome.status == Status::Failed);
     assert_eq!(site.now().config("d").await.unwrap().unwrap().payload, "x");
     assert_eq!(site.sink.ids(), ["b:failed"]);
     let event = site.sink.events.lock().remove(0);
@@ -140,7 +141,7 @@ async fn command_stays_open_until_its_result_is_stored() {
     site.now().add(request("d", "a")).await.unwrap();
     site.sink.refuse.store(true, Ordering::SeqCst);
     let e = site.now().answer("d", "a", &Outcome::plain(Status::Done)).await.unwrap_err();
-    assert!(matches!(e, CommandError::NotStored(EventStoreError::Full(_))), "{e}");
+    assert_matches!(e, CommandError::NotStored(EventStoreError::Full(_)), "{e}");
     assert_eq!(waiting(site.now(), "d").await, ["a"]);
     // The device cancels its request while the result is being stored. A retry closes the command with exactly one
     // event.
@@ -155,10 +156,10 @@ async fn command_stays_open_until_its_result_is_stored() {
     let answered = site.now().answer("d", "a", &Outcome::plain(Status::Done)).await.unwrap();
     assert_eq!(answered, AnswerResult::Accepted(failed), "what may be stored already is what counts");
     assert_eq!(site.sink.ids(), ["a:failed"]);
-    assert!(matches!(
+    assert_matches!(
         site.now().answer("d", "x", &Outcome::plain(Status::Done)).await,
         Err(CommandError::Unknown { .. })
-    ));
+    );
 }
 
 #[tokio::test]
@@ -189,7 +190,7 @@ async fn expired_and_canceled_commands_are_reported_despite_storage_failure_and_
     let tasks = Tasks::new();
     site.now().start(&tasks);
     let cancelled = site.now().cancel("d", "long").await.unwrap();
-    assert!(matches!(cancelled, Some(CommandState::Closed(c)) if c.outcome.status == Status::Cancelled));
+    assert_matches!(cancelled, Some(CommandState::Closed(c)) if c.outcome.status == Status::Cancelled);
     for _ in 0..POLLS_MAX {
         if site.now().counts().unreported == 2 {
             break;

@@ -268,6 +268,8 @@ fn public_key(key: &SubjectPublicKeyInfo<'_>) -> Option<VerifyingKey> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
     use tidegate_common::security::jwt::issuer::{sign_es256, sign_hs256};
 
@@ -306,7 +308,7 @@ mod tests {
             ("exp", json!(null)),
             ("sub", json!("#")),
         ] {
-            assert!(matches!(judge(claim, value.clone()), Err(JwtError::Claim(_))), "{claim}: {value}");
+            assert_matches!(judge(claim, value.clone()), Err(JwtError::Claim(_)), "{claim}: {value}");
         }
         // A token that uses the public key as its HMAC secret must be rejected.
         let forged = sign_hs256(public.as_bytes(), &claims);

@@ -1,5 +1,6 @@
 //! Tests the state's transitions, the files, and what an impostor gets to see.
 
+use std::assert_matches;
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -222,7 +223,7 @@ async fn token_without_a_ca_is_never_sent_over_the_network() {
     for address in ["192.0.2.1:80", "localhost:80"] {
         let token = JoinToken { address: address.to_owned(), ca: Fingerprint::NO_CA, ..token(1) };
         let result = join(&local(dir.path(), "a"), &token, JoinOptions::default()).await;
-        assert!(matches!(&result, Err(JoinError::Refused(text)) if text.contains("has no CA")), "{result:?}");
+        assert_matches!(&result, Err(JoinError::Refused(text)) if text.contains("has no CA"));
     }
 }
 
@@ -361,7 +362,7 @@ async fn server_with_the_right_bundle_and_another_certificate_gets_no_secret() {
     let dir = tempfile::tempdir().unwrap();
     let local = local(dir.path(), "a");
     let (result, more) = tokio::join!(join(&local, &token, JoinOptions::default()), impostor());
-    assert!(matches!(&result, Err(JoinError::Refused(text)) if text.contains("does not vouch")), "{result:?}");
+    assert_matches!(&result, Err(JoinError::Refused(text)) if text.contains("does not vouch"));
     assert_eq!((more, fs::read_dir(dir.path()).unwrap().count()), (None, 0));
 
     let store = Arc::new(Store::lock(dir.path(), Duration::ZERO).unwrap());

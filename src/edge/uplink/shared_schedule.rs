@@ -459,6 +459,7 @@ impl ScheduleHandle {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::atomic::{AtomicI64, Ordering};
 
     use super::*;
@@ -605,7 +606,7 @@ mod tests {
             is_open
         };
         let day = (0..40).position(is_open_after_a_day);
-        assert!(matches!(day, Some(15..=17)), "{day:?}");
+        assert_matches!(day, Some(15..=17));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Tests the formats of joining.
 
+use std::assert_matches;
+
 use super::*;
 use crate::artifact::{CaCertificate, Envelope, Rejection, SecretKey, TrustBundle};
 
@@ -45,10 +47,10 @@ fn join_token_accepts_only_bundles_of_its_root_that_list_its_ca() {
         |bundle: &TrustBundle, signer| token.verify(&vec![bundle.to_envelope().signed_by(&key(signer))].into());
     let first = bundle(1, b"first CA");
     assert_eq!(verify(&first, 1), Ok(first.clone()));
-    assert!(matches!(verify(&first, 9), Err(TokenError::Bundle(Rejection::UnknownKey { .. }))));
-    assert!(matches!(verify(&bundle(2, b"first CA"), 2), Err(TokenError::WrongRoot(_))));
+    assert_matches!(verify(&first, 9), Err(TokenError::Bundle(Rejection::UnknownKey { .. })));
+    assert_matches!(verify(&bundle(2, b"first CA"), 2), Err(TokenError::WrongRoot(_)));
     let mut replaced = bundle(1, b"second CA");
-    assert!(matches!(verify(&replaced, 1), Err(TokenError::WrongCa(_))));
+    assert_matches!(verify(&replaced, 1), Err(TokenError::WrongCa(_)));
     replaced.former_cas.push(token.ca);
     assert_eq!(verify(&replaced, 1), Ok(replaced));
 }

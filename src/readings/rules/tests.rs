@@ -1,5 +1,6 @@
 //! Tests the evaluator with events and times, as a gateway gives them.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
@@ -491,7 +492,7 @@ fn devices_with_many_bad_series_leave_room_for_another() {
     for n in 0..30 {
         gateway.post_as(0, &format!("loud-{n}"), "/", None, &bad);
     }
-    assert!(matches!(gateway.evaluator.take_limit(), Some((Limit::Series, _))));
+    assert_matches!(gateway.evaluator.take_limit(), Some((Limit::Series, _)));
     assert_eq!(gateway.at(0).len(), 2000 + 20 * 2);
     gateway.post(1, &json!({"t": 5}));
     assert_eq!(gateway.at(1), ["freezer Firing 1-: t is 5, above 0"]);
@@ -505,7 +506,7 @@ fn flapping_device_ends_its_last_episode_late_but_with_the_right_time() {
         gateway.post(0, &json!({"t": -20}));
     }
     assert_eq!(gateway.at(0).len(), 2001);
-    assert!(matches!(gateway.evaluator.take_limit(), Some((Limit::Flapping, _))));
+    assert_matches!(gateway.evaluator.take_limit(), Some((Limit::Flapping, _)));
     assert_eq!(gateway.at(1), ["freezer Resolved 0-0: t is -20; the worst value was -5"]);
 }
 

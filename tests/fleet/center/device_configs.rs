@@ -1,5 +1,6 @@
 //! `tidegate devices config`.
 
+use std::assert_matches;
 use std::fs;
 
 use serde_json::Value;
@@ -57,7 +58,7 @@ fn configuration_waits_for_gateway_and_device_and_returns_after_a_new_disk() {
     web::get(&url).header("authorization", gateway.bearer()).call().unwrap();
     assert_eq!(receive(gateway, "devices/+/config", 3), ["1"; 3]);
     let overwritten = ureq::put(&url).header("authorization", gateway.bearer()).send("9");
-    assert!(matches!(overwritten, Err(ureq::Error::StatusCode(403))), "{overwritten:?}");
+    assert_matches!(overwritten, Err(ureq::Error::StatusCode(403)));
     assert_eq!(fetch(gateway, "a").as_deref(), Some("1"));
     assert_eq!(receive(gateway, "devices/b/config", 1), ["1"]);
     site.wait_config_states("gw-0", &["fetched", "fetched", "waits-for-device"]);

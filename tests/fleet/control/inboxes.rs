@@ -1,6 +1,7 @@
 //! Tests inbox writes against a real and a fake broker: concurrent writes, an unwritable inbox, an unresponsive one,
 //! and a long-idle connection.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -58,15 +59,13 @@ async fn terminated_inbox_topic_does_not_block_cloud_messages_to_other_gateways(
     let begun = Instant::now();
     let sent = send_all(&inboxes, messages(3)).await;
     println!("one of them is terminated: {:?}", begun.elapsed());
-    assert!(
-        matches!(&sent[0], Err(SendError::Refused(error)) if error.to_string().contains("erminated")),
+    assert_matches!(&sent[0], Err(SendError::Refused(error)) if error.to_string().contains("erminated"),
         "{:?}",
-        sent[0]
-    );
+        sent[0]);
     assert!(sent[1..].iter().all(Result::is_ok), "{:?}", sent[1..].iter().find(|s| s.is_err()));
 
     let not_due = inboxes.send(&names::Shard::FIRST.inbox_topic("many", "gateway-1"), &message("late"), || false).await;
-    assert!(matches!(not_due, Err(SendError::Stale)), "{not_due:?}");
+    assert_matches!(not_due, Err(SendError::Stale));
     for n in [1, gateways / 2, gateways - 1] {
         let heard = reader(&tasks, &cluster, &names::Shard::FIRST.inbox_topic("many", &format!("gateway-{n}")));
         let expected: Vec<String> = (0..4).map(|round| format!("{round}-{n}")).collect();
@@ -150,10 +149,7 @@ async fn unresponsive_inbox_does_not_block_other_inboxes() {
     assert!(sent.iter().all(Result::is_ok), "{:?}", sent.iter().find(|s| s.is_err()));
     assert_eq!(stored.load(Ordering::Relaxed), 2_000);
     let outcome = tokio::task::spawn_blocking(move || tells.recv_timeout(Duration::from_secs(90))).await.unwrap();
-    assert!(
-        matches!(&outcome, Ok(Err(error @ SendError::Timeout { .. })) if error.to_string().contains("30 s")),
-        "{outcome:?}"
-    );
+    assert_matches!(&outcome, Ok(Err(error @ SendError::Timeout { .. })) if error.to_string().contains("30 s"));
     tasks.stopping().cancel();
 }
 

@@ -1,5 +1,6 @@
 //! Tests the control topics against a real broker: order and positions, no duplicates after a broker kill, a single
 //! leader, and fan-out time.
+use std::assert_matches;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -111,7 +112,7 @@ async fn pulsar_topic_reader_reports_caught_up_when_all_messages_were_deleted() 
     broker.delete_messages("all-deleted/rollouts/config");
     let heard = reader(&tasks, &cluster, &topic);
     let first = heard.recv_timeout(Duration::from_secs(60)).unwrap();
-    assert!(matches!(first, TopicEvent::CaughtUp), "{first:?}");
+    assert_matches!(first, TopicEvent::CaughtUp);
     writer.write(message("after")).await.unwrap();
     assert_eq!(texts(&take(&reader(&tasks, &cluster, &topic), 1)), ["after"]);
     tasks.stop(Duration::from_secs(5)).await;

@@ -1,5 +1,6 @@
 //! Join tokens, approval, clones, and how operators revoke, replace and remove gateways.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -347,16 +348,16 @@ fn receipt_neither_approves_another_name_nor_displaces_a_key_by_itself() {
     let is_revoked = |reply| matches!(reply, JoinReply::Refused { reason: JoinRefusal::Revoked, .. });
     assert!(is_revoked(server.ask(3, "fresh", Some(&doubted), Some(&stolen))));
     for receipt in [None, Some(&stolen)] {
-        assert!(matches!(server.ask(3, "fresh", Some(&doubted), receipt), JoinReply::Pending { .. }));
+        assert_matches!(server.ask(3, "fresh", Some(&doubted), receipt), JoinReply::Pending { .. });
     }
 
     for _ in 0..2 {
-        assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Pending { .. }));
-        assert!(matches!(server.ask(1, "press-7", None, Some(&first)), JoinReply::Granted(_)));
+        assert_matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Pending { .. });
+        assert_matches!(server.ask(1, "press-7", None, Some(&first)), JoinReply::Granted(_));
     }
     assert!(server.succeed(&["gateways", "list"]).contains("claims this ID"));
     server.succeed(&["gateways", "approve", "press-7"]);
-    assert!(matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Granted(_)));
+    assert_matches!(server.ask(2, "press-7", None, Some(&second)), JoinReply::Granted(_));
     assert!(is_revoked(server.ask(1, "press-7", None, Some(&first))));
 }
 
@@ -367,7 +368,7 @@ fn name_with_a_pushed_document_needs_approval() {
     fs::write(&file, "[http]\nmax_batch = 5\n").unwrap();
     server.succeed(&["gateways", "set", "future", "--reserve"]);
     server.succeed(&["config", "push", file.to_str().unwrap(), "--gateway", "future"]);
-    assert!(matches!(server.ask(1, "future", Some(&server.join_token(&[])), None), JoinReply::Pending { .. }));
+    assert_matches!(server.ask(1, "future", Some(&server.join_token(&[])), None), JoinReply::Pending { .. });
     assert!(server.succeed(&["gateways", "list"]).contains("tidegate gateways approve future"));
 }
 
@@ -383,7 +384,7 @@ fn unreachable_cluster_delays_neither_joining_nor_revocation_at_the_other() {
     ];
     let mut server = Server::on_broker_of(&cluster, &keys);
     let reply = server.ask(1, "press-7", Some(&server.join_token(&[])), None);
-    assert!(matches!(reply, JoinReply::Granted(granted) if granted.renew_in_s == 6 * 3600));
+    assert_matches!(reply, JoinReply::Granted(granted) if granted.renew_in_s == 6 * 3600);
     cluster.set("pulsar.tenant", "'second'");
     let role = server.role_of("press-7");
     assert!(cluster.has_permissions("press-7", &role));

@@ -1,5 +1,6 @@
 //! Tests the timing and order of MQTT acknowledgments, and the reason codes of rejections.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tidegate_config::edge::{Durability, Lane, Mapping};
@@ -104,22 +105,22 @@ async fn resent_qos_2_publish_is_stored_once() {
     let server = MqttServer::start(|_| {});
     let mut client = server.connect(Options::new("a").stays()).await;
     let id = client.publish("devices/d/reading", "1", 2).await;
-    assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
+    assert_matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id);
     let again = duplicate(client.publish_bytes("devices/d/reading", b"1", 2, id));
     client.write(&again).await;
-    assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
+    assert_matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id);
     // The same over a new connection.
     drop(client);
     let mut client = server.connect(Options::new("a").stays()).await;
     assert!(client.present);
     client.write(&again).await;
-    assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
+    assert_matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id);
     client.answer(0x62, id).await;
     assert_eq!(client.next().await, Reply::Pubcomp { id, reason: 0 });
     assert_eq!(server.last("telemetry"), 1);
     // The id is free again: another message.
     client.write(&again).await;
-    assert!(matches!(client.next().await, Reply::Pubrec { .. }));
+    assert_matches!(client.next().await, Reply::Pubrec { .. });
     assert_eq!(server.last("telemetry"), 2);
 }
 
@@ -255,7 +256,7 @@ async fn new_qos_2_message_reusing_packet_id_after_reconnect_is_stored() {
         let publish = client.publish_bytes("devices/d/r", n.to_string().as_bytes(), 2, 1);
         client.write(&publish).await;
         if n % 3 != 1 {
-            assert!(matches!(client.next().await, Reply::Pubrec { id: 1, .. }));
+            assert_matches!(client.next().await, Reply::Pubrec { id: 1, .. });
         }
         if n % 3 == 2 {
             client.answer(0x62, 1).await;

@@ -1,5 +1,6 @@
 //! Tests that nothing is acknowledged when the journal fails to store it.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tidegate_config::edge::Mapping;
@@ -45,7 +46,7 @@ async fn mqtt_packet_is_not_acknowledged_if_saving_session_state_fails() {
     let mut subscriber = server.connect(Options::new("subscriber").stays()).await;
     let mut other = server.connect(Options::new("other")).await;
     server.hub.journal().close().await;
-    assert!(matches!(server.hub.journal().append(&[b"x"]), Err(AppendError::Closed)));
+    assert_matches!(server.hub.journal().append(&[b"x"]), Err(AppendError::Closed));
 
     for (mut client, topic, qos, retain) in clients {
         // One more behind it, which needs no record of its own.
@@ -97,7 +98,7 @@ async fn durable_mqtt_acknowledgments_are_sent_only_after_disk_sync() {
     client.puback(id).await;
     waited("PUBACK of a retained message");
     let id = client.publish("local/x", "once", 2).await;
-    assert!(matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id));
+    assert_matches!(client.next().await, Reply::Pubrec { id: got, reason: 0 | 0x10, .. } if got == id);
     waited("PUBREC");
     client.answer(0x62, id).await;
     assert_eq!(client.next().await, Reply::Pubcomp { id, reason: 0 });

@@ -1,5 +1,6 @@
 //! Tests that MQTT state survives kill -9.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::gateway::Gateway;
@@ -25,14 +26,14 @@ async fn qos_2_message_is_stored_once_across_kill_at_any_step() {
         let mut client = edge.client(Options::new("a").stays()).await;
         let again = duplicate(client.publish_bytes("devices/d/r", b"1", 2, 9));
         client.write(&again).await;
-        assert!(matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. }));
+        assert_matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. });
         assert_eq!(edge.stored(), round, "sent twice, stored once");
         // The state between PUBREC and PUBREL survives too.
         edge.kill_and_restart();
         let mut client = edge.client(Options::new("a").stays()).await;
         assert!(client.present);
         client.write(&again).await;
-        assert!(matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. }));
+        assert_matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. });
         client.answer(0x62, 9).await;
         assert_eq!(client.next().await, Reply::Pubcomp { id: 9, reason: 0 });
         assert_eq!(edge.stored(), round);
@@ -64,7 +65,7 @@ async fn mqtt_sessions_and_retained_messages_survive_gateway_kill() {
     assert_eq!(client.next().await.payload(), b"kept", "queued as well");
     let mut fresh = edge.client(Options::new("c")).await;
     fresh.subscribe("site/state", 0).await;
-    assert!(matches!(fresh.next().await, Reply::Publish { retain: true, .. }));
+    assert_matches!(fresh.next().await, Reply::Publish { retain: true, .. });
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! Tests sessions, wills, retained messages and session takeover.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use super::harness::MqttServer;
@@ -103,7 +104,7 @@ async fn home_assistant_style_client_receives_every_entity() {
         assistant.write(&packet(0x82, &[&id.to_be_bytes()[..], &text(&filter), &[0]].concat())).await;
     }
     for _ in 0..78 + states.len() {
-        assert!(matches!(assistant.next().await, Reply::Suback { .. }));
+        assert_matches!(assistant.next().await, Reply::Suback { .. });
     }
     let mut bridge = server.connect(Options::v311("zigbee2mqtt")).await;
     for state in &states {

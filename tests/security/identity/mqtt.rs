@@ -1,5 +1,6 @@
 //! Tests MQTT credentials, topic permissions, session ownership and the protection of command topics.
 
+use std::assert_matches;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -143,10 +144,8 @@ async fn device_cannot_send_mqtt_events_with_foreign_subject() {
             let body = [&mqtt::text("devices/a/x")[..], &[0, 1], &length, properties, payload.as_bytes()].concat();
             a.write(&mqtt::packet(0x32, &body)).await;
             let answer = a.next().await;
-            assert!(
-                matches!(answer, Reply::Puback { id: 1, reason, .. } if reason == expected),
-                "{payload}: {answer:?}"
-            );
+            assert_matches!(answer, Reply::Puback { id: 1, reason, .. } if reason == expected,
+                "{payload}: {answer:?}");
         }
     }
     gateway.was_refused("subject", "a", "b");
@@ -208,11 +207,11 @@ async fn only_operators_can_send_commands_by_any_route() {
         for topic in ["devices/a/commands/evil", "devices/a/commands", "devices/a/config", "devices/a/commands/c1/x"] {
             assert_eq!(publish(&mut client, topic, "evil").await, 0x87, "{name}: {topic}");
             let id = client.retain(topic, "evil").await;
-            assert!(matches!(client.next().await, Reply::Puback { id: got, reason: 0x87, .. } if got == id));
+            assert_matches!(client.next().await, Reply::Puback { id: got, reason: 0x87, .. } if got == id);
         }
         // Clearing the gateway's retained command is denied too.
         let id = client.retain("devices/a/commands/c1", "").await;
-        assert!(matches!(client.next().await, Reply::Puback { id: got, reason: 0x87, .. } if got == id));
+        assert_matches!(client.next().await, Reply::Puback { id: got, reason: 0x87, .. } if got == id);
         client.publish("devices/a/commands/evil", "evil", 0).await;
         client.ping().await;
     }

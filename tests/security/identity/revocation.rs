@@ -1,6 +1,7 @@
 //! Tests that removing, disabling or changing a device immediately ends its access on every protocol, without affecting
 //! others.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use serde_json::json;
@@ -179,7 +180,7 @@ async fn commands_and_retained_messages_of_revoked_operator_are_withheld() {
         let mut client = gateway.client(with_token(Options::new(name), name)).await;
         for topic in ["commands/raw", "state"] {
             client.retain(&format!("devices/valve/{topic}-{name}"), "open").await;
-            assert!(matches!(client.next().await, Reply::Puback { reason: 0, .. }));
+            assert_matches!(client.next().await, Reply::Puback { reason: 0, .. });
         }
     }
     gateway.devices(&["disable", "thief"]);

@@ -1,5 +1,6 @@
 //! Devices with random readings and unruly times, and their requests.
 
+use std::assert_matches;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
@@ -128,7 +129,7 @@ fn publish(address: SocketAddr, event: &Value) -> std::io::Result<()> {
     let id_and_length = vec![0, 1, u8::try_from(content_type.len()).unwrap()];
     let body = [topic, id_and_length, content_type, event.to_string().into_bytes()].concat();
     let reply = exchange(&mut stream, &packet(0x32, &body))?;
-    assert!(matches!(reply, Reply::Puback { reason: 0 | 0x10, .. }), "{reply:?}");
+    assert_matches!(reply, Reply::Puback { reason: 0 | 0x10, .. });
     Ok(())
 }
 

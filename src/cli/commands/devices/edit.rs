@@ -196,6 +196,8 @@ pub fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -267,12 +269,12 @@ name = \"gate\"
         let inline = DevicesText::new("f", "device = [ { name = \"a\" } ]\n").unwrap();
         assert_eq!(inline.set("a", "disabled", Some("true")), Err(EditError::UnsupportedFormat("a".into())));
         assert_eq!(inline.remove("a"), Err(EditError::UnsupportedFormat("a".into())));
-        assert!(matches!(inline.add("b", &[]), Err(EditError::InvalidValue(_))));
+        assert_matches!(inline.add("b", &[]), Err(EditError::InvalidValue(_)));
         let text = DevicesText::new("f", FILE).unwrap();
         assert_eq!(text.add("gate", &[]), Err(EditError::AlreadyExists("gate".into())));
         assert_eq!(text.remove("saw"), Err(EditError::Unknown("saw".into())));
-        assert!(matches!(text.add("#", &[]), Err(EditError::InvalidValue(_))));
-        assert!(matches!(DevicesText::new("f", "[[device]]\nnam = 1"), Err(EditError::InvalidFile(_))));
+        assert_matches!(text.add("#", &[]), Err(EditError::InvalidValue(_)));
+        assert_matches!(DevicesText::new("f", "[[device]]\nnam = 1"), Err(EditError::InvalidFile(_)));
         // A table header inside a multi-line string is not a header.
         let tricky =
             "[[device]]\nname = \"a\"\ncertificate = \"\"\"\n[[device]]\nname = \"\"\"\n[[device]]\nname = \"b\"\n";

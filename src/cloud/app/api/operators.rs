@@ -255,6 +255,8 @@ fn parse_entry(name: String, entry: OperatorEntry) -> Result<KnownOperator, File
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use tidegate_control::state::operators::{AddedOperator, OperatorRecord};
 
@@ -341,16 +343,16 @@ mod tests {
         assert_eq!(with(Some("Bearer t1")).unwrap(), known("anna", Role::Admin));
         assert_eq!(with(Some("Bearer t2")).unwrap(), known("ben", Role::Viewer));
         assert_eq!(with(Some("bearer t2")).unwrap(), known("ben", Role::Viewer));
-        assert!(matches!(with(Some("Bearer t3")), Err(AuthError::UnknownToken)));
+        assert_matches!(with(Some("Bearer t3")), Err(AuthError::UnknownToken));
         for none in [None, Some(""), Some("Bearer "), Some("Basic t1")] {
-            assert!(matches!(with(none), Err(AuthError::NoToken)));
+            assert_matches!(with(none), Err(AuthError::NoToken));
         }
         let certificate = |byte, authorization| {
             ask(PresentedCredentials { certificate: Some([byte; 32]), authorization, claimed: None })
         };
         assert_eq!(certificate(0xab, None).unwrap(), known("carl", Role::Operator));
         assert_eq!(certificate(0xab, Some("Bearer t2")).unwrap(), known("ben", Role::Viewer), "what is sent wins");
-        assert!(matches!(certificate(1, None), Err(AuthError::UnknownCertificate)));
+        assert_matches!(certificate(1, None), Err(AuthError::UnknownCertificate));
         for (text, words) in [
             ("anna = \"x\"", "64 hexadecimal"),
             ("anna = 1", "cannot be read"),

@@ -409,6 +409,8 @@ pub fn cut(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn add(spreadsheet: &mut Spreadsheet<'_>, series: usize, time_ms: i64) -> Result<(), RecordError> {
@@ -425,12 +427,12 @@ mod tests {
         for series in 0..SERIES_MAX {
             add(&mut spreadsheet, series, 0).unwrap();
         }
-        assert!(matches!(add(&mut spreadsheet, SERIES_MAX, 0), Err(RecordError::TooManySeries(_))));
+        assert_matches!(add(&mut spreadsheet, SERIES_MAX, 0), Err(RecordError::TooManySeries(_)));
         add(&mut spreadsheet, 0, 1).unwrap();
         assert_eq!(spreadsheet.write().unwrap().1, 2);
 
         add(&mut spreadsheet, 0, 1).unwrap();
-        assert!(matches!(spreadsheet.write(), Err(RecordError::TooManyRows(2))));
+        assert_matches!(spreadsheet.write(), Err(RecordError::TooManyRows(2)));
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     }
 }

@@ -169,6 +169,8 @@ fn has_text(value: &Value, text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
     use tidegate_common::security::jwt::issuer::sign_hs256;
 
@@ -218,6 +220,6 @@ mod tests {
     async fn token_must_name_the_role_in_some_claim() {
         assert!(create_with(&json!({ "sub": "client-7", "roles": ["gw.a.1"] })).await.is_ok());
         let error = create_with(&json!({ "sub": "client-7" })).await.err().unwrap();
-        assert!(matches!(error, TokenError::OtherRole { subject, .. } if subject == "client-7"));
+        assert_matches!(error, TokenError::OtherRole { subject, .. } if subject == "client-7");
     }
 }

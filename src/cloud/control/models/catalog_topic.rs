@@ -121,6 +121,8 @@ impl CatalogState {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -139,6 +141,6 @@ mod tests {
         assert!(state.catalog.apply(b"{}").is_err());
         assert!(state.require_read().is_ok());
         assert!(state.catalog.apply(br#"{"at_ms":1,"by":"ada","what":{"later":{}}}"#).is_err());
-        assert!(matches!(state.require_read(), Err(PublishError::NewerCatalog)));
+        assert_matches!(state.require_read(), Err(PublishError::NewerCatalog));
     }
 }

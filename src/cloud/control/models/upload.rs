@@ -139,6 +139,7 @@ pub(super) fn anonymous_file(dir: &Path) -> io::Result<File> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::{Read as _, Seek as _};
 
     use futures_util::stream;
@@ -172,13 +173,11 @@ mod tests {
             let mut incoming = incoming(&["{}\nab", "cd"]);
             incoming.manifest().await.unwrap();
             let error = incoming.file(size, dir.path()).await.unwrap_err();
-            assert!(
-                matches!(error, UploadError::Publish(PublishError::Size { found: f, .. }) if f == found),
-                "{error}"
-            );
+            assert_matches!(error, UploadError::Publish(PublishError::Size { found: f, .. }) if f == found,
+                "{error}");
         }
-        assert!(matches!(incoming(&["{}"]).manifest().await, Err(UploadError::NoManifest)));
+        assert_matches!(incoming(&["{}"]).manifest().await, Err(UploadError::NoManifest));
         let long: &'static str = Box::leak("x".repeat(ENVELOPE_BYTES_MAX + 1).into_boxed_str());
-        assert!(matches!(incoming(&[long, "\n"]).manifest().await, Err(UploadError::NoManifest)));
+        assert_matches!(incoming(&[long, "\n"]).manifest().await, Err(UploadError::NoManifest));
     }
 }

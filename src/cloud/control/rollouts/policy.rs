@@ -92,6 +92,8 @@ impl DocumentPolicy {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use tidegate_config::overlay::{PushedDocument, check_alone};
 
@@ -191,7 +193,7 @@ mod tests {
         let policy = "package tidegate\ndeny contains \"x\" if { to_number(input.log.level) > 3 }";
         let document = check_alone(PushedDocument { name: "p", text: "[log]\nlevel = \"warn\"" }).unwrap();
         let failed = DocumentPolicy::read("p.rego", policy).unwrap().reasons(&document);
-        assert!(matches!(failed, Err(PolicyError::Failed { .. })), "{failed:?}");
+        assert_matches!(failed, Err(PolicyError::Failed { .. }));
     }
 
     /// The result for a document does not depend on earlier evaluations.

@@ -316,6 +316,8 @@ fn label_bytes(gateway: &str, device: &str, labels: &Labels) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::{Value, json};
 
     use super::*;
@@ -359,7 +361,7 @@ mod tests {
         };
         let place = "x".repeat(128);
         assert_eq!(apply(&mut state, change("a", &place)), Ok(1));
-        assert!(matches!(apply(&mut state, change("b", &place)), Err(DescriptionsError::LabelsTooLarge(_))));
+        assert_matches!(apply(&mut state, change("b", &place)), Err(DescriptionsError::LabelsTooLarge(_)));
         assert_eq!(apply(&mut state, change("a", "")), Ok(2));
         assert!(state.labels.is_empty());
         assert_eq!(apply(&mut state, change("b", &place)), Ok(3));
@@ -395,7 +397,7 @@ mod tests {
             apply(&mut Descriptions::default(), json!({ "version": 0, "series": vec![table; count] })).unwrap_err()
         };
         assert_eq!(refuse(json!({}), 1001), DescriptionsError::TooManyTables(1001));
-        assert!(matches!(refuse(json!({ "label": "x".repeat(256) }), 1000), DescriptionsError::TablesTooLarge(_)));
+        assert_matches!(refuse(json!({ "label": "x".repeat(256) }), 1000), DescriptionsError::TablesTooLarge(_));
         assert!(refuse(json!({ "unit": "a\nb" }), 1).to_string().starts_with("table 1: unit is not one line"));
     }
 }

@@ -257,6 +257,8 @@ fn confirmed_state(status: &SetStatus, index: usize) -> ConfigState {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn set(state: &mut DeviceConfigs, at_ms: i64, names: &[String], data: &[u8]) -> Result<usize, ConfigsError> {
@@ -274,7 +276,7 @@ mod tests {
         assert_eq!(set(&mut state, 2, &names[1..], b"a"), Ok(DEVICES_MAX));
         assert_eq!(set(&mut state, 3, &names[1..], b"a"), Ok(0));
         let refusal = (1..=255).find_map(|n| set(&mut state, 4, &names[n..=n], &[n as u8; 20_000]).err());
-        assert!(matches!(refusal, Some(ConfigsError::SetTooLarge { .. })), "{refusal:?}");
+        assert_matches!(refusal, Some(ConfigsError::SetTooLarge { .. }));
         let json = serde_json::to_vec(&state.of("g").to_set().groups).unwrap();
         assert!((SET_BYTES_MAX - 30_000..=state.of("g").bytes).contains(&json.len()), "{}", json.len());
     }

@@ -258,6 +258,8 @@ impl Documents {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use tidegate_config::edge::Downlink;
     use tidegate_fleet::artifact::SecretKey;
@@ -294,10 +296,10 @@ mod tests {
             (known.version, known.signer, known.sets.as_slice()),
             (3, key(1).public().id(), &["log.level".to_owned()][..])
         );
-        assert!(matches!(documents.find(sha256), Some(EnvelopeLocation::Cached(_))));
+        assert_matches!(documents.find(sha256), Some(EnvelopeLocation::Cached(_)));
         let foreign = documents.apply(signed("[document]\nversion = 4\n", 2).as_bytes(), at(1));
-        assert!(matches!(foreign, Err(Rejection::UnknownKey { .. })), "{foreign:?}");
-        assert!(matches!(documents.apply(signed("[log]\n", 1).as_bytes(), at(2)), Err(Rejection::Document { .. })));
+        assert_matches!(foreign, Err(Rejection::UnknownKey { .. }));
+        assert_matches!(documents.apply(signed("[log]\n", 1).as_bytes(), at(2)), Err(Rejection::Document { .. }));
         assert!(documents.apply(b"{}", at(3)).is_err());
         assert_eq!((documents.newest_first().count(), documents.version_max()), (1, 3));
     }
@@ -312,7 +314,7 @@ mod tests {
         assert!(documents.apply(signed(text, 1).as_bytes(), at(0)).is_ok());
         assert!(documents.trust().is_revoked(key(1).public().id()));
         assert!(documents.apply(signed(text, 2).as_bytes(), at(1)).is_ok());
-        assert!(matches!(documents.apply(signed(text, 7).as_bytes(), at(2)), Err(Rejection::UnknownKey { .. })));
+        assert_matches!(documents.apply(signed(text, 7).as_bytes(), at(2)), Err(Rejection::UnknownKey { .. }));
     }
 
     #[test]
@@ -327,7 +329,7 @@ mod tests {
         documents.apply(signed(&format!("[document]\nversion = {LAST}\n"), 1).as_bytes(), at(2)).unwrap();
         documents.set_bundle(&TrustBundle { revoked: vec![key(1).public().clone()], ..TrustBundle::example() });
         let honest = empty.next(0).to_envelope().signed_by(&key(2));
-        assert!(matches!(documents.apply(honest.encode().as_bytes(), at(3)), Ok(DocumentUpdate::DeviceList(_))));
+        assert_matches!(documents.apply(honest.encode().as_bytes(), at(3)), Ok(DocumentUpdate::DeviceList(_)));
         assert_eq!(documents.version_max(), 4);
     }
 
@@ -339,11 +341,11 @@ mod tests {
             documents.apply(signed(&text(n), 1).as_bytes(), at(n as u64)).unwrap();
         }
         let oldest = Sha256Digest::of(text(1).as_bytes());
-        assert!(matches!(documents.find(oldest), Some(EnvelopeLocation::InTopic(EntryId { ledger: 1, entry: 1 }))));
+        assert_matches!(documents.find(oldest), Some(EnvelopeLocation::InTopic(EntryId { ledger: 1, entry: 1 })));
         assert_eq!(documents.cached.len(), CACHED_MAX);
         let again = Envelope::decode(signed(&text(1), 1).as_bytes()).unwrap();
         documents.cache(oldest, again);
-        assert!(matches!(documents.find(oldest), Some(EnvelopeLocation::Cached(_))));
+        assert_matches!(documents.find(oldest), Some(EnvelopeLocation::Cached(_)));
         assert_eq!(
             documents.cached_bytes,
             documents.cached.iter().map(|(_, e)| e.unverified_payload().len()).sum::<usize>()

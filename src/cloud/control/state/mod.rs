@@ -434,6 +434,8 @@ impl ControlState {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::state::rollout::{GatewayVerdict, RolloutId, RolloutPlan, Verdict};
     use tidegate_fleet::artifact::SecretKey;
@@ -555,7 +557,7 @@ mod tests {
         let mut take = |message: &[u8]| state.apply_report(None, Some(message), 1);
         assert_eq!(take(&report("press-7", None)), Err(ReportRejection::Unsigned));
         assert_eq!(take(&report("press-7", Some(7))), Ok(()));
-        assert!(matches!(take(&report("press-7", Some(2))), Err(ReportRejection::KeyConflict { .. })));
+        assert_matches!(take(&report("press-7", Some(2))), Err(ReportRejection::KeyConflict { .. }));
         assert_eq!(take(&report("invented", Some(3))), Err(ReportRejection::NotJoined));
         // The proof of another report.
         let genuine = String::from_utf8(report("press-7", Some(7))).unwrap();

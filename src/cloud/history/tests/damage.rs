@@ -1,5 +1,6 @@
 //! Tests that damage to the database is found, and that the backup's copy heals it.
 
+use std::assert_matches;
 use std::sync::atomic::AtomicBool;
 
 use super::*;
@@ -106,7 +107,7 @@ fn deleted_database_is_reported_and_comes_back_from_the_copy() {
     fs::remove_file(rig.dir.path().join(FILE)).unwrap();
     rig.store([]);
     assert!(rig.history.safekeeper().loss().unwrap().needs_copy);
-    assert!(matches!(rig.history.safekeeper().frozen_copy(), Err(HistoryError::AwaitingCopy)));
+    assert_matches!(rig.history.safekeeper().frozen_copy(), Err(HistoryError::AwaitingCopy));
 
     put_back(&rig, &copy);
     assert_eq!((chart(&rig), rig.history.safekeeper().loss()), (before, None));

@@ -1,5 +1,6 @@
 //! Checks the command state machine against a simple model, with crashes after any written record.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
@@ -42,30 +43,27 @@ fn reused_command_id_is_accepted_only_with_identical_content() {
     assert_eq!(record, Some(CommandRecord::Added(first.clone())));
     let later = NewCommand { expires_in: 7, ..new("d", "a", "open", 1) };
     assert_eq!(core.add(6, later).unwrap(), (AddResult::Repeated(CommandState::Waiting(first)), None));
-    assert!(matches!(core.add(6, new("d", "a", "open", 2)), Err(CommandRejection::Conflict { .. })));
-    assert!(matches!(core.add(6, new("e", "a", "open", 2)), Ok((AddResult::New(_), _))), "ids belong to a device");
+    assert_matches!(core.add(6, new("d", "a", "open", 2)), Err(CommandRejection::Conflict { .. }));
+    assert_matches!(core.add(6, new("e", "a", "open", 2)), Ok((AddResult::New(_), _)), "ids belong to a device");
     answer(&mut core, 7, "d", "a", Status::Failed);
     let (repeated, _) = core.add(8, new("d", "a", "open", 1)).unwrap();
-    assert!(matches!(repeated, AddResult::Repeated(CommandState::Closed(c)) if c.outcome.status == Status::Failed));
-    assert!(matches!(core.add(8, new("d", "a", "shut", 1)), Err(CommandRejection::Conflict { .. })));
+    assert_matches!(repeated, AddResult::Repeated(CommandState::Closed(c)) if c.outcome.status == Status::Failed);
+    assert_matches!(core.add(8, new("d", "a", "shut", 1)), Err(CommandRejection::Conflict { .. }));
 }
 
 #[test]
 fn full_command_queue_rejects_new_commands_unless_finished_ones_can_be_evicted() {
     let mut core = CommandQueue::new(LIMITS);
-    assert!(matches!(
-        core.add(0, new("d", "a", "n", 1001)),
-        Err(CommandRejection::TooLarge { bytes: 1001, max: 1000 })
-    ));
+    assert_matches!(core.add(0, new("d", "a", "n", 1001)), Err(CommandRejection::TooLarge { bytes: 1001, max: 1000 }));
     for id in ["a", "b", "c"] {
         core.add(0, new("d", id, "n", 1000)).unwrap();
     }
-    assert!(matches!(core.add(0, new("d", "e", "n", 1)), Err(CommandRejection::DeviceFull { waiting: 3, max: 3, .. })));
+    assert_matches!(core.add(0, new("d", "e", "n", 1)), Err(CommandRejection::DeviceFull { waiting: 3, max: 3, .. }));
     for device in ["e", "f", "g"] {
         core.add(0, new(device, "a", "n", 1000)).unwrap();
     }
-    assert!(matches!(core.add(0, new("h", "a", "n", 1000)), Err(CommandRejection::Full { max: 8000, .. })));
-    assert!(matches!(core.configure(0, "h".into(), None, vec![0; 1000].into()), Err(CommandRejection::Full { .. })));
+    assert_matches!(core.add(0, new("h", "a", "n", 1000)), Err(CommandRejection::Full { max: 8000, .. }));
+    assert_matches!(core.configure(0, "h".into(), None, vec![0; 1000].into()), Err(CommandRejection::Full { .. }));
     answer(&mut core, 1, "d", "a", Status::Done);
     core.add(2, new("h", "a", "n", 260)).unwrap();
     // The configuration fits only if command "a" of device "d" is evicted.
@@ -130,7 +128,7 @@ fn late_device_result_replaces_the_unreported_cancellation_of_its_command() {
     assert_eq!(core.cancel(1, "d", "a"), None);
     assert_eq!(core.tick(1000).len(), 1);
     assert_eq!(core.unreported(9).len(), 2);
-    assert!(matches!(answer(&mut core, 2000, "d", "a", Status::Done), AnswerDecision::Report(..)));
+    assert_matches!(answer(&mut core, 2000, "d", "a", Status::Done), AnswerDecision::Report(..));
     assert_eq!(core.unreported(9).iter().map(|c| &*c.id).collect::<Vec<_>>(), ["b"]);
     let b = core.unreported(1).remove(0);
     assert!(core.mark_reported(&b).is_some());
@@ -171,7 +169,7 @@ fn answered_command_redelivered_before_its_expiry_is_recognized_as_duplicate() {
     core.tick(from + many);
     assert_eq!(core.counts().closed, REMEMBERED_MAX);
     let (again, _) = core.add(YEAR - 1, order("long", 1)).unwrap();
-    assert!(matches!(again, AddResult::Repeated(CommandState::Closed(_))), "{again:?}");
+    assert_matches!(again, AddResult::Repeated(CommandState::Closed(_)));
     assert_eq!((core.counts().closed, core.next_deadline()), (1, Some(YEAR)));
     core.tick(YEAR);
     assert_eq!(core.counts(), Counts::default());
@@ -493,7 +491,7 @@ impl ModelRun {
             self.model.closed.iter().filter(|(_, (_, reported))| !reported).map(|(key, _)| key.clone()).collect();
         assert_eq!(counts.unreported, unreported.len());
         for (device, id) in unreported {
-            assert!(matches!(self.core.state(&device, &id), Some(CommandState::Closed(c)) if !c.reported));
+            assert_matches!(self.core.state(&device, &id), Some(CommandState::Closed(c)) if !c.reported);
         }
         let costs = |d: &Device| {
             d.waiting.values().map(|c| c.cost()).sum::<u64>()

@@ -1,5 +1,7 @@
 //! Tests how mappings route MQTT messages and turn them into events.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 
 use super::*;
@@ -228,7 +230,7 @@ fn unmappable_mqtt_message_is_rejected_with_reason() {
     let empty = Mapping { r#type: Some("{kind}".into()), ..mapping("x/{kind}") };
     let mapper = Mapper::new(&[empty], &[lane("telemetry", &[])], UnmappedPolicy::Local);
     let unfit = sent("x/", "").through(&mapper).unwrap_err();
-    assert!(matches!(&unfit, MappingError::Topic(text) if text.contains("\"type\" is empty")), "{unfit}");
+    assert_matches!(&unfit, MappingError::Topic(text) if text.contains("\"type\" is empty"), "{unfit}");
     assert!(source("edge", &"ü".repeat(200)).unwrap_err().to_string().contains("client id"));
 }
 

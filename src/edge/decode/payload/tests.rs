@@ -1,6 +1,7 @@
 //! Tests the events that MQTT payloads become. The Sparkplug payloads are built from field numbers of the
 //! specification.
 
+use std::assert_matches;
 use std::io::Write;
 
 use proptest::prelude::*;
@@ -371,7 +372,7 @@ fn large_line_protocol_mqtt_will_is_stored_undecoded_as_one_event() {
     let lines = "m v=1\n".repeat(1000);
     let events = |sender| decode(&Decoders::default(), Payload::Influx, sender, "t", lines.as_bytes());
     assert_eq!(events("site").len(), 1000);
-    assert!(matches!(&events("gone")[..], [will] if will.data == lines && error(will).is_some()));
+    assert_matches!(&events("gone")[..], [will] if will.data == lines && error(will).is_some());
 }
 
 fn any_message() -> impl Strategy<Value = Vec<u8>> {

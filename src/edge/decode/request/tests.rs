@@ -1,5 +1,7 @@
 //! Tests decoding of every content type, and every rejection with its line or index.
 
+use std::assert_matches;
+
 use super::*;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use proptest::prelude::*;
@@ -114,8 +116,8 @@ fn cloudevent_sent_as_plain_json_gets_content_type_hint() {
 #[test]
 fn http_request_with_unsupported_or_conflicting_content_type_is_rejected() {
     let kind = |pairs: &[(&'static str, &'static str)]| Format::from_headers(&headers(pairs)).map_err(|e| e.kind);
-    assert!(matches!(kind(&[("content-type", "Application/JSON; charset=\"UTF-8\"")]), Ok(Format::Plain(_))));
-    assert!(matches!(kind(&[("ce-id", "1")]), Ok(Format::Binary(_))));
+    assert_matches!(kind(&[("content-type", "Application/JSON; charset=\"UTF-8\"")]), Ok(Format::Plain(_)));
+    assert_matches!(kind(&[("ce-id", "1")]), Ok(Format::Binary(_)));
     for refused in [
         &[("content-type", "application/json; charset=latin1")][..],
         &[("content-type", "application/cloudevents+xml"), ("ce-id", "1")],

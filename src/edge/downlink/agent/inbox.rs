@@ -160,6 +160,8 @@ pub fn accepted_after_loss(settled: AssignmentNumber) -> LastAccepted {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use tidegate_fleet::artifact::{Assignment, InboxMessage, PayloadKind, SecretKey};
 
@@ -199,17 +201,17 @@ mod tests {
         let InboxRequest::Try(offer) = first.read(&bytes, 0.into(), None).request else { panic!("not offered") };
         // Power fails after the assignment is accepted but before the trial records it.
         let mut inbox = inbox(offer.accepted);
-        assert!(matches!(inbox.read(&bytes, 4.into(), None).request, InboxRequest::Try(again) if again == offer));
+        assert_matches!(inbox.read(&bytes, 4.into(), None).request, InboxRequest::Try(again) if again == offer);
         // A different assignment with the same number is rejected.
         let reading = inbox.read(&message(5, "another", 1), 4.into(), None);
-        assert!(matches!(reading.request, InboxRequest::Nothing));
+        assert_matches!(reading.request, InboxRequest::Nothing);
         assert_eq!(codes(&reading), ["number-reused"]);
         assert_eq!(codes(&inbox.read(&message(4, "", 1), 4.into(), None)), ["older"]);
         // After its trial, the assignment is recognized as a repeat.
-        assert!(matches!(
+        assert_matches!(
             inbox.read(&bytes, 5.into(), None).request,
             InboxRequest::ReportAgain(AssignmentNumber { epoch: 0, n: 5 })
-        ));
+        );
         assert_eq!(codes(&inbox.read(&bytes, 5.into(), None)), [""; 0]);
     }
 
@@ -230,7 +232,7 @@ mod tests {
     #[test]
     fn gateway_that_lost_its_state_accepts_last_assignment_but_rejects_older_ones() {
         let mut inbox = inbox(accepted_after_loss(5.into()));
-        assert!(matches!(inbox.read(&message(5, "", 1), 5.into(), None).request, InboxRequest::Try(_)));
+        assert_matches!(inbox.read(&message(5, "", 1), 5.into(), None).request, InboxRequest::Try(_));
         assert_eq!(inbox.read(&message(4, "", 1), 5.into(), None).request.number(), None);
         assert_eq!(accepted_after_loss(0.into()), LastAccepted::default());
     }

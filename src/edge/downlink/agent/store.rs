@@ -291,6 +291,8 @@ pub fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use tidegate_common::formats::{Sample, Unknown};
     use tidegate_config::Env;
@@ -321,7 +323,7 @@ mod tests {
             (1, 0)
         );
         assert_eq!(store.all_verified_addresses().len(), VERIFIED_DOCUMENTS_MAX);
-        assert!(matches!(ConfigStore::open(dir.path()), Err(StoreError::InUse(_))));
+        assert_matches!(ConfigStore::open(dir.path()), Err(StoreError::InUse(_)));
         assert_eq!(peek(dir.path()).unwrap().unwrap().1.record, Ok(None));
         let mode = fs::metadata(store.dir()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, DIR_MODE, "a document may hold a token");

@@ -1,5 +1,6 @@
 //! Tests configuration changes during authentication, and the rights that a signed token grants.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 
 use argon2::password_hash::PasswordHasher;
@@ -122,7 +123,7 @@ async fn password_guesser_is_locked_out_despite_valid_logins_to_own_account() {
         assert_eq!(gate.authenticate(shown("other", "guess")).await.unwrap_err(), Denied::BadCredential);
     }
     let denied = gate.authenticate(shown("other", "guess")).await.unwrap_err();
-    assert!(matches!(denied, Denied::LockedOut { .. }), "{denied:?}");
+    assert_matches!(denied, Denied::LockedOut { .. });
 }
 
 #[tokio::test]
@@ -210,7 +211,7 @@ async fn disabled_device_stays_rejected_after_devices_file_becomes_empty() {
     gate.check_files(&mut reload::watched(&config.identity), ReloadTrigger::Requested);
     assert_eq!(comes(&gate).await, Err(Denied::Disabled), "while it runs");
     let after = comes(&start()).await;
-    assert!(matches!(after, Err(Denied::NotReady { .. })), "after a start: {after:?}");
+    assert_matches!(after, Err(Denied::NotReady { .. }), "after a start: {after:?}");
     std::fs::write(&file, "# nobody\n").unwrap();
     assert_eq!(comes(&start()).await, Err(Denied::Disabled), "taken out, it is not like one that was never listed");
     std::fs::write(&file, "[[device]]\nname = \"a\"\n").unwrap();

@@ -394,6 +394,8 @@ pub async fn until(at: Option<Instant>) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use tidegate_config::edge::BridgeVersion;
 
@@ -403,6 +405,6 @@ mod tests {
         let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));
         connection.keep_alive = Some(Duration::from_secs(5));
         let ended = tokio::time::timeout(Duration::from_secs(60), connection.next(false)).await.unwrap();
-        assert!(matches!(ended, Err(BridgeError::Timeout { .. })), "{ended:?}");
+        assert_matches!(ended, Err(BridgeError::Timeout { .. }));
     }
 }

@@ -338,6 +338,7 @@ impl InFlightStores {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeSet;
 
     use tokio::time::{sleep, timeout};
@@ -469,7 +470,7 @@ mod tests {
             job
         };
         let mut jobs = vec![growing(1), growing(2), growing(3)];
-        assert!(matches!(store.store(&mut jobs, false).await, Some(AppendError::Busy { .. })));
+        assert_matches!(store.store(&mut jobs, false).await, Some(AppendError::Busy { .. }));
         assert_eq!(stored.try_recv().unwrap(), [1, 2]);
         assert!(store.store(&mut jobs, false).await.is_none());
         assert_eq!(stored.try_recv().unwrap(), [3]);

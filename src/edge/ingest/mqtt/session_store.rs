@@ -126,6 +126,7 @@ impl SessionStore {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::atomic::Ordering;
 
     use super::*;
@@ -191,7 +192,7 @@ mod tests {
         let (shelf, _) = open(dir.path(), &clock);
         let large = BrokerRecord::Unsubscribed { session: 1, filter: "x".repeat(RECORD_BYTES_MAX) };
         let records = [BrokerRecord::SessionEnded { session: 1 }, large, BrokerRecord::SessionEnded { session: 2 }];
-        assert!(matches!(shelf.append(&records), Err(AppendError::Length { .. })));
+        assert_matches!(shelf.append(&records), Err(AppendError::Length { .. }));
         shelf.journal().close().await;
         let (_, kept) = open(dir.path(), &clock);
         assert_eq!(kept, [records[0].clone(), records[2].clone()]);

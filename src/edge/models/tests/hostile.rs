@@ -1,5 +1,7 @@
 //! Tests that untrusted indexes and pack messages are rejected or stay within limits, and never cause a panic.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::round_trips::file;
@@ -100,14 +102,14 @@ fn model_download_message_decompressing_beyond_declared_size_is_rejected() {
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 3).unwrap();
     assert!(bomb.len() < 10_000);
     for lengths in [&[100][..], &[PIECE_BYTES_MAX as u32]] {
-        assert!(matches!(pack::decode(&piece(lengths, &bomb)), Err(PackError::Damaged(_))));
+        assert_matches!(pack::decode(&piece(lengths, &bomb)), Err(PackError::Damaged(_)));
     }
-    assert!(matches!(pack::decode(&piece(&[PIECE_BYTES_MAX as u32 + 1], &bomb)), Err(PackError::TooMany { .. })));
-    assert!(matches!(pack::decode(&piece(&[u32::MAX; 4096], &bomb)), Err(PackError::TooMany { .. })));
-    assert!(matches!(pack::decode(&piece(&[1; 4097], &bomb)), Err(PackError::TooMany { .. })));
+    assert_matches!(pack::decode(&piece(&[PIECE_BYTES_MAX as u32 + 1], &bomb)), Err(PackError::TooMany { .. }));
+    assert_matches!(pack::decode(&piece(&[u32::MAX; 4096], &bomb)), Err(PackError::TooMany { .. }));
+    assert_matches!(pack::decode(&piece(&[1; 4097], &bomb)), Err(PackError::TooMany { .. }));
     let short = zstd::bulk::compress(&[0; 10], 3).unwrap();
     for lengths in [&[11][..], &[], &[10, 0]] {
-        assert!(matches!(pack::decode(&piece(lengths, &short)), Err(PackError::Damaged(_))), "{lengths:?}");
+        assert_matches!(pack::decode(&piece(lengths, &short)), Err(PackError::Damaged(_)), "{lengths:?}");
     }
     assert!(pack::decode(&piece(&[4, 6], &short)).is_ok());
 }
@@ -118,7 +120,7 @@ fn model_piece_with_huge_zstd_window_is_rejected_without_allocation() {
     // Magic, descriptor without single segment, window descriptor 0xf8 (2^41 bytes), one last raw block of 3 bytes.
     let frame = [0x28, 0xb5, 0x2f, 0xfd, 0x00, 0xf8, 0x19, 0x00, 0x00, b'a', b'b', b'c'];
     let message = piece(&[3], &frame);
-    assert!(matches!(pack::decode(&message), Err(PackError::Damaged(_))));
+    assert_matches!(pack::decode(&message), Err(PackError::Damaged(_)));
 }
 
 #[test]
@@ -172,7 +174,7 @@ fn model_download_rejects_out_of_order_or_oversized_header_messages() {
     let first = [&(pack::HEAD_BYTES_MAX as u32 - 4).to_le_bytes()[..], &part[4..]].concat();
     assert!(reader.push(0, &first).unwrap().is_none());
     assert!(reader.push(1, &part).unwrap().is_none());
-    assert!(matches!(reader.push(2, &part), Err(PackError::TooMany { .. })));
+    assert_matches!(reader.push(2, &part), Err(PackError::TooMany { .. }));
 }
 
 /// The largest possible index is a 1 GB model cut into minimum-size chunks. Its header uses the maximum number of

@@ -1,5 +1,7 @@
 //! Tests which keys may sign a manifest and which contents are valid.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -16,29 +18,26 @@ fn model_manifest_requires_an_unrevoked_artifact_key() {
     let manifest = manifest(3, b"weights");
     let good = verify(&manifest.sign(&key(1)).unwrap()).unwrap();
     assert_eq!((good.manifest(), good.signer()), (&manifest, key(1).public().id()));
-    assert!(matches!(verify(&manifest.sign(&key(2)).unwrap()), Err(ManifestError::RevokedKey { .. })));
-    assert!(
-        matches!(verify(&manifest.sign(&key(3)).unwrap()), Err(ManifestError::UnknownKey { .. })),
-        "a controller's"
-    );
-    assert!(matches!(verify(&manifest.sign(&key(9)).unwrap()), Err(ManifestError::UnknownKey { .. })));
+    assert_matches!(verify(&manifest.sign(&key(2)).unwrap()), Err(ManifestError::RevokedKey { .. }));
+    assert_matches!(verify(&manifest.sign(&key(3)).unwrap()), Err(ManifestError::UnknownKey { .. }), "a controller's");
+    assert_matches!(verify(&manifest.sign(&key(9)).unwrap()), Err(ManifestError::UnknownKey { .. }));
     let json = manifest.sign(&key(1)).unwrap().encode();
     let bare = json.replace(&key(1).public().id().to_string(), "");
     assert!(SignedManifest::verify(bare.as_bytes(), &trust()).is_ok(), "the id is a hint");
     let lying = manifest.sign(&key(9)).unwrap().encode();
     let lying = lying.replace(&key(9).public().id().to_string(), &key(1).public().id().to_string());
-    assert!(matches!(SignedManifest::verify(lying.as_bytes(), &trust()), Err(ManifestError::BadSignature { .. })));
+    assert_matches!(SignedManifest::verify(lying.as_bytes(), &trust()), Err(ManifestError::BadSignature { .. }));
     let unsigned = json.split("\"signatures\"").next().unwrap().to_owned() + "\"signatures\":[]}";
-    assert!(matches!(SignedManifest::verify(unsigned.as_bytes(), &trust()), Err(ManifestError::Unsigned)));
+    assert_matches!(SignedManifest::verify(unsigned.as_bytes(), &trust()), Err(ManifestError::Unsigned));
 }
 
 #[test]
 fn document_signature_is_not_valid_for_a_model() {
     let payload = serde_json::to_vec(&manifest(3, b"weights")).unwrap();
     let document = Envelope::new(PayloadKind::Config, payload).signed_by(&key(1));
-    assert!(matches!(verify(&document), Err(ManifestError::WrongType { .. })));
+    assert_matches!(verify(&document), Err(ManifestError::WrongType { .. }));
     let moved = document.encode().replace(PayloadKind::Config.media_type(), MEDIA_TYPE);
-    assert!(matches!(SignedManifest::verify(moved.as_bytes(), &trust()), Err(ManifestError::BadSignature { .. })));
+    assert_matches!(SignedManifest::verify(moved.as_bytes(), &trust()), Err(ManifestError::BadSignature { .. }));
 }
 
 #[test]
@@ -46,7 +45,7 @@ fn model_manifest_fields_are_bounds_checked() {
     let refused = |change: fn(&mut Manifest)| {
         let mut manifest = manifest(3, b"weights");
         change(&mut manifest);
-        assert!(matches!(manifest.sign(&key(1)), Err(ManifestError::Malformed { .. })), "{manifest:?}");
+        assert_matches!(manifest.sign(&key(1)), Err(ManifestError::Malformed { .. }), "{manifest:?}");
     };
     refused(|m| m.version = 0);
     refused(|m| m.version = 1 << 53);
@@ -79,7 +78,7 @@ fn manifest_accepts_any_json_layout_but_no_unknown_fields() {
     for wrong in
         [json.replace("\"size\"", "\"only_for\": \"x\", \"size\""), json.replace("onnx", "pickle"), "{}".into()]
     {
-        assert!(matches!(verify(&sign(&wrong)), Err(ManifestError::Malformed { .. })));
+        assert_matches!(verify(&sign(&wrong)), Err(ManifestError::Malformed { .. }));
     }
 }
 

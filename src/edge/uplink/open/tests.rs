@@ -1,5 +1,6 @@
 //! Tests topic lookup against fake brokers: redirects, several owners, and a proxy.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -183,7 +184,7 @@ async fn uplink_abandons_circular_lookup_redirects() {
     let here = url.clone();
     let around: Lookup = Arc::new(move |_, _| found(LookupType::Redirect, &here));
     let error = opened(&url, 0, vec![a.run(Log::default(), around)]).await.err().unwrap();
-    assert!(matches!(error, LinkError::Redirects { .. }), "{error}");
+    assert_matches!(error, LinkError::Redirects { .. }, "{error}");
 }
 
 /// During a broker restart, thousands of gateways send lookups to the remaining brokers.

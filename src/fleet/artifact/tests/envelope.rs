@@ -1,5 +1,7 @@
 //! Tests the envelope format: the DSSE test vector, standard key encodings, limits and round trips.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 use strum::VariantArray as _;
 
@@ -106,7 +108,7 @@ fn oversized_or_malformed_dsse_envelope_is_rejected_with_the_reason() {
         Envelope::new(PayloadKind::Config, vec![b'#'; DOCUMENT_BYTES_MAX]).signed_by(&key(1)).signed_by(&key(2));
     assert_eq!(Envelope::decode(largest.encode().as_bytes()).unwrap(), largest);
     let larger = Envelope::new(PayloadKind::Config, vec![b'#'; DOCUMENT_BYTES_MAX + 1]).encode();
-    assert!(matches!(Envelope::decode(larger.as_bytes()), Err(EnvelopeError::TooMany { .. })));
+    assert_matches!(Envelope::decode(larger.as_bytes()), Err(EnvelopeError::TooMany { .. }));
     let sign = |count: usize| {
         let unsigned = Envelope::new(PayloadKind::Config, vec![]);
         (0..count).fold(unsigned, |envelope, n| envelope.signed_by(&key(u8::try_from(n).unwrap())))

@@ -1,5 +1,7 @@
 //! Tests CONNECT and session ownership (MQTT 5.0 §3.1, §3.2, §4.1).
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -53,9 +55,7 @@ fn second_connection_takes_over_session_and_disconnects_the_first() {
     assert!(present);
     assert_eq!(site.kicked, [(first, ReasonCode::SESSION_TAKEN_OVER)]);
     // Further packets from the first connection are ignored.
-    assert!(
-        matches!(site.publish(first, message("t", AtLeastOnce, "old")), (PublishOutcome::Answered, r) if r.replies.is_empty())
-    );
+    assert_matches!(site.publish(first, message("t", AtLeastOnce, "old")), (PublishOutcome::Answered, r) if r.replies.is_empty());
     site.lose(first);
     assert_eq!(site.broker.counts().connections, 1);
     site.send(second, message("t", AtLeastOnce, "new"));

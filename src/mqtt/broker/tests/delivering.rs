@@ -1,5 +1,7 @@
 //! Tests delivery to clients: windows, order, sizes, expiry and aliases (MQTT 5.0 §3.3, §4.4, §4.6, §4.9).
 
+use std::assert_matches;
+
 use super::*;
 
 /// Connects a subscriber and a publisher.
@@ -246,7 +248,7 @@ fn full_mqtt_queue_memory_evicts_oldest_messages_of_the_largest_session_queue() 
     assert_eq!(names, [""; 0], "they were named when the pot was filled");
     site.now += 60_000;
     site.send(p, message("c", ExactlyOnce, &"x".repeat(3_000)));
-    assert!(matches!(&site.notices[..], [Notice::Evicted { messages: 2.., .. }, ..]), "{:?}", site.notices);
+    assert_matches!(&site.notices[..], [Notice::Evicted { messages: 2.., .. }, ..], "{:?}", site.notices);
     let (c, _) = site.resumes(lasting("c"));
     assert_eq!(site.receive(c).len(), 31, "nothing of the smallest queue");
     // The session with the largest queue loses its own messages.
@@ -288,11 +290,9 @@ fn mqtt_client_going_offline_evicts_from_larger_queue_when_queue_memory_is_full(
     site.lose(s);
     let counts = site.broker.counts();
     assert!(counts.queue_budget_bytes <= 200_000, "{counts:?}");
-    assert!(
-        matches!(&site.notices[..], [Notice::Evicted { client_id, .. }] if **client_id == *"a"),
+    assert_matches!(&site.notices[..], [Notice::Evicted { client_id, .. }] if **client_id == *"a",
         "{:?}",
-        site.notices
-    );
+        site.notices);
     let (s, _) = site.resumes(lasting("s"));
     assert_eq!(site.receive(s).len(), 1);
 }
@@ -320,7 +320,7 @@ fn mqtt_broker_warns_once_each_time_queue_memory_becomes_nearly_full() {
     fill(&mut site, 80_000);
     assert_eq!(site.notices, []);
     fill(&mut site, 95_000);
-    assert!(matches!(site.notices[..], [Notice::NearlyFull { bytes: 80_000..82_000, bytes_max: 100_000 }]));
+    assert_matches!(site.notices[..], [Notice::NearlyFull { bytes: 80_000..82_000, bytes_max: 100_000 }]);
     let (s, _) = site.resumes(lasting("s"));
     site.receive(s);
     site.lose(s);

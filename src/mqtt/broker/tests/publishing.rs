@@ -1,5 +1,7 @@
 //! PUBLISH from clients (MQTT 5.0 §3.3, §4.3, §4.6, §4.9).
 
+use std::assert_matches;
+
 use super::*;
 
 fn storing(published: &PublishOutcome) -> bool {
@@ -265,7 +267,7 @@ fn new_message_reusing_an_unreleased_packet_id_is_not_lost() {
         assert_eq!(site.stored(a, &[(pid(1), Ok(()))]).replies, [Packet::Pubrec(ack(pid(1)))]);
         // A true retransmission is still recognized.
         let a = again(&mut site);
-        assert!(matches!(site.publish(a, message("t", ExactlyOnce, "3")).0, PublishOutcome::Answered));
+        assert_matches!(site.publish(a, message("t", ExactlyOnce, "3")).0, PublishOutcome::Answered);
         assert_eq!(site.packet(a, Packet::Pubrel(ack(pid(1)))).replies, [Packet::Pubcomp(ack(pid(1)))]);
     }
 }
@@ -345,7 +347,7 @@ fn repeated_qos_2_message_is_stored_once() {
         panic!()
     };
     assert!(site.take(s).is_empty(), "local subscribers get it when it is stored");
-    assert!(matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, PublishOutcome::Pending));
+    assert_matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, PublishOutcome::Pending);
     site.lose(a);
     // An unacknowledged message is resent and gets the same ID, even after a crash.
     site.restart();
@@ -361,11 +363,11 @@ fn repeated_qos_2_message_is_stored_once() {
     assert_eq!(site.payloads(s), ["x"]);
     // An acknowledged message is not stored again, even after a crash.
     let (published, reaction) = site.publish(a, message("t", ExactlyOnce, "x"));
-    assert!(matches!(published, PublishOutcome::Answered));
+    assert_matches!(published, PublishOutcome::Answered);
     assert_eq!(reaction.replies, [Packet::Pubrec(ack(pid(1)))]);
     site.restart();
     let (a, _) = site.resumes(lasting("a"));
-    assert!(matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, PublishOutcome::Answered));
+    assert_matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, PublishOutcome::Answered);
     assert_eq!(site.packet(a, Packet::Pubrel(ack(pid(1)))).replies, [Packet::Pubcomp(ack(pid(1)))]);
     // After the release, the packet ID identifies a new message.
     match site.publish(a, message("t", ExactlyOnce, "y")).0 {

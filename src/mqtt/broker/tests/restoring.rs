@@ -1,5 +1,7 @@
 //! Tests that journal records cover everything acknowledged and restore the broker's state.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Queues two messages for an offline subscriber and returns the publisher.
@@ -29,39 +31,40 @@ fn non_persistent_session_writes_no_journal_records() {
 fn persistent_session_changes_are_journaled_with_their_acknowledgments() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
-    assert!(matches!(site.records[..], [BrokerRecord::Session(_)]));
+    assert_matches!(site.records[..], [BrokerRecord::Session(_)]);
     let records = |reaction: &BrokerEffects| reaction.records.clone();
     let subscribe = Subscribe { packet_id: pid(1), subscription_id: None, filters: vec![filter("t", ExactlyOnce)] };
     let suback = site.packet(a, Packet::Subscribe(Box::new(subscribe)));
-    assert!(matches!(records(&suback)[..], [BrokerRecord::Subscribed { .. }]));
+    assert_matches!(records(&suback)[..], [BrokerRecord::Subscribed { .. }]);
     let (_, taken) = site.publish(a, message("t", AtLeastOnce, "x"));
-    assert!(matches!(records(&taken)[..], [BrokerRecord::Queued { .. }]));
+    assert_matches!(records(&taken)[..], [BrokerRecord::Queued { .. }]);
     assert!(site.stored(a, &[(pid(1), Ok(()))]).records.is_empty());
     let (_, intent) = site.publish(a, message("t", ExactlyOnce, "x"));
-    assert!(matches!(records(&intent)[..], [BrokerRecord::Intent { .. }]));
+    assert_matches!(records(&intent)[..], [BrokerRecord::Intent { .. }]);
     let pubrec = site.stored(a, &[(pid(1), Ok(()))]);
-    assert!(matches!(records(&pubrec)[..], [BrokerRecord::Queued { received: Some(_), .. }]));
+    assert_matches!(records(&pubrec)[..], [BrokerRecord::Queued { received: Some(_), .. }]);
     let pubcomp = site.packet(a, Packet::Pubrel(ack(pid(1))));
-    assert!(matches!(records(&pubcomp)[..], [BrokerRecord::Released { .. }]));
+    assert_matches!(records(&pubcomp)[..], [BrokerRecord::Released { .. }]);
     let out = site.broker.next_packets(site.now, a, 10_000, usize::MAX);
     assert_eq!(out.replies.len(), 2);
-    assert!(
-        matches!(records(&out)[..], [BrokerRecord::OutgoingSent { .. }]),
+    assert_matches!(
+        records(&out)[..],
+        [BrokerRecord::OutgoingSent { .. }],
         "QoS 2 does not leave before it is on disk that it waits"
     );
     let Packet::Publish(second) = &out.replies[1] else { panic!() };
     let pubrel = site.packet(a, Packet::Pubrec(ack(second.packet_id.unwrap())));
-    assert!(matches!(records(&pubrel)[..], [BrokerRecord::OutgoingReceived { .. }]));
+    assert_matches!(records(&pubrel)[..], [BrokerRecord::OutgoingReceived { .. }]);
     let done = site.packet(a, Packet::Pubcomp(ack(second.packet_id.unwrap())));
-    assert!(matches!(records(&done)[..], [BrokerRecord::OutgoingDone { .. }]));
+    assert_matches!(records(&done)[..], [BrokerRecord::OutgoingDone { .. }]);
     let (_, retained) = site.publish(a, Publish { retain: true, ..message("r", AtMostOnce, "x") });
-    assert!(matches!(records(&retained)[..], [BrokerRecord::Retained { message: Some(_), .. }]));
+    assert_matches!(records(&retained)[..], [BrokerRecord::Retained { message: Some(_), .. }]);
     let unsuback = Packet::Unsubscribe(Box::new(Unsubscribe { packet_id: pid(1), filters: vec!["t".into()] }));
-    assert!(matches!(records(&site.packet(a, unsuback))[..], [BrokerRecord::Unsubscribed { .. }]));
-    assert!(matches!(
+    assert_matches!(records(&site.packet(a, unsuback))[..], [BrokerRecord::Unsubscribed { .. }]);
+    assert_matches!(
         records(&site.broker.closed(site.now, a))[..],
         [BrokerRecord::OutgoingSent { .. }, BrokerRecord::SessionExpiry { expires_at: Some(_), .. }]
-    ));
+    );
 }
 
 #[test]

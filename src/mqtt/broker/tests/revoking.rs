@@ -1,5 +1,7 @@
 //! Tests that an identity's deferred actions are checked against its permissions at the time they take effect.
 
+use std::assert_matches;
+
 use super::*;
 
 fn shut_out(site: &Site, owner: &'static str) {
@@ -144,7 +146,7 @@ fn qos_2_command_stored_after_revocation_is_not_delivered() {
     let l = site.connect(connect("l"));
     site.subscribe(l, vec![filter("#", AtLeastOnce)]);
     let boss = client(&mut site, lasting("boss"), "boss");
-    assert!(matches!(site.publish(boss, message("cmd/open", ExactlyOnce, "open")).0, PublishOutcome::New { .. }));
+    assert_matches!(site.publish(boss, message("cmd/open", ExactlyOnce, "open")).0, PublishOutcome::New { .. });
     shut_out(&site, "boss");
     site.stored(boss, &[(pid(1), Ok(()))]);
     assert_eq!(site.payloads(l), [""; 0]);

@@ -1,5 +1,7 @@
 //! Tests the limits on client state other than queued messages. Each limit is checked before the state is stored.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Returns a site with a small per-client allowance and a small shared budget.
@@ -111,7 +113,7 @@ fn client_withholding_pubrel_is_disconnected_even_across_reconnects() {
         let publish = |id| Publish { packet_id: Some(pid(id)), ..message("t", ExactlyOnce, "x") };
         let mut a = site.connect(connect());
         for id in 1..=30 {
-            assert!(matches!(site.publish(a, publish(id)).0, PublishOutcome::New { .. }), "{id}");
+            assert_matches!(site.publish(a, publish(id)).0, PublishOutcome::New { .. }, "{id}");
             site.stored(a, &[(pid(id), Ok(()))]);
             if id % 3 == 0 {
                 site.lose(a);
@@ -125,7 +127,7 @@ fn client_withholding_pubrel_is_disconnected_even_across_reconnects() {
         site.lose(a);
         let a = site.connect(connect());
         assert_eq!(site.packet(a, Packet::Pubrel(ack(pid(7)))).replies, [Packet::Pubcomp(ack(pid(7)))]);
-        assert!(matches!(site.publish(a, publish(31)).0, PublishOutcome::New { .. }));
+        assert_matches!(site.publish(a, publish(31)).0, PublishOutcome::New { .. });
         check_books(&site);
     }
 }
@@ -144,7 +146,7 @@ fn exhausted_mqtt_session_memory_rejects_qos_2_publishes_but_accepts_qos_1() {
             refused = Some(id);
             break;
         }
-        assert!(matches!(published, PublishOutcome::New { .. }));
+        assert_matches!(published, PublishOutcome::New { .. });
         site.stored(a, &[(pid(id), Ok(()))]);
     }
     let refused = refused.expect("an end");
@@ -162,7 +164,7 @@ fn exhausted_mqtt_session_memory_rejects_qos_2_publishes_but_accepts_qos_1() {
     assert_eq!(closed.map(|c| c.0), Some(ReasonCode::QUOTA_EXCEEDED));
     site.bye(hog);
     site.connect(connect("hog"));
-    assert!(matches!(site.publish(a, publish(refused)).0, PublishOutcome::New { .. }));
+    assert_matches!(site.publish(a, publish(refused)).0, PublishOutcome::New { .. });
 }
 
 #[test]
@@ -210,7 +212,7 @@ fn retained_topic_over_1024_bytes_is_rejected_and_reported() {
     let long = Publish { retain: true, ..message(&"t".repeat(1_025), AtLeastOnce, "x") };
     let a = site.connect(connect("a"));
     let (_, reaction) = site.publish(a, long.clone());
-    assert!(matches!(&reaction.replies[..], [Packet::Puback(answer)] if answer.reason == ReasonCode::QUOTA_EXCEEDED));
+    assert_matches!(&reaction.replies[..], [Packet::Puback(answer)] if answer.reason == ReasonCode::QUOTA_EXCEEDED);
     assert_eq!(reaction.reason_strings.len(), 1);
     let b = site.connect(v311("b", true));
     site.pass(60);
@@ -290,7 +292,7 @@ fn resent_qos_2_message_is_accepted_when_retained_message_limit_is_reached() {
     assert_eq!(site.send(b, retain("2")), Some(ReasonCode::SUCCESS));
     let (a, _) = site.resumes(lasting("a"));
     let (published, reaction) = site.publish(a, Publish { dup: true, ..retain("1") });
-    assert!(matches!(published, PublishOutcome::New { name: again, .. } if again == name), "{reaction:?}");
+    assert_matches!(published, PublishOutcome::New { name: again, .. } if again == name, "{reaction:?}");
     assert_eq!(site.stored(a, &[(pid(1), Ok(()))]).replies, [Packet::Pubrec(ack(pid(1)))]);
     assert_eq!((site.broker.counts().retained, site.broker.counts().dropped.not_retained), (1, 1));
 }
@@ -478,7 +480,7 @@ fn mqtt_subscription_overlap_limit_rejects_only_filters_matching_the_same_topics
         let reasons = site.subscribe(client, groups);
         assert_eq!((&reasons[..8], &reasons[8..]), (&[ReasonCode(0); 8][..], &[ReasonCode::QUOTA_EXCEEDED; 12][..]));
         assert_eq!(site.denied.len(), 12);
-        assert!(matches!(&site.notices[..], [Notice::Limited { what: LimitKind::Overlap, .. }]), "{:?}", site.notices);
+        assert_matches!(&site.notices[..], [Notice::Limited { what: LimitKind::Overlap, .. }], "{:?}", site.notices);
         site.unsubscribe(client, &["$share/0/#"]);
         assert_eq!(site.subscribe(client, vec![filter("$share/9/#", AtMostOnce)]), [ReasonCode(0)]);
         assert!(site.broker.sessions.owners_are_consistent());

@@ -1,5 +1,7 @@
 //! Tests unusual but valid packets. The decoder must not be stricter than the MQTT specifications.
 
+use std::assert_matches;
+
 use super::Version::{V5, V311};
 use super::*;
 
@@ -59,7 +61,7 @@ fn mqtt_3_1_allows_dup_flag_on_pubrel_and_subscribe() {
     let bytes = [connect, packet(0x6A, b"\0\x01"), packet(0x8A, b"\0\x02\0\x01t\x01")].concat();
     let (mut decoder, mut buffer) = (Decoder::new(100), BytesMut::from(&bytes[..]));
     let packets: Vec<_> = std::iter::from_fn(|| decoder.next(&mut buffer).unwrap()).collect();
-    assert!(matches!(packets[..], [Packet::Connect(_), Packet::Pubrel(_), Packet::Subscribe(_)]), "{packets:?}");
+    assert_matches!(packets[..], [Packet::Connect(_), Packet::Pubrel(_), Packet::Subscribe(_)], "{packets:?}");
 }
 
 #[test]
@@ -159,9 +161,9 @@ fn malformed_topic_filters_pass_the_packet_decoder() {
         body.push(filter.len() as u8);
         body.extend_from_slice(filter.as_bytes());
         body.push(1);
-        assert!(matches!(decode(V5, &packet(0x82, &body)), Ok(Packet::Subscribe(s)) if s.filters[0].filter == filter));
+        assert_matches!(decode(V5, &packet(0x82, &body)), Ok(Packet::Subscribe(s)) if s.filters[0].filter == filter);
         body.pop();
-        assert!(matches!(decode(V5, &packet(0xA2, &body)), Ok(Packet::Unsubscribe(u)) if u.filters[0] == filter));
+        assert_matches!(decode(V5, &packet(0xA2, &body)), Ok(Packet::Unsubscribe(u)) if u.filters[0] == filter);
     }
 }
 
@@ -177,7 +179,7 @@ fn mqtt_decoder_leaves_partial_next_packet_in_buffer() {
     let mut decoder = connected(V5);
     let mut buffer = BytesMut::from(&b"\xC0\0\xE0\0\x30"[..]);
     assert_eq!(decoder.next(&mut buffer), Ok(Some(Packet::Pingreq)));
-    assert!(matches!(decoder.next(&mut buffer), Ok(Some(Packet::Disconnect(_)))));
+    assert_matches!(decoder.next(&mut buffer), Ok(Some(Packet::Disconnect(_))));
     assert_eq!(decoder.next(&mut buffer), Ok(None));
     assert_eq!(&buffer[..], b"\x30");
 }
@@ -192,5 +194,5 @@ fn decoded_mqtt_payload_holds_no_reference_to_the_read_buffer() {
     let kept = decoder.next(&mut buffer).unwrap();
     buffer.reserve(65_536); // reuses the allocation only if nothing else references it
     assert_eq!(buffer.as_ptr(), start);
-    assert!(matches!(kept, Some(Packet::Publish(_))));
+    assert_matches!(kept, Some(Packet::Publish(_)));
 }

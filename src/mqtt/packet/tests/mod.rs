@@ -8,6 +8,8 @@ mod examples;
 mod forbidden;
 mod oversized;
 
+use std::assert_matches;
+
 use bytes::BytesMut;
 
 use super::*;
@@ -23,7 +25,7 @@ fn connected_with(version: Version, max_packet: u32) -> Decoder {
         Version::V311 => b"\x10\x0C\0\x04MQTT\x04\x02\0\0\0\0",
         Version::V5 => b"\x10\x0D\0\x04MQTT\x05\x02\0\0\0\0\0",
     };
-    assert!(matches!(decoder.next(&mut BytesMut::from(connect)), Ok(Some(Packet::Connect(_)))));
+    assert_matches!(decoder.next(&mut BytesMut::from(connect)), Ok(Some(Packet::Connect(_))));
     decoder
 }
 

@@ -1,5 +1,7 @@
 //! Tests the routing of frames, and shared connections to a scripted broker.
 
+use std::assert_matches;
+
 use bytes::BytesMut;
 use pulsar::message::proto::{
     BaseCommand, CommandAuthChallenge, CommandConnected, CommandError, CommandMessage, CommandSend, CommandSendReceipt,
@@ -186,7 +188,7 @@ async fn unanswered_ping_fails_every_channel_of_a_shared_connection() {
     for user in users {
         let mut user = user.unwrap();
         let event = std::future::poll_fn(|cx| user.poll(cx)).await;
-        assert!(matches!(event, crate::wire::connection::Event::Lost(LinkError::Silent { .. })), "{event:?}");
+        assert_matches!(event, crate::wire::connection::Event::Lost(LinkError::Silent { .. }));
     }
 }
 

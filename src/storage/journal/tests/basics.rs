@@ -1,5 +1,6 @@
 //! Tests the journal without faults.
 
+use std::assert_matches;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -88,7 +89,7 @@ async fn journal_directory_stays_locked_until_writer_thread_ends() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     let again = Journal::open(dir.path(), small(), meter(), |_| {});
-    assert!(matches!(again, Err(OpenError::InUse { .. })));
+    assert_matches!(again, Err(OpenError::InUse { .. }));
     journal.close().await;
     open(dir.path(), small());
 }

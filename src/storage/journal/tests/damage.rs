@@ -1,5 +1,6 @@
 //! Tests corrupted and missing files. The journal must open, lose only the damaged records, and report the damage.
 
+use std::assert_matches;
 use std::fs;
 
 use proptest::prelude::*;
@@ -195,7 +196,7 @@ async fn journal_of_newer_format_is_rejected_and_left_unchanged() {
     fs::write(&path, &bytes).unwrap();
     let before = segment::list(dir.path()).unwrap();
     let opened = Journal::open(dir.path(), roomy(), meter(), |_| {});
-    assert!(matches!(&opened, Err(OpenError::Version { version: 2, .. })), "{opened:?}");
+    assert_matches!(&opened, Err(OpenError::Version { version: 2, .. }));
     assert_eq!(segment::list(dir.path()).unwrap(), before);
 }
 

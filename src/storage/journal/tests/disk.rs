@@ -1,5 +1,6 @@
 //! Tests full disks, failing disks and overload.
 
+use std::assert_matches;
 use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -76,7 +77,7 @@ async fn journal_loses_nothing_on_externally_filled_disk_and_recovers() {
     let (taken, reason) = fill(&journal).await;
     assert!(reason.contains("No space left on device"), "{reason}");
     assert!(taken.len() > 3 && journal.durable(first).await.is_ok());
-    assert!(matches!(journal.append(&[b"x"]), Err(AppendError::Failing { .. })));
+    assert_matches!(journal.append(&[b"x"]), Err(AppendError::Failing { .. }));
     journal.close().await;
     drop(journal);
 
@@ -138,7 +139,7 @@ async fn failed_journal_sync_is_permanently_reported_to_all_waiters() {
     assert_eq!(b.unwrap_err().to_string(), reason);
     assert_eq!(faults::refusals_left(dir.path()), 0);
     journal.durable(good).await.unwrap();
-    assert!(matches!(journal.append(&[b"more"]), Err(AppendError::Failing { .. })));
+    assert_matches!(journal.append(&[b"more"]), Err(AppendError::Failing { .. }));
 
     recover(&journal, &[b"good".to_vec(), b"bad".to_vec(), b"more".to_vec()]).await;
     journal.durable(bad).await.unwrap();
@@ -174,8 +175,8 @@ async fn journal_limits_queue_and_record_size() {
     let dir = tempfile::tempdir().unwrap();
     let settings = Settings { durable: false, segment_bytes_max: 64 << 20, total_bytes_max: (6 * 64) << 20, ..small() };
     let (journal, _) = open(dir.path(), settings);
-    assert!(matches!(journal.append(&[vec![0; RECORD_BYTES_MAX + 1]]), Err(AppendError::Length { .. })));
-    assert!(matches!(journal.append(&[b""]), Err(AppendError::Length { bytes: 0, .. })));
+    assert_matches!(journal.append(&[vec![0; RECORD_BYTES_MAX + 1]]), Err(AppendError::Length { .. }));
+    assert_matches!(journal.append(&[b""]), Err(AppendError::Length { bytes: 0, .. }));
     // a single record may be larger than the queue
     let position = journal.append(&[vec![0; RECORD_BYTES_MAX]]).unwrap();
     journal.durable(position).await.unwrap();
@@ -195,7 +196,7 @@ async fn journal_limits_queue_and_record_size() {
     drop(state);
     let (_, error) = filling.unwrap().join().unwrap();
     // The queue limit is hit first, unless the disk keeps up.
-    assert!(matches!(&error, AppendError::Full { .. } | AppendError::DiskLimit { .. }), "{error}");
+    assert_matches!(&error, AppendError::Full { .. } | AppendError::DiskLimit { .. }, "{error}");
     recover(&journal, &[b"alive".to_vec()]).await;
     journal.close().await;
 }
@@ -211,7 +212,7 @@ async fn journal_abandons_running_compaction_after_a_write_failure() {
     faults::refuse(dir.path(), 0, 1);
     let position = tidy.append(&[b"piece"]).unwrap();
     assert!(journal.durable(position).await.is_err());
-    assert!(matches!(tidy.append(&[b"piece"]), Err(AppendError::Failing { .. })));
+    assert_matches!(tidy.append(&[b"piece"]), Err(AppendError::Failing { .. }));
     recover(&journal, &[b"alive".to_vec()]).await;
     assert_eq!(tidy.append(&[b"piece"]), Err(AppendError::Superseded));
     drop(tidy);

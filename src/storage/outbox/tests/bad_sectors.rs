@@ -1,5 +1,6 @@
 //! Tests the outbox on a disk whose reads fail with the kernel's own `EIO`.
 
+use std::assert_matches;
 use std::ops::ControlFlow;
 use std::path::Path;
 
@@ -126,7 +127,7 @@ async fn unmounted_disk_loses_no_event() {
     let away = config.gateway.data_dir.join("away");
     fs::rename(lane_dir(&config), &away).unwrap();
     let read = tokio::time::timeout(Duration::from_secs(60), outbox.reader("a").unwrap().read(1, 100)).await;
-    assert!(matches!(read, Ok(Err(_))), "{read:?}");
+    assert_matches!(read, Ok(Err(_)));
     assert_eq!(outbox.status()[0].backlog_events, EVENTS);
 }
 

@@ -1,5 +1,6 @@
 //! Tests full and failing disks.
 
+use std::assert_matches;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -50,7 +51,7 @@ async fn outbox_rejects_appends_before_disk_is_full_and_drains() {
     let outbox = open(&config);
     let (writer, mut reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());
     let (last, error) = append_until_refused(&writer).await;
-    assert!(matches!(&error, AppendError::Full { reason, .. } if reason.contains("must stay free")), "{error}");
+    assert_matches!(&error, AppendError::Full { reason, .. } if reason.contains("must stay free"), "{error}");
     assert!(last > 10_000 && files::free_bytes(mount.path()).unwrap() > 2 << 20);
     assert_eq!(read_all(&mut reader, 1).await.len() as u64, last);
     reader.confirm(last);
@@ -68,7 +69,7 @@ async fn outbox_loses_nothing_on_externally_filled_disk_and_recovers() {
     let hog = mount.path().join("hog");
     fs::write(&hog, vec![1; 20 << 20]).unwrap();
     let (last, error) = append_until_refused(&writer).await;
-    assert!(matches!(&error, AppendError::Full { .. }), "{error}");
+    assert_matches!(&error, AppendError::Full { .. }, "{error}");
     assert!(last > 1000);
     for _ in 0..3 {
         assert!(writer.append(batch()).await.is_err());
@@ -147,7 +148,7 @@ async fn outbox_started_on_full_disk_delivers_its_backlog() {
     let _ = fs::write(&filler, vec![0; 24 << 20]); // as much as fits
     let outbox = open(&config);
     let (writer, mut reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());
-    assert!(matches!(writer.append(batch()).await, Err(AppendError::Full { .. })));
+    assert_matches!(writer.append(batch()).await, Err(AppendError::Full { .. }));
     assert_eq!(read_all(&mut reader, 1).await.len() as u64, last);
     reader.confirm(last);
     fs::remove_file(filler).unwrap();
@@ -169,7 +170,7 @@ async fn followed_events_stay_on_a_disk_that_is_too_full_for_their_deletion_to_h
 
     let (outbox, _hold) = Outbox::open_for_followers(&config, &Clock::system(), &Metrics::default()).unwrap();
     delivered::yield_space(&outbox.0.context.budget, &outbox.0.lanes());
-    assert!(matches!(outbox.writer("a").unwrap().append(batch()).await, Err(AppendError::Full { .. })));
+    assert_matches!(outbox.writer("a").unwrap().append(batch()).await, Err(AppendError::Full { .. }));
     let mut follower = OutboxFollower::new(&outbox, "own", Positions::from([("a".to_owned(), last - 2)]));
     assert_eq!((follower.read().await.unwrap().len(), follower.take_has_missed_events()), (2, false));
 }
@@ -200,7 +201,7 @@ async fn eviction_pauses_when_it_frees_no_disk_space() {
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     let (last, error) = append_until_refused(&writer).await;
-    assert!(matches!(&error, AppendError::Full { reason, .. } if reason.contains("must stay free")), "{error}");
+    assert_matches!(&error, AppendError::Full { reason, .. } if reason.contains("must stay free"), "{error}");
     let snapshot = mount.path().join("snapshot");
     fs::create_dir(&snapshot).unwrap();
     for store in stores(&config, "a") {
@@ -283,7 +284,7 @@ async fn failed_sync_is_never_acknowledged_and_retires_its_segment() {
     let db = store.join(block_index::FILE);
     REFUSED_INODE.store(fs::metadata(&db).unwrap().ino(), Ordering::Release);
     let error = writer.append(vec![ours("bad")]).await.unwrap_err();
-    assert!(matches!(&error, AppendError::Disk { .. }), "{error}");
+    assert_matches!(&error, AppendError::Disk { .. }, "{error}");
     assert!(outbox.status()[0].refusing.is_some());
     let len = fs::metadata(&db).unwrap().len();
     let durable = append_until_taken(&writer, Duration::from_secs(60), || vec![ours("after")]).await;

@@ -1,6 +1,7 @@
 //! Tests eviction when the disk budget is used up. Every lost event is in the loss log, and no stored or delivered
 //! event is.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
@@ -184,8 +185,8 @@ async fn outbox_rejects_appends_pipelined_behind_a_rejected_append() {
     let large = submit(&first, &vec![ours(vec![0_u8; 500_000]); 20]);
     let small = submit(&second, &[ours("2")]);
     let others = submit(&elsewhere, &[ours("x")]);
-    assert!(matches!(large.await, Err(AppendError::Full { .. })));
-    assert!(matches!(small.await, Err(AppendError::Busy { .. })));
+    assert_matches!(large.await, Err(AppendError::Full { .. }));
+    assert_matches!(small.await, Err(AppendError::Busy { .. }));
     assert!(earlier.await.is_ok() && others.await.is_ok());
     let stored: Vec<_> =
         read_all(&mut outbox.reader("a").unwrap(), 1).await.into_iter().map(|(_, data)| data).collect();
@@ -214,7 +215,7 @@ async fn flooding_sender_leaves_outbox_capacity_for_others() {
     for restart in ["", "after a restart", "after a crash"] {
         let [loud, quiet] = ["loud", "quiet"].map(|name| outbox.writer("a").unwrap().sent_by(name));
         let refused = flood(&loud, "loud").await;
-        assert!(matches!(&refused, AppendError::OverShare { reason, .. } if reason.starts_with("loud ")), "{refused}");
+        assert_matches!(&refused, AppendError::OverShare { reason, .. } if reason.starts_with("loud "), "{refused}");
         let status = &outbox.status()[0];
         assert!(status.disk_bytes > (6 << 20) / 4 * 3, "alone it has most of the disk: {status:?}");
         assert_eq!((&*status.largest_devices[0].0, &status.refusing), ("loud", &None), "{restart}");
@@ -245,7 +246,7 @@ async fn flooding_sender_cannot_use_up_the_size_limit_of_a_lane() {
     let outbox = open(&config);
     let [loud, quiet] = ["loud", "quiet"].map(|name| outbox.writer("a").unwrap().sent_by(name));
     let refused = flood(&loud, "loud").await;
-    assert!(matches!(refused, AppendError::OverShare { .. }), "{refused}");
+    assert_matches!(refused, AppendError::OverShare { .. }, "{refused}");
     assert!(quiet.append(of_device("quiet", 100)).await.is_ok());
 }
 

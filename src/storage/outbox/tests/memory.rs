@@ -1,5 +1,7 @@
 //! Tests that the outbox holds no memory for old events.
 
+use std::assert_matches;
+
 use super::*;
 use crate::outbox::lane::{ReadSource, TAIL_BLOCKS_MAX};
 use crate::outbox::segment::PreparedSegment;
@@ -13,8 +15,8 @@ async fn only_the_newest_lone_events_stay_in_memory() {
     for _ in 0..=TAIL_BLOCKS_MAX {
         writer.append(vec![ours("1")]).await.unwrap();
     }
-    assert!(matches!(writer.lane.state().find(1, 1), ReadSource::Segment(..)));
-    assert!(matches!(writer.lane.state().find(2, 1), ReadSource::Memory(_)));
+    assert_matches!(writer.lane.state().find(1, 1), ReadSource::Segment(..));
+    assert_matches!(writer.lane.state().find(2, 1), ReadSource::Memory(_));
 }
 
 #[test]

@@ -19,6 +19,7 @@ mod power_cuts;
 mod stale_checkpoint;
 mod virtual_machine;
 
+use std::assert_matches;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -271,7 +272,7 @@ async fn outbox_rejects_batch_with_oversized_event_and_reports_its_index() {
     config.outbox.max_event = 1000;
     let outbox = open(&config);
     let error = outbox.writer("a").unwrap().append(vec![ours("x"), ours(vec![0; 1000])]).await.unwrap_err();
-    assert!(matches!(error, AppendError::TooLarge { index: 1, max: 1000, .. }), "{error}");
+    assert_matches!(error, AppendError::TooLarge { index: 1, max: 1000, .. }, "{error}");
     assert_eq!(outbox.status()[0].last, 0);
 }
 
@@ -384,7 +385,7 @@ async fn full_outbox_rejects_appends_until_drained() {
         }
         assert!(last < 20_000, "16 MiB cannot hold 20 MB");
     };
-    assert!(matches!(&full, AppendError::Full { reason, .. } if reason.contains("outbox.max_bytes")), "{full}");
+    assert_matches!(&full, AppendError::Full { reason, .. } if reason.contains("outbox.max_bytes"), "{full}");
     assert!(last >= 12_000, "most of the budget is usable, only {last} fit");
     let used: u64 = listing(&config.gateway.data_dir).iter().map(|(_, len)| len).sum();
     assert!(used < 16 << 20, "{used}");

@@ -110,6 +110,7 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::Write as _;
     use std::net::TcpListener;
     use std::sync::Arc;
@@ -154,13 +155,13 @@ mod tests {
             "https://models.example.evil/a/m".to_owned(),
             "http://models.example/a/m".to_owned(),
         ] {
-            assert!(matches!(fetched(&refused, 5), Err(SourceError::NotAllowed(_))), "{refused}");
+            assert_matches!(fetched(&refused, 5), Err(SourceError::NotAllowed(_)), "{refused}");
         }
-        assert!(matches!(fetched(&url(&inside.join("none")), 5), Err(SourceError::Unreadable { .. })));
+        assert_matches!(fetched(&url(&inside.join("none")), 5), Err(SourceError::Unreadable { .. }));
         assert!(["v1.2/m.onnx", "my%20model", "refs%2Fmain/.m", "100%"].into_iter().all(stays_below));
         for size in [4, 6] {
             let error = fetched(&url(&inside.join("m")), size).unwrap_err();
-            assert!(matches!(error, SourceError::Publish(PublishError::Size { .. })), "{error}");
+            assert_matches!(error, SourceError::Publish(PublishError::Size { .. }), "{error}");
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "nothing is left behind");
     }
@@ -224,11 +225,11 @@ mod tests {
         file.read_to_string(&mut text).unwrap();
         assert_eq!(text, "model");
         for _ in ["302", "404"] {
-            assert!(matches!(fetched(&config), Err(SourceError::Unreadable { .. })));
+            assert_matches!(fetched(&config), Err(SourceError::Unreadable { .. }));
         }
-        assert!(matches!(fetched(&config), Err(SourceError::Unreachable { .. })));
+        assert_matches!(fetched(&config), Err(SourceError::Unreachable { .. }));
         config.ca_file = None;
-        assert!(matches!(fetched(&config), Err(SourceError::Unreachable { .. })));
+        assert_matches!(fetched(&config), Err(SourceError::Unreachable { .. }));
         serving.join().unwrap();
     }
 }

@@ -1,5 +1,7 @@
 //! Tests the fold over the keys topic, with records that have passed through their stored form.
 
+use std::assert_matches;
+
 use super::record::RecordError;
 use super::*;
 use crate::state::ControlState;
@@ -426,7 +428,7 @@ fn leaked_token_is_revoked_with_its_renamed_and_forgotten_gateways() {
 #[test]
 fn records_from_before_only_joined_gateways_were_managed_do_no_harm() {
     let pin = format!(r#"{{"version":1,"at_ms":1,"by":"","change":{{"pinned":[["a","{}"]]}}}}"#, key(1));
-    assert!(matches!(Record::decode(pin.as_bytes()), Err(RecordError::Unreadable)));
+    assert_matches!(Record::decode(pin.as_bytes()), Err(RecordError::Unreadable));
     let exclusion = Exclusion { gateway: PRESS.into(), kind: ExclusionKind::Revoke, cut: Cut::default() };
     let record = Record::new(1, "", Change::Excluded(Box::new(exclusion)));
     let old = String::from_utf8(record.encode()).unwrap().replace(r#""kind""#, r#""first_key":null,"mark":"m","kind""#);
@@ -436,13 +438,13 @@ fn records_from_before_only_joined_gateways_were_managed_do_no_harm() {
 #[test]
 fn old_renamed_record_is_told_from_garbage() {
     let old = br#"{"version":1,"at_ms":1,"by":"ada","change":{"renamed":{"gateway":"b"}}}"#;
-    assert!(matches!(Record::decode(old), Err(RecordError::Renamed)));
+    assert_matches!(Record::decode(old), Err(RecordError::Renamed));
 }
 
 #[test]
 fn record_of_a_newer_format_is_told_from_garbage() {
-    assert!(matches!(Record::decode(br#"{"version":2,"later":1}"#), Err(RecordError::Newer(2))));
-    assert!(matches!(Record::decode(br#"{"version":1}"#), Err(RecordError::Unreadable)));
+    assert_matches!(Record::decode(br#"{"version":2,"later":1}"#), Err(RecordError::Newer(2)));
+    assert_matches!(Record::decode(br#"{"version":1}"#), Err(RecordError::Unreadable));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests that damage costs only the damaged blocks, is reported, and leaves no trace once it is healed.
 
+use std::assert_matches;
 use std::io::Write as _;
 
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
@@ -285,14 +286,14 @@ fn file_that_no_manifest_lists_is_adopted() {
 fn erasure_is_pending_while_a_log_or_a_damaged_file_can_have_its_events() {
     let mut lane = Lane::new();
     lane.commit(60, true);
-    assert!(matches!(lane.erase(Duration::MAX), Some(FileEraseError::Log(_))));
+    assert_matches!(lane.erase(Duration::MAX), Some(FileEraseError::Log(_)));
 
     lane.compact(usize::MAX);
     let file = lane.largest_file();
     let intact = flip(&file.file.path(), 100);
-    assert!(matches!(lane.erase(Duration::MAX), Some(FileEraseError::Damaged(_))));
+    assert_matches!(lane.erase(Duration::MAX), Some(FileEraseError::Damaged(_)));
     fs::remove_file(file.file.path()).unwrap();
-    assert!(matches!(lane.erase(Duration::MAX), Some(FileEraseError::Damaged(_))));
+    assert_matches!(lane.erase(Duration::MAX), Some(FileEraseError::Damaged(_)));
 
     assert_eq!(put_back(&file, &intact), PutBack::Done);
     assert!(lane.erase(Duration::MAX).is_none());

@@ -1,5 +1,6 @@
 //! Tests that a lane's files survive every kind of crash, damage and restore.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -338,7 +339,7 @@ fn damage_to_open_sink_file_is_detected_before_rotation() {
     let (mut files, checkpoint) = lane.open();
     fs::write(lane.newest(), vec![0; fs::read(lane.newest()).unwrap().len()]).unwrap();
     files.config.rotate_bytes = 1;
-    assert!(matches!(files.commit(&checkpoint), Err(FilesError::Changed { .. })));
+    assert_matches!(files.commit(&checkpoint), Err(FilesError::Changed { .. }));
     assert_eq!(lane.counted(), 0);
 }
 
@@ -350,7 +351,7 @@ fn file_sink_detects_removal_of_its_open_file() {
         let (files, _) = lane.open();
         files.ensure_unchanged().unwrap();
         fs::remove_file(lane.path(name)).unwrap();
-        assert!(matches!(files.ensure_unchanged(), Err(FilesError::Changed { .. })), "{name}");
+        assert_matches!(files.ensure_unchanged(), Err(FilesError::Changed { .. }), "{name}");
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests models that fail, hang or return invalid scores: the event still passes on time, and a metric records the
 //! reason.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use super::*;
@@ -209,7 +210,7 @@ async fn check_waits_for_a_score_that_outlasts_it() {
         }
     };
     let ((), result) = tokio::join!(events, site.inference.check("anomaly", 1, Duration::from_millis(800)));
-    assert!(matches!(result, Err(UnhealthyError::Slow { late: 3, .. })), "{result:?}");
+    assert_matches!(result, Err(UnhealthyError::Slow { late: 3, .. }));
 }
 
 #[tokio::test]
@@ -223,5 +224,5 @@ async fn slow_version_is_found_although_its_events_are_rare() {
         site.score_one(1.0, 2.0).await;
     };
     let (result, ()) = tokio::join!(site.inference.check("anomaly", 1, observe_for), later_events);
-    assert!(matches!(result, Err(UnhealthyError::Slow { late: 3, .. })), "{result:?}");
+    assert_matches!(result, Err(UnhealthyError::Slow { late: 3, .. }));
 }

@@ -1,5 +1,6 @@
 //! Tests trials on real files: corruption is detected, and `kill -9` at any moment leaves a loadable configuration.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -28,7 +29,7 @@ fn new_config_trial_directory_is_read_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(&dir.path().join("config")).unwrap();
     assert_eq!(slots.scan().unwrap(), SlotContents { record: Ok(None), slots: [None, None] });
-    assert!(matches!(slots.read(Slot::A, &[0; 32]), Err(SlotError::Io { .. })));
+    assert_matches!(slots.read(Slot::A, &[0; 32]), Err(SlotError::Io { .. }));
 }
 
 #[test]
@@ -42,7 +43,7 @@ fn config_trial_store_reads_back_the_last_written_documents_and_state() {
     // A partial file left by a power loss.
     fs::write(dir.path().join("slot-a.new"), b"half of").unwrap();
     assert_eq!(slots.read(Slot::A, &one).unwrap(), text);
-    assert!(matches!(slots.read(Slot::A, &two), Err(SlotError::WrongDocument(_))));
+    assert_matches!(slots.read(Slot::A, &two), Err(SlotError::WrongDocument(_)));
     slots.write(Slot::A, AssignmentNumber::new(2, 5), two, &other).unwrap();
     let found = slots.scan().unwrap().slots.map(|stored| stored.map(|stored| stored.number));
     assert_eq!(found, [Some(AssignmentNumber::new(2, 5)), Some(AssignmentNumber::new(1, 4))]);
@@ -60,7 +61,7 @@ fn config_trial_store_refuses_to_write_or_read_oversized_document() {
     assert_eq!(slots.read(Slot::A, &[1; 32]).unwrap(), largest);
     assert!(slots.write(Slot::A, 1.into(), [1; 32], &[&largest[..], b"#"].concat()).is_err());
     fs::write(dir.path().join("slot-b"), vec![b'x'; 4 * DOCUMENT_BYTES_MAX]).unwrap();
-    assert!(matches!(slots.read(Slot::B, &[1; 32]), Err(SlotError::Damaged(_))));
+    assert_matches!(slots.read(Slot::B, &[1; 32]), Err(SlotError::Damaged(_)));
 }
 
 proptest! {

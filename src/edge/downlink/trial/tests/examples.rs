@@ -1,5 +1,7 @@
 //! Tests scenarios that random histories rarely produce, or whose intermediate steps matter.
 
+use std::assert_matches;
+
 use super::place_of;
 use super::world::{DiskFault, Document, DocumentBehavior, World};
 use crate::trial::{
@@ -257,7 +259,7 @@ fn config_trial_ignores_late_pulsar_receipt_from_previous_configuration() {
     world.answer(0);
     world.act();
     let late = world.answers.pop().unwrap();
-    assert!(matches!(late, Input::ProbeAcknowledged { .. }));
+    assert_matches!(late, Input::ProbeAcknowledged { .. });
     world.link = false;
     for _ in 0..240 {
         if world.machine.running() == ConfigSource::Local {

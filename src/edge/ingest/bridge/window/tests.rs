@@ -1,5 +1,6 @@
 //! Tests the receive window against a broker with a persistent session, over a connection that can drop at any point.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use proptest::prelude::*;
@@ -36,11 +37,11 @@ fn bridge_recognizes_redelivery_of_unacknowledged_message() {
     assert_eq!(window.next_ack(), Some(handle(7, false)));
     // Without DUP, with different content, or in a new session, the packet is a new message.
     window.connected(true);
-    assert!(matches!(window.arrived(handle(7, false), false, 1), ArrivalKind::New(_)));
+    assert_matches!(window.arrived(handle(7, false), false, 1), ArrivalKind::New(_));
     window.connected(true);
-    assert!(matches!(window.arrived(handle(7, false), true, 2), ArrivalKind::New(_)));
+    assert_matches!(window.arrived(handle(7, false), true, 2), ArrivalKind::New(_));
     window.connected(false);
-    assert!(matches!(window.arrived(handle(7, false), true, 2), ArrivalKind::New(_)));
+    assert_matches!(window.arrived(handle(7, false), true, 2), ArrivalKind::New(_));
 }
 
 /// The remote broker's state, including its unacknowledged messages in order. A payload is the message number modulo 2,

@@ -59,6 +59,7 @@ async fn report(handle: ConnectionHandle, unanswered: Vec<(Vec<PacketId>, Pendin
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::task::Context;
     use std::time::Duration;
 
@@ -122,7 +123,7 @@ mod tests {
         let hung = HungLane::new("telemetry");
         let tasks = Tasks::new();
         let seat = enter(&hub);
-        assert!(matches!(publish(&seat), PublishOutcome::New { .. }));
+        assert_matches!(publish(&seat), PublishOutcome::New { .. });
         leave(seat, under_way(&hub, &hung), &tasks);
         assert_eq!(hub.counts().connections, 0);
         assert_eq!(hung.complete_appends(), [1]);
@@ -132,7 +133,7 @@ mod tests {
             }
         };
         tokio::time::timeout(Duration::from_secs(20), reported).await.unwrap();
-        assert!(matches!(publish(&enter(&hub)), PublishOutcome::Answered));
+        assert_matches!(publish(&enter(&hub)), PublishOutcome::Answered);
         hub.close().await;
     }
 

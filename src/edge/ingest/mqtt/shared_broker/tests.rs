@@ -1,5 +1,6 @@
 //! Tests the session store with an undersized journal.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
@@ -180,7 +181,7 @@ async fn stored_qos_2_message_is_recognized_after_deduplication_window() {
         seat.with_guard(|turn| turn.connect(connect(), anonymous()));
         let (stored, _) = seat.with_guard(|turn| turn.publish(publish("devices/d/stored", 1)));
         let (lost, effects) = seat.with_guard(|turn| turn.publish(publish("devices/d/lost", 2)));
-        assert!(matches!(lost, PublishOutcome::New { .. }), "of this one nobody knows");
+        assert_matches!(lost, PublishOutcome::New { .. }, "of this one nobody knows");
         match stored {
             PublishOutcome::New { message, name } if run == 0 => {
                 hub.journal().durable(effects.after.unwrap()).await.unwrap();

@@ -1,5 +1,7 @@
 //! Tests the model store with corrupt disks and inconsistent packs.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -26,7 +28,7 @@ fn damaged_model_is_detected_and_only_bad_chunks_are_refetched() {
     sim.damage(&version_dir(2).join("model"), 700);
     let (mut store, found) = restart(&sim);
     assert_eq!(found, [], "its size is right: that is all that a start looks at");
-    assert!(matches!(store.verify(&name(), 2, &trust()), Err(StoreError::Damaged { .. })));
+    assert_matches!(store.verify(&name(), 2, &trust()), Err(StoreError::Damaged { .. }));
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 1);
     let whole = family[1].messages.len();
     let (proven, pieces) = fetch(&mut store, family, 2).unwrap();
@@ -76,7 +78,7 @@ fn model_store_recovers_active_version_when_its_state_file_is_corrupted() {
     assert_eq!(found, [StartupFinding::RecordDamaged { name: name(), now: Some(2) }]);
     assert!(!sim.look(&Path::new(DIR).join("anomaly/active.quarantined-1")).unwrap().is_empty());
     assert_eq!(sim.look(&store.current_path(&name())).unwrap(), family[1].file);
-    assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NoPreviousVersion { .. })));
+    assert_matches!(store.rollback(&name(), &trust()), Err(StoreError::NoPreviousVersion { .. }));
     assert_eq!(restart(&sim).1, []);
 }
 
@@ -87,7 +89,7 @@ fn model_with_revoked_key_is_unusable_until_signed_again() {
     let (mut store, _) = restart(&sim);
     let downlink = Downlink { artifact_keys: vec![key(5).public().to_string()], ..Downlink::default() };
     let other = TrustStore::new(&downlink).unwrap();
-    assert!(matches!(store.verify(&name(), 1, &other), Err(StoreError::Manifest { .. })));
+    assert_matches!(store.verify(&name(), 1, &other), Err(StoreError::Manifest { .. }));
     let again = family[0].signed.manifest().sign(&key(5)).unwrap();
     let signed = SignedManifest::verify(again.encode().as_bytes(), &other).unwrap();
     let begun = store.prepare(&signed, &Arc::new(family[0].index.clone()), &all(family)).unwrap();
@@ -104,7 +106,7 @@ fn model_download_with_forged_chunk_index_fails_and_leaves_no_files() {
     assert_eq!(lying.index.check_manifest(lying.signed.manifest()), Ok(()));
     let sim = Sim::new();
     let mut store = sim_store(&sim, ROOMY);
-    assert!(matches!(fetch(&mut store, &[lying], 1), Err(StoreError::ManifestMismatch { .. })));
+    assert_matches!(fetch(&mut store, &[lying], 1), Err(StoreError::ManifestMismatch { .. }));
     assert_eq!(sim.bytes(), 0);
     assert!(fetch(&mut store, family, 1).is_ok());
 }

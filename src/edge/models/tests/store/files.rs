@@ -1,5 +1,6 @@
 //! Tests the model store on real files, including `kill -9` at any moment.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{BufRead, BufReader, Write as _};
 use std::process::Stdio;
@@ -14,7 +15,7 @@ fn model_store_fetches_activates_and_rolls_back_on_real_files() {
     let family = family_of(2);
     let (mut store, found) = ModelStore::open(dir.path(), ROOMY).unwrap();
     assert_eq!(found, []);
-    assert!(matches!(ModelStore::open(dir.path(), ROOMY), Err(StoreError::InUse(_))));
+    assert_matches!(ModelStore::open(dir.path(), ROOMY), Err(StoreError::InUse(_)));
     let current = dir.path().join("models/anomaly/current/model");
     assert_eq!(store.current_path(&name()), current);
     for version in [1, 2, 4] {

@@ -1,6 +1,7 @@
 //! Injects a kill, power loss or I/O error at every disk operation. A reader must see the complete new model or the old
 //! one, and committed pieces must not be downloaded again.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, HashSet};
 
 use proptest::prelude::*;
@@ -145,7 +146,7 @@ impl World<'_> {
             }
         }
         if !assembling.is_complete() {
-            assert!(matches!(self.store.finish(assembling), Err(StoreError::Incomplete { .. })));
+            assert_matches!(self.store.finish(assembling), Err(StoreError::Incomplete { .. }));
             return Ok(None);
         }
         let finished = self.store.finish(assembling);

@@ -1,5 +1,7 @@
 //! Tests individual rollout scenarios.
 
+use std::assert_matches;
+
 use super::world::{gateway, rollout, target};
 use crate::state::rollout::{
     ACTIVE_MAX, Audience, Author, BATCH_MAX, DRAFT_MS_MAX, DRAFTS_MAX, Event, EventKind, EventRejection,
@@ -196,7 +198,7 @@ fn rollout_can_pause_on_failures_until_operator_accepts_them() {
     assert_eq!(start(&mut state), 10);
     report(&mut state, 0, 1, Verdict::Failure);
     let decided = state.decide(0).remove(0);
-    assert!(matches!(decided, EventKind::Paused { .. }));
+    assert_matches!(decided, EventKind::Paused { .. });
     lead(&mut state, 0, decided).unwrap();
     report(&mut state, 0, 9, Verdict::Success);
     assert_eq!(state.decide(MINUTE), []);
@@ -307,10 +309,10 @@ fn only_one_of_two_controllers_with_same_term_becomes_leader() {
     let claim =
         |state: &mut Rollouts, name: &str, what| at(0, state, Author::Controller { term: 2, name: name.into() }, what);
     assert_eq!(claim(&mut state, "cloud-b", EventKind::Claimed), Ok(0));
-    assert!(matches!(claim(&mut state, "cloud-c", EventKind::Claimed), Err(EventRejection::Fenced { .. })));
+    assert_matches!(claim(&mut state, "cloud-c", EventKind::Claimed), Err(EventRejection::Fenced { .. }));
     let abort = || EventKind::Aborted { rollout: rollout(0), reason: String::new() };
-    assert!(matches!(claim(&mut state, "cloud-c", abort()), Err(EventRejection::Fenced { .. })));
-    assert!(matches!(lead(&mut state, 0, abort()), Err(EventRejection::Fenced { .. })));
+    assert_matches!(claim(&mut state, "cloud-c", abort()), Err(EventRejection::Fenced { .. }));
+    assert_matches!(lead(&mut state, 0, abort()), Err(EventRejection::Fenced { .. }));
     assert_eq!(claim(&mut state, "cloud-b", abort()), Ok(1));
     let approve = EventKind::Approved { rollout: rollout(0), wave: 1 };
     assert_eq!(claim(&mut state, "cloud-b", approve), Err(EventRejection::Author));
@@ -342,16 +344,16 @@ fn oldest_rollout_is_aborted_or_forgotten_when_too_many_exist() {
     assert_eq!((state.ids().count(), state.progress(&rollout(0))), (ROLLOUTS_MAX, None));
     let gateways: Vec<_> = (0..=BATCH_MAX).map(|n| format!("n{n}").as_str().into()).collect();
     let too_many = operator(&mut state, EventKind::Departed { gateways });
-    assert!(matches!(too_many, Err(EventRejection::Malformed(_))));
-    assert!(matches!(
+    assert_matches!(too_many, Err(EventRejection::Malformed(_)));
+    assert_matches!(
         operator(&mut state, EventKind::Departed { gateways: vec!["".into()] }),
         Err(EventRejection::Malformed(_))
-    ));
+    );
     let reason = "x".repeat(crate::state::rollout::REASON_BYTES_MAX + 1);
-    assert!(matches!(
+    assert_matches!(
         operator(&mut state, EventKind::Aborted { rollout: rollout(1), reason }),
         Err(EventRejection::Malformed(_))
-    ));
+    );
 }
 
 /// Creates and starts a rollout to one gateway.
@@ -410,7 +412,7 @@ fn rollout_that_is_never_started_is_aborted_after_a_day() {
     assert_eq!(state.to_join(&gateway(1), &[]), None);
     assert_eq!(state.decide(MINUTE + DRAFT_MS_MAX - 1), []);
     let decided = state.decide(MINUTE + DRAFT_MS_MAX).remove(0);
-    assert!(matches!(decided, EventKind::Aborted { .. }));
+    assert_matches!(decided, EventKind::Aborted { .. });
     assert_eq!(lead(&mut state, MINUTE + DRAFT_MS_MAX, decided), Ok(0));
 }
 

@@ -1,5 +1,7 @@
 //! Tests individual scenarios of model rollouts.
 
+use std::assert_matches;
+
 use super::world::{gateway, model, rollout, target};
 use crate::state::rollout::{
     Audience, Author, Event, EventKind, EventRejection, Gates, GatewayName, GatewayVerdict, RolloutPlan, Rollouts,
@@ -323,7 +325,7 @@ fn rollout_creation_rejects_invalid_combinations_of_document_model_and_gates() {
         create(None, some(), beyond),
         create(None, Some(ModelAssignment { version: 0, ..model(0, 0, ACTIVE) }), alarms),
     ] {
-        assert!(matches!(wrong, Err(EventRejection::Malformed(_))), "{wrong:?}");
+        assert_matches!(wrong, Err(EventRejection::Malformed(_)));
     }
     assert_eq!(create(None, some(), alarms), Ok(Vec::new()));
     assert_eq!(create(None, some(), alarms), Err(EventRejection::Stage(rollout(0))), "the same again");

@@ -3,6 +3,8 @@
 
 mod world;
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 use pulsar::message::proto::{CommandMessage, CommandSendError, CommandSendReceipt, MessageIdData, ServerError};
 
@@ -127,7 +129,7 @@ fn control_link_reconnects_to_next_broker_address_when_no_assignment_is_found() 
             effects(&mut world, Input::Time)
         })
         .collect();
-    assert!(matches!(&out[..], [Effect::Connect(_, at, None)] if *at != here), "{out:?}");
+    assert_matches!(&out[..], [Effect::Connect(_, at, None)] if *at != here, "{out:?}");
 }
 
 #[test]
@@ -139,7 +141,7 @@ fn control_link_retries_at_once_when_the_network_changes() {
     }
     world.connect(false);
     assert!(effects(&mut world, Input::Time).is_empty());
-    assert!(matches!(effects(&mut world, Input::Changed)[..], [Effect::Connect(..)]));
+    assert_matches!(effects(&mut world, Input::Changed)[..], [Effect::Connect(..)]);
 }
 
 #[test]
@@ -205,10 +207,10 @@ fn control_link_tells_caller_whether_report_was_stored_rejected_or_timed_out() {
     };
     let refusal = BaseCommand { send_error: Some(error), ..BaseCommand::default() };
     let out = effects(&mut world, Input::Command(wire, Box::new(refusal)));
-    assert!(matches!(&out[0], Effect::Answer(100, Err(ReportError::Rejected(why))) if why.contains("disk")), "{out:?}");
+    assert_matches!(&out[0], Effect::Answer(100, Err(ReportError::Rejected(why))) if why.contains("disk"), "{out:?}");
     assert!(out.iter().any(|e| matches!(e, Effect::Send(_, c) if c.close_producer.is_some())), "{out:?}");
     let out = effects(&mut world, Input::Report(101, b"x".to_vec()));
-    assert!(matches!(&out[..], [Effect::Answer(101, Err(ReportError::Down(why)))] if why.contains("disk")), "{out:?}");
+    assert_matches!(&out[..], [Effect::Answer(101, Err(ReportError::Down(why)))] if why.contains("disk"), "{out:?}");
     // Dropped by deduplication: the report is not stored, although the broker sends a receipt.
     let mut world = connected();
     let (wire, producer_id) = open(&world, LinkChannel::Reports);
@@ -218,24 +220,22 @@ fn control_link_tells_caller_whether_report_was_stored_rejected_or_timed_out() {
     let receipt = CommandSendReceipt { producer_id, sequence_id, message_id: Some(nowhere), highest_sequence_id: None };
     let receipt = BaseCommand { send_receipt: Some(receipt), ..BaseCommand::default() };
     let out = effects(&mut world, Input::Command(wire, Box::new(receipt)));
-    assert!(matches!(&out[0], Effect::Answer(102, Err(ReportError::Rejected(_)))), "{out:?}");
+    assert_matches!(&out[0], Effect::Answer(102, Err(ReportError::Rejected(_))), "{out:?}");
     // No receipt: the report times out.
     let mut world = connected();
     let lost = world.report();
     world.advance(RECEIPT_MAX.as_millis() as u64);
-    assert!(
-        matches!(world.report_result(lost), Some(Err(ReportError::Down(why))) if why.contains("confirming a report"))
-    );
+    assert_matches!(world.report_result(lost), Some(Err(ReportError::Down(why))) if why.contains("confirming a report"));
 }
 
 #[test]
 fn control_link_limits_pending_reports() {
     let mut world = connected();
     for number in 0..REPORTS_MAX as u64 {
-        assert!(matches!(effects(&mut world, Input::Report(1000 + number, Vec::new()))[..], [Effect::Publish(..)]));
+        assert_matches!(effects(&mut world, Input::Report(1000 + number, Vec::new()))[..], [Effect::Publish(..)]);
     }
     let out = effects(&mut world, Input::Report(2000, Vec::new()));
-    assert!(matches!(out[..], [Effect::Answer(2000, Err(ReportError::Busy))]), "{out:?}");
+    assert_matches!(out[..], [Effect::Answer(2000, Err(ReportError::Busy))], "{out:?}");
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn control_link_acknowledges_unreadable_command_message_and_stays_connected() {
         (Err(EntryError::Checksum), None),
     ] {
         let out = effects(&mut world, Input::Message(wire, message(consumer, 0, permits, content)));
-        assert!(matches!(&out[0], Effect::Send(_, c) if c.ack.is_some()), "{out:?}");
+        assert_matches!(&out[0], Effect::Send(_, c) if c.ack.is_some(), "{out:?}");
         let follows = |e: &Effect| match e {
             Effect::Send(_, c) if permits.is_some() => c.flow.is_some(),
             // The number of permits used is unknown, so a new consumer starts with the full amount.
@@ -336,7 +336,7 @@ fn control_link_acknowledges_command_batch_only_after_every_command_is_accepted(
     let (wire, consumer) = open(&world, LinkChannel::Commands);
     let batch = || Ok(vec![Bytes::from("a"), Bytes::from("b")]);
     let out = effects(&mut world, Input::Message(wire, message(consumer, 5, Some(2), batch())));
-    assert!(matches!(out[..], [Effect::Command(_, (1, 5)), Effect::Command(_, (1, 5))]), "{out:?}");
+    assert_matches!(out[..], [Effect::Command(_, (1, 5)), Effect::Command(_, (1, 5))], "{out:?}");
     assert!(effects(&mut world, Input::Settled((1, 5), true)).is_empty());
     let out = effects(&mut world, Input::Settled((1, 5), true));
     let [Effect::Send(_, ack), Effect::Send(_, flow)] = &out[..] else { panic!("{out:?}") };
@@ -375,7 +375,7 @@ fn control_link_reports_failure_when_broker_sends_more_commands_than_requested()
     let (wire, consumer) = open(&world, LinkChannel::Commands);
     for entry in 0..COMMANDS_MAX as u64 {
         let out = effects(&mut world, Input::Message(wire, message(consumer, entry, Some(1), Ok(vec![Bytes::new()]))));
-        assert!(matches!(out[..], [Effect::Command(..)]));
+        assert_matches!(out[..], [Effect::Command(..)]);
     }
     let out = effects(&mut world, Input::Message(wire, message(consumer, 99, Some(1), Ok(vec![Bytes::new()]))));
     assert!(out.iter().any(|e| matches!(e, Effect::Failed(Some(LinkChannel::Commands), _))), "{out:?}");
