@@ -42,6 +42,7 @@ macro_rules! story {
                 self
             }
 
+            #[allow(clippy::result_large_err)] // it is rumqttc's own error
             async fn poll(&mut self) -> Result<Event, ConnectionError> {
                 tokio::time::timeout(PATIENCE, self.events.poll()).await.expect("something happens")
             }

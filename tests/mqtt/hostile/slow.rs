@@ -31,7 +31,7 @@ async fn drip(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: Vec<u8>) {
         }
         let second = Duration::from_secs(1);
         if let Ok(read) = timeout(second, stream.read(&mut scratch)).await
-            && read.map_or(0, |n| n) == 0
+            && read.unwrap_or(0) == 0
         {
             return;
         }
@@ -94,7 +94,7 @@ async fn slow_mqtt_handshakes_are_closed_at_connect_timeout() {
                             loop {
                                 let end = Duration::from_millis(50);
                                 let read = timeout(end, stream.read(&mut scratch)).await;
-                                if read.is_ok_and(|read| read.map_or(0, |n| n) == 0)
+                                if read.is_ok_and(|read| read.unwrap_or(0) == 0)
                                     || stream.write_all(&flood).await.is_err()
                                 {
                                     break;
