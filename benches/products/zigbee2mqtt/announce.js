@@ -2,7 +2,7 @@
 // every device definition it knows. The extension, the device model and the
 // default settings are Zigbee2MQTT's own; the radio and the broker are stubs.
 //
-// Usage (Node.js 22):
+// Usage (Node.js 26):
 //   npm ci --ignore-scripts
 //   node announce.js > announcements.ndjson
 //
