@@ -2,7 +2,7 @@
 # The CloudEvents SDK for Go sends events over HTTP in binary and structured mode. Go's JSON encoder sends its zero time, the year 1.
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/lib.sh"
-command -v go >/dev/null || fail "go is not installed; install Go 1.23 or later"
+command -v go >/dev/null || fail "go is not installed; install Go 1.27 or later"
 
 cat >main.go <<'GO'
 package main
