@@ -26,7 +26,9 @@ if [ "${1:-}" = fleet ]; then
   cargo build --release --locked -p tidegate -p tidegate-fleet-simulator --bins
   exec python3 -B benches/fleet/run.py --programs "${CARGO_TARGET_DIR:-target}/release" "$@"
 fi
-need protoc=protobuf-compiler cc=build-essential java=openjdk-17-jre-headless mvn=maven curl=curl go=golang-go
+need protoc=protobuf-compiler cc=build-essential mvn=maven curl=curl
+try_java 25 || { echo "missing: Java 25. Install it, or micromamba, and try again." >&2; exit 64; }
+has go || { echo "missing: Go 1.27. Install it, and try again." >&2; exit 64; }
 which=$1
 shift
 [ "${1:-}" = -- ] && shift

@@ -26,7 +26,7 @@ last check. Data and logs are in .work/demo.
   --data FILE…   send real readings in part 1, from CSV files with a header line
   --dir DIR      directory for data and logs (default: .work/demo)
   --exit         stop everything after the last check, also in a terminal
-  --pulsar       use Apache Pulsar instead of the embedded broker (needs Java and Maven, and downloads 240 MB)
+  --pulsar       use Apache Pulsar instead of the embedded broker (needs Java 25 and Maven, and downloads 240 MB)
 HELP
   exit 0
 fi
@@ -34,7 +34,8 @@ fi
 need_rust
 need protoc=protobuf-compiler cc=build-essential
 if [[ " $* " = *" --pulsar "* ]]; then
-  need java=openjdk-17-jre-headless mvn=maven curl=curl
+  need mvn=maven curl=curl
+  try_java 25 || { echo "missing: Java 25. Install it, or micromamba, and try again." >&2; exit 64; }
   run_contained bash deploy/pulsar/pulsar.sh fetch
 fi
 echo "demo: building; the first build takes several minutes"

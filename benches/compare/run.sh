@@ -51,7 +51,9 @@ cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
 
 need_rust
-need protoc=protobuf-compiler cc=build-essential java=openjdk-17-jre-headless mvn=maven curl=curl go=golang-go wrk=wrk
+need protoc=protobuf-compiler cc=build-essential mvn=maven curl=curl wrk=wrk
+try_java 25 || { echo "missing: Java 25. Install it, or micromamba, and try again." >&2; exit 64; }
+has go || { echo "missing: Go 1.27. Install it, and try again." >&2; exit 64; }
 readonly NATS=v2.15.3
 out=$PWD/.work/compare
 mkdir -p "$out"

@@ -2,7 +2,7 @@
 # Runs a standalone Pulsar for development, tests and CI. See `pulsar.sh --help`.
 set -euo pipefail
 
-readonly VERSION_DEFAULT=4.0.7
+readonly VERSION_DEFAULT=4.0.7 JAVA_MIN=25
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd -P)
 root=$(cd "$here/../.." && pwd -P)
 readonly here root
@@ -10,7 +10,6 @@ readonly here root
 # Sets the variables that depend on the version of Pulsar.
 use_version() {
   version=$1 major=${1%%.*} image="apachepulsar/pulsar:$1"
-  java_min=$((major >= 5 ? 21 : 17))
   cache=${TIDEGATE_PULSAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidegate/pulsar-$version}
   [[ -z ${TIDEGATE_PULSAR_CACHE:-} || $version == "$VERSION_DEFAULT" ]] || cache=${cache%/}-$version
 }
@@ -71,7 +70,7 @@ for this start only
   --via HOW           home, maven or container (default: the first available)
   --no-install        never install Debian packages, even as root
 
-sources of Pulsar, in order of preference (home and maven need Java 17 or later, and Java 21 or later for Pulsar 5)
+sources of Pulsar, in order of preference (home and maven need Java $JAVA_MIN or later)
   home        PULSAR_HOME, an unpacked Pulsar; with --version, only if it has that version
   maven       the jars of pulsar-broker through Maven
   container   docker or podman with $image
@@ -303,10 +302,10 @@ lock_instance() {
 # Prints the first Java that is new enough.
 find_java() {
   local candidate found
-  for candidate in "${JAVA_HOME:+$JAVA_HOME/bin/java}" "$(command -v java || true)" /usr/lib/jvm/*{17,21,25}*/bin/java; do
+  for candidate in "${JAVA_HOME:+$JAVA_HOME/bin/java}" "$(command -v java || true)" /usr/lib/jvm/*/bin/java; do
     [[ -n $candidate && -x $candidate ]] || continue
     found=$("$candidate" -version 2>&1 </dev/null | sed -n 's/.* version "\([0-9]*\).*/\1/p' | head -n 1)
-    if [[ -n $found ]] && ((found >= java_min)); then
+    if [[ -n $found ]] && ((found >= JAVA_MIN)); then
       printf '%s\n' "$candidate"
       return
     fi
@@ -329,10 +328,10 @@ java=''
 need_java() {
   java=$(find_java) && return
   if can_install; then
-    apt_install "openjdk-$java_min-jre-headless" || apt_install openjdk-21-jre-headless || true
+    apt_install "openjdk-$JAVA_MIN-jre-headless" || true
     java=$(find_java) && return
   fi
-  missing+=("Java $java_min or later: none in JAVA_HOME, PATH or /usr/lib/jvm (Debian: apt-get install openjdk-$java_min-jre-headless)")
+  missing+=("Java $JAVA_MIN or later: none in JAVA_HOME, PATH or /usr/lib/jvm (Debian 13: apt-get install openjdk-$JAVA_MIN-jre-headless)")
   if [[ -z ${PULSAR_HOME:-} ]] && ! cached && ! command -v mvn >/dev/null; then missing+=("$no_maven"); fi
   return 1
 }

@@ -13,7 +13,7 @@ full_parts() {
 }
 
 install_peers() {
-  need java=openjdk-17-jre-headless mvn=maven curl=curl python3=python3 openssl=openssl
+  need mvn=maven curl=curl python3=python3 openssl=openssl
   need mosquitto_pub=mosquitto-clients mke2fs=e2fsprogs ip=iproute2
   need qemu-storage-daemon=qemu-system-common # power cuts
   need chromium=chromium chromedriver=chromium-driver
@@ -62,6 +62,8 @@ to_filter() { echo "test(/^($(cut -d ' ' -f 1 | paste -sd '|'))\$/)"; }
 prepare() {
   local targets=(--workspace --all-features --lib --test '*')
   need_nextest
+  # Not in install_peers, because a job cannot export JAVA_HOME to the tests.
+  try_java 25 || { echo "missing: Java 25. Install it, or micromamba, and try again." >&2; exit 64; }
   # The processor builds while the network brings the rest. A job could not ask for the password.
   [ "$(id -u)" = 0 ] || ! can_install || sudo true
   start_job 'servers and clients' install_peers
