@@ -27,7 +27,7 @@ if [ "${1:-}" = fleet ]; then
   exec python3 -B benches/fleet/run.py --programs "${CARGO_TARGET_DIR:-target}/release" "$@"
 fi
 need protoc=protobuf-compiler cc=build-essential mvn=maven curl=curl
-try_java 25 || { echo "missing: Java 25. Install it, or micromamba, and try again." >&2; exit 64; }
+need_java
 has go || { echo "missing: Go 1.27. Install it, and try again." >&2; exit 64; }
 which=$1
 shift

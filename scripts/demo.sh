@@ -35,7 +35,7 @@ need_rust
 need protoc=protobuf-compiler cc=build-essential
 if [[ " $* " = *" --pulsar "* ]]; then
   need mvn=maven curl=curl
-  try_java 25 || { echo "missing: Java 25. Install it, or micromamba, and try again." >&2; exit 64; }
+  need_java
   run_contained bash deploy/pulsar/pulsar.sh fetch
 fi
 echo "demo: building; the first build takes several minutes"

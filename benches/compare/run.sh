@@ -52,7 +52,7 @@ cd "$(dirname "$0")/../.."
 
 need_rust
 need protoc=protobuf-compiler cc=build-essential mvn=maven curl=curl wrk=wrk
-try_java 25 || { echo "missing: Java 25. Install it, or micromamba, and try again." >&2; exit 64; }
+need_java
 has go || { echo "missing: Go 1.27. Install it, and try again." >&2; exit 64; }
 readonly NATS=v2.15.3
 out=$PWD/.work/compare

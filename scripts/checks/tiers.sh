@@ -41,7 +41,6 @@ cat >>scripts/lib/need.sh <<'STUBS'
 need() { :; }
 need_rust() { :; }
 need_tool() { :; }
-try_java() { false; }
 STUBS
 cat >>scripts/tiers/full.sh <<'STUBS'
 build_tests() { printf '%s\t.\n' "$PWD/bin/unit" >"$work/programs"; }
@@ -72,7 +71,7 @@ lists 'a step: its reason'
 lists 'disk::mounts: needs root'
 ok "CI checks the format with any Rust, and lists the lints, steps and tests that did not run"
 
-for command in checks/{all,systemd,advisories}.sh 'test.sh --full '{mounts,--part=checks} 'test.sh --long '{systemd,pulsar-5.0.1}; do
+for command in checks/{all,systemd,advisories}.sh 'test.sh --full '{mounts,--part=checks} 'test.sh --long systemd'; do
   exits 69 bash -c "scripts/$command"
   says 'NOT RUN: '
   sed -i '/== guarantees/d' "$work/out"

@@ -134,20 +134,28 @@ install_helm() {
   micromamba create -y -q -p "$PWD/.work/helm" -c conda-forge kubernetes-helm >/dev/null
 }
 
-# try_java VERSION: sets JAVA_HOME to a Java of at least this version, if need be from conda-forge. Debian 12 has only 17.
-try_java() {
-  local home found own=$tools_dir/java-$1
+# need_java: puts Java 25 or later into JAVA_HOME and PATH, if need be from conda-forge. Debian 12 has only 17.
+need_java() {
+  local home found version=25 own=$tools_dir/java
   for home in "${JAVA_HOME:-}" /usr/lib/jvm/* "$own/lib/jvm"; do
     found=$(sed -nE 's/^JAVA_VERSION="([0-9]+).*/\1/p' "$home/release" 2>/dev/null) || continue
-    if [ "${found:-0}" -ge "$1" ]; then
-      export JAVA_HOME=$home
+    if [ "${found:-0}" -ge $version ]; then
+      export JAVA_HOME=$home PATH=$home/bin:$PATH
       return
     fi
   done
-  has micromamba || return
-  echo "installing Java $1 in $tools_dir" >&2
-  with_lock conda micromamba create -y -q -p "$own" -c conda-forge "openjdk=$1" >/dev/null || return
-  export JAVA_HOME=$own/lib/jvm
+  if is_available openjdk-$version-jre-headless; then
+    need_package openjdk-$version-jre-headless
+    home=/usr/lib/jvm/java-$version-openjdk-$(dpkg --print-architecture)
+  elif has micromamba; then
+    echo "installing Java $version in $tools_dir" >&2
+    with_lock conda micromamba create -y -q -p "$own" -c conda-forge "openjdk=$version" >/dev/null
+    home=$own/lib/jvm
+  else
+    echo "missing: Java $version. Install it, or micromamba, and try again." >&2
+    return 64
+  fi
+  export JAVA_HOME=$home PATH=$home/bin:$PATH
 }
 
 # need_venv VENV REQUIREMENTS: makes a virtual environment with the packages of this file, unless it has them already.

@@ -63,7 +63,7 @@ prepare() {
   local targets=(--workspace --all-features --lib --test '*')
   need_nextest
   # Not in install_peers, because a job cannot export JAVA_HOME to the tests.
-  try_java 25 || { echo "missing: Java 25. Install it, or micromamba, and try again." >&2; exit 64; }
+  need_java
   # The processor builds while the network brings the rest. A job could not ask for the password.
   [ "$(id -u)" = 0 ] || ! can_install || sudo true
   start_job 'servers and clients' install_peers

@@ -66,7 +66,6 @@ run_part() {
       ;;
     pulsar-*)
       export TIDEGATE_TEST_SIZE=full TIDEGATE_TEST_PULSAR_VERSION=${1#pulsar-}
-      [[ $1 != pulsar-5.* ]] || try_java 25 || cannot_run "$1" 'it needs Java 25; install that, or micromamba'
       on_shared_pulsar nextest other-pulsars 3 'all()'
       ;;
     all-on-pulsar-*)
