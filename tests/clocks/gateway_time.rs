@@ -65,7 +65,7 @@ struct TokenIssuer(rcgen::KeyPair);
 impl TokenIssuer {
     /// Returns an issuer, and a gateway that admits only its devices.
     fn with_gateway() -> (Self, GatewayBuilder) {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let gateway = Gateway::builder();
         let file = gateway.dir().join("jwt.pem");
         std::fs::write(&file, key.public_key_pem()).unwrap();

@@ -17,7 +17,8 @@ const LOCKED_OUT: u8 = 0x9F;
 
 /// Starts a gateway with a token for `press` and the password "right" for `meter` and `pump`. The key signs its JWTs.
 fn gateway_with_jwt() -> (Gateway, rcgen::KeyPair, tempfile::TempDir) {
-    let (key, dir) = (rcgen::KeyPair::generate().unwrap(), tempfile::tempdir().unwrap());
+    let (key, dir) =
+        (rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), tempfile::tempdir().unwrap());
     let public = dir.path().join("jwt.pem");
     std::fs::write(&public, key.public_key_pem()).unwrap();
     let entry = |name| {
@@ -68,7 +69,7 @@ async fn wrong_password_locks_out_no_other_credential_at_same_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn forged_jwt_locks_out_neither_valid_jwts_nor_passwords() {
     let (gateway, key, _dir) = gateway_with_jwt();
-    let (forged, valid) = (jwt(&rcgen::KeyPair::generate().unwrap()), jwt(&key));
+    let (forged, valid) = (jwt(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()), jwt(&key));
     for password in [valid.as_str(), "right"] {
         lock_out(&gateway, "pump", &forged).await;
         assert_eq!(login(&gateway, "pump", password).await, 0);

@@ -12,7 +12,9 @@ pub fn certificates(dir: &Path, names: &[&str]) -> [PathBuf; 3] {
     // OpenSSL treats a certificate as self-signed if its subject equals its issuer.
     authority.distinguished_name.push(DnType::CommonName, "test authority");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
+    let authority =
+        CertifiedIssuer::self_signed(authority, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap();
     let key = server_key();
     let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
     let certificate = CertificateParams::new(names).unwrap().signed_by(&key, &authority).unwrap();
@@ -22,7 +24,7 @@ pub fn certificates(dir: &Path, names: &[&str]) -> [PathBuf; 3] {
     }
     let mut gateway = CertificateParams::new(Vec::new()).unwrap();
     gateway.distinguished_name.push(DnType::CommonName, "gateway");
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     std::fs::write(dir.join("gateway.pem"), gateway.signed_by(&key, &authority).unwrap().pem()).unwrap();
     std::fs::write(dir.join("gateway.key"), key.serialize_pem()).unwrap();
     files
@@ -31,7 +33,7 @@ pub fn certificates(dir: &Path, names: &[&str]) -> [PathBuf; 3] {
 /// Brokers before 3.3 can load only RSA keys, which rcgen cannot generate.
 fn server_key() -> KeyPair {
     if !super::broker::is_older_than(3, 3) {
-        return KeyPair::generate().unwrap();
+        return KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     }
     let generated = Command::new("openssl").args(["genpkey", "-algorithm", "RSA"]).output().expect("run openssl");
     KeyPair::from_pem(&String::from_utf8_lossy(&generated.stdout)).unwrap()

@@ -94,8 +94,10 @@ pub fn binary() -> &'static Path {
         if let Some(path) = std::env::var_os("CARGO_BIN_EXE_tidegate") {
             return path.into();
         }
-        // The demo is in `examples`, beside the program.
-        std::env::current_exe().unwrap().parent().unwrap().with_file_name("tidegate")
+        // The caller is somewhere below the program's folder.
+        let caller = std::env::current_exe().unwrap();
+        let mut candidates = caller.ancestors().map(|folder| folder.join("tidegate"));
+        candidates.find(|path| path.is_file()).expect("Cargo has built the program")
     });
     &PATH
 }

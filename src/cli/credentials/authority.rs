@@ -8,7 +8,7 @@ use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    date_time_ymd,
+    PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -106,7 +106,7 @@ impl CertificateAuthority {
         // Use a random name: two CAs with the same name confuse clients that trust both.
         params.distinguished_name.push(DnType::CommonName, format!("{AUTHORITY_NAME}{}", &random::hex16()[..8]));
         set_validity(&mut params, now, CA_DAYS);
-        let key = KeyPair::generate().map_err(CliError::internal)?;
+        let key = new_key()?;
         let made = params.self_signed(&key).map_err(CliError::internal)?;
         let _link_owner = service_user::act_as_link_owner(dir).map_err(CliError::usage)?;
         files::create_dir_durable(dir).map_err(|e| CliError::cannot_write(dir, &e))?;
@@ -186,7 +186,7 @@ impl CertificateAuthority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
         let kept = ours.is_some();
-        let key = ours.map_or_else(KeyPair::generate, Ok).map_err(CliError::internal)?;
+        let key = ours.map_or_else(new_key, Ok)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(CliError::internal)?;
         if !kept {
             replace(key_file, key.serialize_pem().as_bytes(), 0o600)?;
@@ -204,6 +204,12 @@ impl CertificateAuthority {
     }
 }
 
+/// Uses P-256, the curve that TLS requires of every client (RFC 8446 §9.1). rcgen's default is P-384, which small devices
+/// may lack.
+fn new_key() -> Result<KeyPair, CliError> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(CliError::internal)
+}
+
 fn public_key(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     Some(certificate.public_key().subject_public_key.data.to_vec())
@@ -214,5 +220,15 @@ fn read(path: &Path) -> Result<Option<String>, CliError> {
         Ok(text) => Ok(Some(text)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(CliError::cannot_read(path, &e)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_keys_are_on_the_curve_that_every_tls_client_has() {
+        assert_eq!(new_key().unwrap().algorithm(), &PKCS_ECDSA_P256_SHA256);
     }
 }

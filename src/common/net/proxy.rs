@@ -84,7 +84,12 @@ impl ProxyRule {
         if let Some((user, password)) = proxy.login()? {
             builder = builder.username(user).password(&password);
         }
-        builder.build().map(Some).map_err(|reason| ProxySettingError::Unusable { proxy: proxy.to_string(), reason })
+        // Without a tunnel, the proxy's own refusal of plain HTTP would look like the server's answer.
+        builder
+            .force_tunnel(true)
+            .build()
+            .map(Some)
+            .map_err(|reason| ProxySettingError::Unusable { proxy: proxy.to_string(), reason })
     }
 }
 

@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn key_accepts_only_its_own_signature_and_algorithm() {
         let claims = json!({ "sub": "press-7", "exp": 1 });
-        let ecdsa = rcgen::KeyPair::generate().unwrap();
+        let ecdsa = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let ed25519 = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
         let keys = [
             VerifyingKey::new(Algorithm::HS256, &[1; 32]),
@@ -133,7 +133,10 @@ mod tests {
             issuer::sign_es256(&ecdsa.serialize_der(), &claims),
             issuer::sign("EdDSA", &claims, |message| ed25519.sign(message).as_ref().to_vec()),
             issuer::sign_hs256(&[2; 32], &claims),
-            issuer::sign_es256(&rcgen::KeyPair::generate().unwrap().serialize_der(), &claims),
+            issuer::sign_es256(
+                &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der(),
+                &claims,
+            ),
             issuer::sign("EdDSA", &claims, |_| vec![1; 64]),
         ];
         for (key_index, key) in keys.iter().enumerate() {

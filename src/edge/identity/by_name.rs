@@ -223,7 +223,8 @@ mod tests {
         let write = |boss: &str| {
             std::fs::write(&devices, entry("press", "") + &entry("boss", boss) + &entry("out", "disabled = true"))
         };
-        std::fs::write(&key, rcgen::KeyPair::generate().unwrap().public_key_pem()).unwrap();
+        std::fs::write(&key, rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().public_key_pem())
+            .unwrap();
         let mut config =
             Identity { mode: Some(IdentityMode::Required), devices_file: Some(devices.clone()), ..Identity::default() };
         let gate = Authenticator::open();

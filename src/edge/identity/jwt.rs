@@ -279,7 +279,8 @@ mod tests {
 
     #[test]
     fn jwt_requires_valid_signature_issuer_audience_and_time() {
-        let (dir, pair) = (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate().unwrap());
+        let (dir, pair) =
+            (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let (file, public) = (dir.path().join("jwt.pem"), pair.public_key_pem());
         std::fs::write(&file, &public).unwrap();
         let (jwt_issuer, jwt_audience) = (Some("https://id".to_owned()), Some("tidegate".to_owned()));

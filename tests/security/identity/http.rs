@@ -21,7 +21,7 @@ fn basic(user: &str, password: &str) -> String {
 
 /// A site with a device for each kind of credential, and the key that signs its tokens.
 pub fn gateway_with_jwt() -> (Gateway, rcgen::KeyPair) {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let public = dir.keep().join("jwt.pem");
     std::fs::write(&public, key.public_key_pem()).unwrap();
@@ -59,7 +59,7 @@ async fn every_http_credential_type_authenticates_only_its_own_device() {
     // Explicit credentials take precedence over the client certificate.
     assert_eq!(https.call("POST /v1/devices/press-7/events", &bearer("press-7"), "{}").await.status, 202);
     assert_eq!(https.call("POST /v1/devices/typed/events", "", "{}").await.status, 403);
-    let wrong_key = rcgen::KeyPair::generate().unwrap();
+    let wrong_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     for (shown, status) in [
         // Must come first: only one unknown name is logged per ten seconds.
         (basic("nobody", "open sesame"), 401),

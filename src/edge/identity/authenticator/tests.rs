@@ -196,7 +196,8 @@ async fn disabled_device_stays_rejected_after_devices_file_becomes_empty() {
     config.identity.devices_file = Some(file.clone());
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.distinguished_name.push(DnType::CommonName, "a");
-    let der = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
+    let der =
+        params.self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()).unwrap().der().to_vec();
     let start = || Authenticator::start(&Tasks::new(), &config, Clock::system(), &Metrics::default()).unwrap();
     let comes = async |gate: &Authenticator| {
         let presented = PresentedCredentials { certificate: Some(&der), user: None, secret: None, ..shown("", "") };
@@ -220,7 +221,8 @@ async fn disabled_device_stays_rejected_after_devices_file_becomes_empty() {
 
 #[tokio::test]
 async fn jwt_grants_exactly_the_permissions_in_its_claims() {
-    let (dir, pair) = (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let (dir, pair) =
+        (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let file = dir.path().join("jwt.pem");
     std::fs::write(&file, pair.public_key_pem()).unwrap();
     let (mode, jwt_key_file) = (Some(IdentityMode::Required), Some(file));
@@ -244,7 +246,7 @@ async fn jwt_grants_exactly_the_permissions_in_its_claims() {
 
 #[tokio::test]
 async fn expired_jwt_stays_expired_when_clock_resets_to_1970() {
-    let (dir, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+    let (dir, pair) = (tempfile::tempdir().unwrap(), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let file = dir.path().join("jwt.pem");
     std::fs::write(&file, pair.public_key_pem()).unwrap();
     let ((clock, hand), mut gate) = (Clock::set_to(1_800_000_000_000), Authenticator::open());

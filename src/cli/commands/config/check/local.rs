@@ -289,9 +289,10 @@ mod tests {
             assert!(err.contains(what), "{err}");
         }
         let made = rcgen::generate_simple_self_signed(["a".to_owned()]).unwrap();
-        let other = rcgen::KeyPair::generate().unwrap();
+        let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         std::fs::write(place("devices.toml"), "").unwrap();
-        std::fs::write(place("jwt.pem"), made.cert.pem()).unwrap();
+        let issuer = rcgen::CertificateParams::default().self_signed(&other).unwrap();
+        std::fs::write(place("jwt.pem"), issuer.pem()).unwrap();
         std::fs::write(place("cert.pem"), made.cert.pem()).unwrap();
         std::fs::write(place("key.pem"), other.serialize_pem()).unwrap();
         let (ok, _, err) = on(&text, None, &env);
