@@ -8,7 +8,7 @@ import java.util.*;
 import java.util.concurrent.*;
 import java.util.stream.*;
 import org.apache.pulsar.client.api.*;
-import org.apache.pulsar.common.util.Murmur3_32Hash;
+import org.apache.pulsar.shade.org.apache.pulsar.common.util.Murmur3_32Hash;
 
 public class PulsarCases {
     static final int WAIT_SECONDS = 90, KEYS = 50;
@@ -62,7 +62,8 @@ public class PulsarCases {
 
     static void batches() throws Exception {
         // A batch is larger than the consumer's queue, so the broker must send more messages than it has permits.
-        var consumer = consumer(Exclusive).receiverQueueSize(10).subscribe();
+        // Client 5.0.2 acknowledges single messages of a batch by default. Pulsar 4.0.7 ignores that, but the embedded broker does not.
+        var consumer = consumer(Exclusive).receiverQueueSize(10).enableBatchIndexAcknowledgment(false).subscribe();
         var producer = producer(true).create();
         for (int first = 0; first < 300; first += 100) send(producer, span(first, first + 100));
         var messages = expect(consumer, span(0, 300));

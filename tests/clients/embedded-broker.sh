@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Pulsar's clients for Python 3.13.0, Go 0.19.0 and Java 4.0.7 run the same cases against the embedded broker.
+# Pulsar's clients for Python 3.13.0, Go 0.21.0 and Java 5.0.2 run the same cases against the embedded broker.
 # usage: embedded-broker.sh [--pulsar] [python] [go] [java]    (default: all three)
 # --pulsar runs the cases against a real Pulsar instead, which shows that they describe Pulsar's behavior.
-jars=${TIDEGATE_PULSAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidegate/pulsar-4.0.7}/lib
+pulsar_cache=${TIDEGATE_PULSAR_CACHE:-} # lib.sh unsets it
 # shellcheck source=tests/clients/lib.sh
 . "$(dirname "$0")/lib.sh"
 
 cases=(metadata batches compression chunking schemas readers exclusive shared failover key_shared seek cumulative negative partitioned)
 # The ports stay unused during kills, so they lie below the range that outgoing connections use.
 read -r port web_port bookie_port < <(shuf -i 10000-19999 -n 3 | xargs)
-pulsar() { TIDEGATE_PULSAR_CACHE=${jars%/lib} "$root/deploy/pulsar/pulsar.sh" "$@" --dir "$work/pulsar" >>pulsar.log 2>&1; }
+pulsar() { TIDEGATE_PULSAR_CACHE=$pulsar_cache "$root/deploy/pulsar/pulsar.sh" "$@" --dir "$work/pulsar" >>pulsar.log 2>&1; }
 admin() {
   curl -fsS --noproxy '*' -H 'content-type: application/json' -X "$1" "http://127.0.0.1:$web_port/admin/v2/$2" ${3:+-d "$3"}
 }
@@ -39,17 +39,15 @@ install_python() {
 }
 
 install_go() {
-  command -v go >/dev/null || fail "go is not installed; install Go 1.24 or later"
+  command -v go >/dev/null || fail "go is not installed; install Go 1.27 or later"
   # The benchmarks' module pins the client's version.
   (cd "$root/benches/official-client" && go build -o "$work/cases" "$here/pulsar_cases.go")
   client=("$work/cases")
 }
 
 install_java() {
-  need javac=default-jdk-headless
-  pulsar fetch --via maven
-  javac -proc:none -cp "$jars/*" -d . "$here/PulsarCases.java"
-  client=(java -XX:TieredStopAtLevel=1 -cp ".:$jars/*" PulsarCases)
+  compile_java PulsarCases
+  client=(java -XX:TieredStopAtLevel=1 -cp "$class_path" PulsarCases)
 }
 
 # run_cases LANGUAGE DEDUPLICATION CASE...: creates a namespace with a topic for each case, and runs the client.

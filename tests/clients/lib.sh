@@ -41,14 +41,11 @@ clean_up() {
 }
 trap clean_up EXIT
 
-# pip_install NAME==VERSION...: installs into a virtual environment, and sets $python.
+# pip_install NAME==VERSION...: installs into a virtual environment with the Python of .python-version, and sets $python.
 pip_install() {
   python=$client_dir/venv/bin/python
-  [ "$(cat "$client_dir/pip-installed" 2>/dev/null)" != "$*" ] || return 0
-  python3 -c 'import venv, ensurepip' 2>/dev/null || need_package python3-venv
-  python3 -m venv --clear "$client_dir/venv"
-  "$python" -m pip install -q --disable-pip-version-check "$@"
-  echo "$*" >"$client_dir/pip-installed"
+  printf '%s\n' "$@" >"$work/requirements.txt"
+  (cd "$root" && need_venv "$client_dir/venv" "$work/requirements.txt")
 }
 
 # npm_install NAME@VERSION...: installs into $client_dir/node_modules.
@@ -59,11 +56,19 @@ npm_install() {
   echo "$*" >"$client_dir/npm-installed"
 }
 
+# compile_java CLASS: compiles CLASS.java of this directory with the Pulsar client of pom.xml, and sets $class_path.
+compile_java() {
+  need javac=default-jdk-headless mvn=maven
+  class_path="$work:$work/jars/*"
+  mvn -q -B -f "$here/pom.xml" dependency:copy-dependencies -DoutputDirectory="$work/jars" >maven.log 2>&1
+  javac -proc:none -cp "$class_path" -d "$work" "$here/$1.java"
+}
+
 # install_telegraf PLUGINS: builds $client_dir/telegraf with only these plugins, in a few minutes. Debian has no package.
 install_telegraf() {
-  local version=1.37.2
+  local version=1.41.0
   ! go version -m "$client_dir/telegraf" 2>/dev/null | grep "telegraf.v$version" >/dev/null || return 0
-  command -v go >/dev/null || fail "go is not installed; install Go 1.25 or later"
+  command -v go >/dev/null || fail "go is not installed; install Go 1.27 or later"
   GOBIN=$client_dir CGO_ENABLED=0 go install -ldflags='-s -w' -tags "custom,$1" \
     "github.com/influxdata/telegraf/cmd/telegraf@v$version" >go.log 2>&1
 }

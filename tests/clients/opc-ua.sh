@@ -3,7 +3,7 @@
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/lib.sh"
 install_telegraf inputs.opcua,outputs.influxdb_v2
-pip_install asyncua==2.2.0
+pip_install asyncua==3.0.1
 
 cat >server.py <<'PY'
 import asyncio, sys
@@ -18,8 +18,9 @@ async def main():
     noon = datetime(2026, 1, 1, 12, tzinfo=timezone.utc)
     good, bad = ua.StatusCodes.Good, ua.StatusCodes.BadSensorFailure
     for name, value, status in [("Temperature", 21.7, good), ("Running", True, good), ("Pressure", 1.5, bad)]:
-        node = await server.nodes.objects.add_variable(ua.NodeId(f"Oven.{name}", space), name, value)
-        await server.write_attribute_value(node.nodeid, ua.DataValue(ua.Variant(value), ua.StatusCode(status), noon))
+        variant = ua.Variant.from_python(value)
+        node = await server.nodes.objects.add_variable_with_id(ua.NodeId(f"Oven.{name}", space), ua.QualifiedName(name, space), variant)
+        await server.write_attribute_value(node.nodeid, ua.DataValue(variant, ua.StatusCode(status), noon))
     async with server:
         print("ready", flush=True)
         await asyncio.Future()

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Pulsar's Java client 4.0.7 writes to a lane's topic, and a cloud process stores the messages in files.
-# The client's jars and the broker come from deploy/pulsar/pulsar.sh.
-jars=${TIDEGATE_PULSAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidegate/pulsar-4.0.7}/lib
+# Pulsar's Java client 5.0.2 writes to a lane's topic, and a cloud process stores the messages in files.
+# The broker comes from deploy/pulsar/pulsar.sh.
+pulsar_cache=${TIDEGATE_PULSAR_CACHE:-} # lib.sh unsets it
 # shellcheck source=tests/clients/lib.sh
 . "$(dirname "$0")/lib.sh"
-need javac=default-jdk-headless
+compile_java PulsarProducer
 
 read -r port web_port bookie_port < <(free_ports 3)
-pulsar() { TIDEGATE_PULSAR_CACHE=${jars%/lib} "$root/deploy/pulsar/pulsar.sh" "$@" --dir "$work/pulsar"; }
+pulsar() { TIDEGATE_PULSAR_CACHE=$pulsar_cache "$root/deploy/pulsar/pulsar.sh" "$@" --dir "$work/pulsar"; }
 trap 'status=$?; pulsar kill >/dev/null 2>&1 || true; set +e; (exit "$status"); clean_up' EXIT
 pulsar start --via maven --quick --wait 400 --port "$port" --web-port "$web_port" --bookie-port "$bookie_port" >pulsar.log
 
@@ -29,8 +29,7 @@ TOML
 "$tidegate" broker provision --config cloud.toml >provision.log 2>&1
 "$tidegate" cloud --config cloud.toml >cloud.log 2>&1 &
 cloud=$!
-javac -proc:none -cp "$jars/*" -d . "$here/PulsarProducer.java"
-java -XX:TieredStopAtLevel=1 -cp ".:$jars/*" PulsarProducer "pulsar://127.0.0.1:$port" \
+java -XX:TieredStopAtLevel=1 -cp "$class_path" PulsarProducer "pulsar://127.0.0.1:$port" \
   persistent://tidegate/telemetry/telemetry >java.log 2>&1
 
 is_stored() { curl -fsS --noproxy '*' "http://127.0.0.1:$http_port/v1/audit" | jq -e '.totals.without_stream >= 8'; }
