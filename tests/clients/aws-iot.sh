@@ -2,7 +2,7 @@
 # Both generations of the AWS IoT Device SDK for Python log in with a client certificate, and publish to AWS's reserved topics.
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/lib.sh"
-pip_install awsiotsdk==1.31.0 AWSIoTPythonSDK==1.6.2
+pip_install awsiotsdk==1.31.2 AWSIoTPythonSDK==1.6.2
 
 {
   "$tidegate" keys server --name localhost --dir tls

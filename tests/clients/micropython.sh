@@ -9,7 +9,7 @@ if [ ! -x "$micropython" ]; then
 fi
 if [ ! -d "$client_dir/umqtt" ]; then
   # The archive has no setup.py, so pip fails after it has unpacked the files.
-  pip_install pip==23.2.1
+  pip_install pip==26.3.1
   TMPDIR=$work "$python" -m pip download --no-clean --no-deps micropython-umqtt.simple==1.3.4 >pip.log 2>&1 || true
   cp -r pip-download-*/*/umqtt "$client_dir/"
 fi

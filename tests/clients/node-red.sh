@@ -2,7 +2,7 @@
 # A Node-RED flow sends objects, text, numbers and buffers with the nodes "mqtt out" and "http request", and reads with "mqtt in".
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/lib.sh"
-npm_install node-red@4.1.18
+npm_install node-red@5.0.12
 
 start_gateway <<'TOML'
 [[mapping]]
