@@ -4,11 +4,12 @@
 # shellcheck disable=SC1091,SC2154,SC2016 # lib.sh sets the variables, and jq has its own
 . "$(dirname "$0")/lib.sh"
 
-packages="homeassistant==2026.2.3 paho-mqtt==2.1.0 zigbee2mqtt@2.14.1"
+# Home Assistant pins the two libraries, and needs Python 3.14.
+packages="homeassistant==2027.1.0 paho-mqtt==2.1.0 aiohasupervisor==0.12.0 zigbee2mqtt@2.14.4"
 export PATH=$client_dir/runtime/bin:$PATH
 if [ "$(cat "$client_dir/installed" 2>/dev/null)" != "$packages" ]; then
   command -v micromamba >/dev/null || fail "micromamba is not installed; see https://mamba.readthedocs.io"
-  micromamba create -q -y -p "$client_dir/runtime" -c conda-forge python=3.13 nodejs=24 uv
+  micromamba create -q -y -p "$client_dir/runtime" -c conda-forge python=3.14 nodejs=26 uv
   # shellcheck disable=SC2086 # several packages
   uv pip install -q --python "$client_dir/runtime/bin/python" ${packages% *}
   npm install --prefix "$client_dir/z2m" --loglevel=error --no-audit --no-fund --ignore-scripts "${packages##* }" >/dev/null

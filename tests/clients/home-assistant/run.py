@@ -28,8 +28,11 @@ async def main(directory, port, web_port):
     await hass.async_start()
     if not hass.config_entries.async_entries("mqtt"):
         # The same dialog that a user fills in.
-        form = await hass.config_entries.flow.async_init("mqtt", context={"source": "user"})
-        done = await hass.config_entries.flow.async_configure(form["flow_id"], {"broker": "127.0.0.1", "port": port})
+        flow = hass.config_entries.flow
+        menu = await flow.async_init("mqtt", context={"source": "user"})
+        form = await flow.async_configure(menu["flow_id"], {"next_step_id": "broker"})
+        without_tls = {"set_client_cert": False, "set_ca_cert": "off"}
+        done = await flow.async_configure(form["flow_id"], {"broker": "127.0.0.1", "port": port, "other_settings": without_tls})
         assert done["type"] == "create_entry", done
 
     def switch_on():
