@@ -39,9 +39,17 @@ def scikit_learn(model):
     return to_onnx(model, rows[:1], options=options, target_opset={"": 15, "ai.onnx.ml": 3})
 
 
+def without_gap_rule(model):
+    """Drops the trees' rule for missing values, as skl2onnx 1.19.1 does."""
+    exported = scikit_learn(model)
+    trees = {attribute.name: attribute.ints for attribute in exported.graph.node[0].attribute}
+    trees["nodes_missing_value_tracks_true"][:] = [0] * len(trees["nodes_nodeids"])
+    return exported
+
+
 def with_gap_rule(forest):
     """Restores the forest's rule for missing values, as docs/reference/inference.md shows."""
-    exported = scikit_learn(forest)
+    exported = without_gap_rule(forest)
     trees = {attribute.name: attribute.ints for attribute in exported.graph.node[0].attribute}
     trees["nodes_missing_value_tracks_true"][:] = [
         int(forest.estimators_[tree].tree_.missing_go_to_left[node] == 1)
@@ -64,8 +72,8 @@ LIGHT = SMALL | {"verbose": -1}
 forest, extra = ensemble.RandomForestClassifier(**SMALL), ensemble.ExtraTreesClassifier(**SMALL)
 single = tree.DecisionTreeClassifier(max_depth=4, random_state=1)
 CASES = [
-    *[(model, scikit_learn, CLASSES, RIGHT) for model in (forest, extra, single)],
-    *[(model, scikit_learn, ["gaps"], GAPS_WRONG) for model in (forest, extra, single)],
+    *[(model, scikit_learn, [*CLASSES, "gaps"], RIGHT) for model in (forest, extra, single)],
+    *[(model, without_gap_rule, ["gaps"], GAPS_WRONG) for model in (forest, extra, single)],
     *[(model, with_gap_rule, ["gaps"], RIGHT) for model in (forest, extra)],
     (ensemble.GradientBoostingClassifier(**SMALL), scikit_learn, CLASSES, RIGHT),
     (ensemble.HistGradientBoostingClassifier(max_iter=7), scikit_learn, [*CLASSES, "gaps"], RIGHT),
