@@ -69,7 +69,7 @@ END
 
 pulsar start --version "$version" --quick --wait 300 --port "$port" --web-port "$web_port" --bookie-port "$bookie_port"
 says "$version" http "http://127.0.0.1:$web_port/admin/v2/brokers/version"
-cloud provision >provision.log
+cloud broker provision >provision.log
 says "agrees with" cloud doctor
 "$tidegate" cloud --config cloud.toml >cloud.log 2>&1 &
 run_gateway
@@ -91,11 +91,11 @@ if [ "${version%%.*}" -ge 5 ]; then
   admin POST "scalable/$TOPIC/migrate?force=true"
   send $((EVENTS + 1)) $((EVENTS + 100))
   wait_for 60 lane '.link.last_error | contains("scalable topic")'
-  says "is a scalable topic" cloud provision
+  says "is a scalable topic" cloud broker provision
   says "is a scalable topic" cloud doctor
   wait_for 60 grep -q "scalable topic" cloud.log
   admin DELETE "scalable/$TOPIC?force=true"
-  cloud provision >>provision.log
+  cloud broker provision >>provision.log
   wait_for 120 has_stored $((EVENTS + 100))
   echo "ok: delivery resumes after the scalable topic is deleted"
 fi
@@ -105,10 +105,10 @@ wait_for 60 lane '.link.last_error | contains("if the topic does not exist")'
 echo "ok: the gateway names the deleted topic"
 
 if [ "${version%%.*}" -lt 3 ]; then
-  cloud provision >>provision.log
+  cloud broker provision >>provision.log
   admin PUT clusters/other '{"serviceUrl": "http://127.0.0.1:1", "brokerServiceUrl": "pulsar://127.0.0.1:1"}'
   admin POST tenants/tidegate '{"allowedClusters": ["standalone", "other"]}'
   admin POST namespaces/tidegate/telemetry/replication '["standalone", "other"]'
   sed -i 's/partitions = 2/partitions = 4/' cloud.toml
-  says "breaks a replicated topic" cloud provision
+  says "breaks a replicated topic" cloud broker provision
 fi
