@@ -43,7 +43,7 @@ updates:
         patterns: ["*"]
 
   - package-ecosystem: maven
-    directory: /tests/support/s3
+    directories: [/tests/clients, /tests/support/s3]
     schedule:
       interval: quarterly
     cooldown:

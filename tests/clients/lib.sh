@@ -58,7 +58,8 @@ npm_install() {
 
 # compile_java CLASS: compiles CLASS.java of this directory with the Pulsar client of pom.xml, and sets $class_path.
 compile_java() {
-  need javac=default-jdk-headless mvn=maven
+  need_java
+  need javac=openjdk-25-jdk-headless mvn=maven
   class_path="$work:$work/jars/*"
   mvn -q -B -f "$here/pom.xml" dependency:copy-dependencies -DoutputDirectory="$work/jars" >maven.log 2>&1
   javac -proc:none -cp "$class_path" -d "$work" "$here/$1.java"

@@ -1,6 +1,6 @@
 //! Runs S3Proxy, an S3 server that checks signatures and stores objects as files, until dropped.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -72,23 +72,12 @@ impl S3 {
         }
     }
 
-    /// Kills the server and deletes its unfinished uploads, which it writes as NAME-UUID before renaming them.
+    /// Kills the server and deletes its unfinished uploads.
     pub fn kill9(&mut self) {
         if let Some(mut server) = self.server.take() {
             let _ = server.kill();
             let _ = server.wait();
-            remove_unfinished(&self.objects());
-        }
-    }
-}
-
-fn remove_unfinished(dir: &Path) {
-    for entry in std::fs::read_dir(dir).into_iter().flatten() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            remove_unfinished(&path);
-        } else if path.extension().is_some_and(|e| e != "parquet") {
-            std::fs::remove_file(path).unwrap();
+            let _ = std::fs::remove_dir_all(self.objects().join(".s3proxy-tmp"));
         }
     }
 }
@@ -101,7 +90,7 @@ impl Drop for S3 {
 
 /// Returns the directory of the server's JAR files, downloading them on first use.
 fn jars() -> PathBuf {
-    let dir = super::scratch_dir().join("s3proxy-4.1.0");
+    let dir = super::scratch_dir().join("s3proxy-4.4.0");
     let lock = std::fs::File::create(dir.with_extension("lock")).unwrap();
     lock.lock().unwrap();
     if !dir.join("complete").exists() {

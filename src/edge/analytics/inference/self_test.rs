@@ -136,7 +136,7 @@ fn weaknesses(test: Option<&SelfTest>) -> Vec<String> {
 fn untested_gaps(gap_rule: GapRule) -> String {
     let risk = match gap_rule {
         GapRule::TreesWithoutRule => {
-            "the model's trees have no rule for missing values (skl2onnx drops it from scikit-learn's forests)"
+            "the model's trees have no rule for missing values (skl2onnx 1.19 drops it from scikit-learn's forests)"
         }
         GapRule::TreesWithRule => {
             "the model's trees have a rule for missing values that applies only if its inputs set missing to \"nan\""

@@ -59,6 +59,6 @@ fn missing_or_uninformative_model_self_test_causes_a_warning() {
     assert_eq!(warnings(without_gap([0, 1]), GapRule::Unknown), "");
     assert!(warnings(Value::Null, GapRule::Unknown).contains("has no self-test"));
     assert!(warnings(without_gap([0, 0]), GapRule::Unknown).contains("the same answer in output \"y\""));
-    assert!(warnings(without_gap([0, 1]), GapRule::TreesWithoutRule).contains("skl2onnx drops it"));
+    assert!(warnings(without_gap([0, 1]), GapRule::TreesWithoutRule).contains("skl2onnx 1.19 drops it"));
     assert!(warnings(without_gap([0, 1]), GapRule::TreesWithRule).contains("set missing to \"nan\""));
 }
