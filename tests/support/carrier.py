@@ -46,7 +46,7 @@ class Settings:
 
     def change(self, words):
         for name, value in (word.split("=") for word in words):
-            setattr(self, name, self.__annotations__[name](value))
+            setattr(self, name, type(self).__annotations__[name](value))
 
 
 def ip(*words):
