@@ -22,8 +22,6 @@ def ndjson(context, value):
 pub fn check(url: &str, left_out: &[&str]) {
     let url = format!("{url}/openapi.json");
     let examples = size(5, 50).to_string();
-    // One worker: in CPython 3.11.7 `ast.parse`, which schemathesis' strategies use, fails now and then ("recursion depth mismatch")
-    // when two threads are in it.
     let run =
         ["-m", "schemathesis.cli", "run", &url, "--checks", CHECKS, "--max-examples", &examples, "--workers", "1"];
     let seed = seeds(1).start.to_string();

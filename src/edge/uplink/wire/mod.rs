@@ -24,7 +24,7 @@ use tidegate_pulsar::names;
 use tidegate_pulsar::wire::frame::{Sender, message};
 
 /// zstd compression level. Higher levels are slower and do not make batches of sensor readings smaller
-/// (benches/compression.py).
+/// (benches/batch_compression.py).
 const ZSTD_LEVEL: i32 = 1;
 
 thread_local! {

@@ -1,4 +1,4 @@
-"""What compression of batches saves and costs: `python3 benches/compression.py`, with the packages lz4 and zstandard.
+"""What compression of batches saves and costs: `python3 benches/batch_compression.py`, with the packages lz4 and zstandard.
 
 Batches as the uplink makes them: up to 128 KiB of readings of 50 devices, each with the attributes that travel with an event and a
 UUID that cannot be compressed. The processor time is that of the same C libraries that Tidegate is built with.
