@@ -38,6 +38,10 @@ pub fn outbound(shared: &ServerState) -> Result<FullResponse, DaprError> {
     }
 }
 
+/// The release of Dapr whose paths the gateway has: the first with bulk publishing under `/v1.0`. Dapr's SDKs choose
+/// paths by `runtimeVersion`, and fail unless it is a semantic version.
+const DAPR_VERSION: &str = "1.17.0";
+
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Document<'a> {
@@ -73,7 +77,7 @@ pub fn metadata(call: &DaprCall<'_>) -> FullResponse {
     };
     let document = Document {
         id: call.app(),
-        runtime_version: format!("tidegate-{}", env!("CARGO_PKG_VERSION")),
+        runtime_version: format!("{DAPR_VERSION}+tidegate-{}", env!("CARGO_PKG_VERSION")),
         components: pubsubs.map(pubsub).chain(stores.map(store)).collect(),
         extended: Extended { gateway: &gateway.gateway },
     };
