@@ -84,8 +84,10 @@ case $with in
       need "$linker=gcc-${compiler/_/-}"
       need_package libc6-dev-$architecture-cross
     fi
-    # With the default linker of binutils 2.40, the program with inference crashes before main.
-    [ $target != armv7 ] || flags+=' -C link-arg=-fuse-ld=gold'
+    if [ $target = armv7 ]; then
+      # With the default linker of binutils 2.40, the program with inference crashes before main. Rust has its own LLD.
+      flags+=" -C link-arg=-fuse-ld=lld -C link-arg=-B$(dirname "$(rustc --print target-libdir)")/bin/gcc-ld"
+    fi
     variable=${triple//-/_}
     variable=CARGO_TARGET_${variable^^}
     env "${variable}_LINKER=$linker" "${variable}_RUSTFLAGS=$flags" cargo "${build[@]}" --target $triple
