@@ -99,6 +99,7 @@ fi
 if [ $inits = 1 ]; then
   [ "${role:=cloud}-$action-$root" = cloud-install- ] || refuse "--init sets up this machine as a server; omit --role edge, --root, --rollback and --uninstall"
   [ $# -ge 1 ] || refuse "--init needs the server's host name; see install.sh --help"
+  [ -n "$binary$release" ] || refuse "missing --binary FILE or --release FILE; write it before --init, which takes all further options"
 fi
 case $role in edge | cloud) ;; *) refuse "missing or invalid --role; use --role edge (a gateway) or --role cloud" ;; esac
 case $service in '' | systemd | openrc | none) ;; *) refuse "--service must be systemd, openrc or none, not $service" ;; esac

@@ -157,6 +157,8 @@ exits 64 --role edge --binary "$work/small" --purge && says 'requires --uninstal
 token=tgjoin1.c2VjcmV0@fleet.example:443
 exits 64 --join "$token" --role cloud --binary "$work/small" && says 'installs a gateway'
 exits 64 --binary "$work/small" --init cloud.example && says 'sets up this machine'
+! deploy/install.sh --init cloud.example --release FILE >"$work/out" 2>&1 || no 'install.sh accepted --release after --init'
+says 'write it before --init'
 exits 64 --join nonsense --binary "$work/small" && says 'needs a join token'
 exits 64 "--join=$token" --binary "$work/small" && says 'after --join and a space'
 exits 64 --role edge --binary "$work/other-machine" --start && says 'does not run on this machine'
