@@ -76,8 +76,8 @@ pub enum BackupError {
     #[error("the server has replaced parts of its backup meanwhile; run this command again")]
     Overtaken,
     #[error(
-        "{} belongs to another server, and nothing is overwritten; restore on a new machine or to an empty directory. \
-         To undo a \"tidegate init\" that you ran by mistake, see docs/how-to/disasters.md",
+        "{} belongs to an existing server, and nothing is overwritten; restore on a new machine or to an empty \
+         directory. To set that server back, or to undo a \"tidegate init\", see docs/how-to/disasters.md",
         path.display()
     )]
     InUse { path: PathBuf },

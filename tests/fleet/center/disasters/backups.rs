@@ -124,7 +124,7 @@ fn token_of_another_server_stops_a_restore_and_is_a_warning_of_doctor() {
     let dir = tempfile::tempdir().unwrap();
     fs::copy(other.path("admin.token"), dir.path().join("admin.token")).unwrap();
     let (code, _, err) = restore(dir.path());
-    assert!(code == 64 && err.contains("admin.token belongs to another server"), "{code} {err}");
+    assert!(code == 64 && err.contains("admin.token belongs to an existing server"), "{code} {err}");
 }
 
 #[test]
