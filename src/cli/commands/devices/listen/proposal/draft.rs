@@ -43,6 +43,8 @@ pub struct SeenTopic {
     pub sender: Sender,
     pub payload: Option<String>,
     pub is_will: bool,
+    /// Whether it comes from a remembered refusal, which has neither the client ID nor the payload.
+    pub is_remembered: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -271,15 +273,23 @@ fn seen_topics(sample: &TrafficSample) -> Vec<SeenTopic> {
             sender: message.sender.clone(),
             payload: message.payload.clone(),
             is_will: false,
+            is_remembered: false,
         });
     }
     for client in &sample.clients {
-        let will = |topic| SeenTopic { topic, sender: client.sender.clone(), payload: None, is_will: true };
+        let will = |topic| SeenTopic {
+            topic,
+            sender: client.sender.clone(),
+            payload: None,
+            is_will: true,
+            is_remembered: false,
+        };
         topics.extend(client.will_topic.clone().map(will));
     }
     for refusal in sample.refusals.iter().filter(|refusal| refusal.reason != Refusal::SUBSCRIBE) {
         let sender = Sender { device: refusal.device.clone(), ..Sender::default() };
-        let refused = |topic| SeenTopic { topic, sender, payload: None, is_will: refusal.reason == Refusal::WILL };
+        let is_will = refusal.reason == Refusal::WILL;
+        let refused = |topic| SeenTopic { topic, sender, payload: None, is_will, is_remembered: true };
         topics.extend(refusal.topic.clone().map(refused));
     }
     let is_announcement = |topic: &str| Announcement::is_topic(topic) && is_below_prefix(sample, topic);

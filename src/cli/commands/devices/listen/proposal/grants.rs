@@ -23,7 +23,7 @@ pub fn propose(draft: &mut Draft<'_>) -> BTreeMap<String, TopicPermissions> {
         let sender = announcement.sender.clone();
         let topic = announcement.state_topic.clone();
         if is_plain(&topic) && !draft.may_publish(&sender.device, &topic) {
-            let announced = SeenTopic { topic, sender, payload: None, is_will: false };
+            let announced = SeenTopic { topic, sender, payload: None, is_will: false, is_remembered: false };
             refused.entry(announced.sender.device.clone()).or_default().push(announced);
         } else if !draft.may_publish(&sender.device, &announcement.topic) {
             refused.entry(sender.device).or_default();

@@ -33,13 +33,14 @@ pub fn propose(draft: &mut Draft<'_>) {
         if !sender.device.is_empty() {
             draft.client_devices.entry(sender.clone()).or_insert_with(|| sender.device.clone());
         }
-        map_client(draft, sender, |other| other == sender);
+        map_client(draft, sender, |seen| seen.sender == *sender);
     }
-    // A device that connects only to send may have a new client ID each time. Its credential tells which topics are its own.
+    // A device that connects only to send may have a new client ID each time, or none. Its credential tells which
+    // topics are its own.
     for device in disconnected_devices(draft) {
         let sender = Sender { device: device.clone(), ..Sender::default() };
         draft.client_devices.insert(sender.clone(), device.clone());
-        map_client(draft, &sender, |other| other.device == device && !other.client.is_empty());
+        map_client(draft, &sender, |seen| seen.sender.device == device && !seen.is_remembered);
     }
     let rest = open_topics(draft, |seen| !has_other_owner(draft, "", seen));
     for topics in by_level(&rest, 0).into_values() {
@@ -69,7 +70,7 @@ fn disconnected_devices(draft: &Draft<'_>) -> BTreeSet<String> {
     devices.filter(|device| !device.is_empty() && !is_connected(device)).cloned().collect()
 }
 
-fn map_client(draft: &mut Draft<'_>, client: &Sender, is_client: impl Fn(&Sender) -> bool) {
+fn map_client(draft: &mut Draft<'_>, client: &Sender, is_client: impl Fn(&SeenTopic) -> bool) {
     let mut trees = Vec::new();
     // A topic that several devices with a credential use has the name of each without a mapping.
     let is_contested = |seen: &SeenTopic| {
@@ -78,14 +79,14 @@ fn map_client(draft: &mut Draft<'_>, client: &Sender, is_client: impl Fn(&Sender
         has_other_owner(draft, &client.device, seen)
             || senders.any(|other| !other.is_empty() && *other != client.device)
     };
-    let mut sent = open_topics(draft, |seen| is_client(&seen.sender) && !is_contested(seen));
+    let mut sent = open_topics(draft, |seen| is_client(seen) && !is_contested(seen));
     let mut distinct = BTreeSet::new();
     sent.retain(|seen| distinct.insert((seen.topic.clone(), seen.is_will)));
     for mut topics in by_level(&sent, 0).into_values() {
         // Nothing says who has sent a retained message. It belongs to the only client that uses its tree.
         let first_level = level_at(&topics[0].topic, 0).to_owned();
         let is_shared = draft.topics.iter().any(|seen| {
-            level_at(&seen.topic, 0) == first_level && !is_client(&seen.sender) && seen.sender != Sender::default()
+            level_at(&seen.topic, 0) == first_level && !is_client(seen) && seen.sender != Sender::default()
         });
         let scope = if is_shared { root_of(&topics).join("/") } else { first_level };
         let has_other_will = |seen: &SeenTopic| is_presence(seen) && topics.iter().all(|sent| sent.topic != seen.topic);

@@ -99,10 +99,13 @@ fn device_that_connects_only_to_send_is_mapped_like_one_that_stays() {
         ("solar/114182912345/ac/power 1", "solar/114182912345/dc/power 2", "roof: ac/power, dc/power"),
         (r#"lora/up {"devEUI":"24e1","t":1}"#, r#"lora/up {"devEUI":"24e1","t":2}"#, "roof/24e1: t"),
     ] {
-        let mut leaving = sample_of(&[(visit("a"), &[first]), (visit("b"), &[second])]);
-        leaving.clients.clear();
-        leaving.devices.truncate(1);
-        assert_eq!(outline(&proposal_for(&leaving, &[])), [expected]);
+        // mosquitto_pub 2.0 sends an empty client ID by default.
+        for [first_id, second_id] in [["a", "b"], ["", ""]] {
+            let mut leaving = sample_of(&[(visit(first_id), &[first]), (visit(second_id), &[second])]);
+            leaving.clients.clear();
+            leaving.devices.truncate(1);
+            assert_eq!(outline(&proposal_for(&leaving, &[])), [expected]);
+        }
     }
 }
 
