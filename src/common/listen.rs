@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
+use crate::net::limit_segments;
 use crate::observe::limit::Limit;
 use crate::observe::refusals;
 use crate::security::connection_limit::{ConnectionLimit, ConnectionPermit};
@@ -205,6 +206,8 @@ fn listen_exactly(address: SocketAddr) -> io::Result<StdListener> {
     }
     // Lets a restarted gateway bind while connections of the previous process are still in TIME_WAIT.
     socket.set_reuse_address(true)?;
+    // Browsers, commands and devices can be behind a carrier too, and do not limit their packets themselves.
+    limit_segments(&socket, address);
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;

@@ -16,7 +16,7 @@ use crate::support::binary;
 use crate::support::carrier::{Carrier, SERVER_NAME};
 use crate::support::models::noise;
 use crate::support::namespace::is_in_namespace;
-use crate::support::process::{Tidegate, release_script, run};
+use crate::support::process::{Tidegate, release_script, run, run_with_env};
 use crate::support::random::Random;
 use crate::support::receiver::Receiver;
 use crate::support::server::Server;
@@ -298,6 +298,28 @@ fn backlog_arrives_although_large_packets_vanish() {
         site.carrier.set("mtu=1280");
         site.post_numbers(0..300);
         site.assert_stored(300);
+    }
+}
+
+#[test]
+#[ignore = "needs root and network namespaces"]
+fn operator_works_behind_a_slow_carrier_that_drops_large_packets() {
+    if is_in_namespace() {
+        let server = Server::init_named(SERVER_NAME);
+        let dir = tempfile::tempdir().unwrap();
+        let mut carrier = Carrier::start(1, "ip=4 mtu=1280 round_trip_ms=2500");
+        let program = carrier.wrap(binary(), dir.path());
+        let env = [("XDG_CONFIG_HOME", dir.path().to_str().unwrap())];
+        let (code, out, err) = run_with_env(&program, &env, &["operators", "login", &server.token()]);
+        assert_eq!(code, 0, "{out}{err}");
+
+        // Like a browser, curl leaves the size of packets to the kernel.
+        carrier.set("round_trip_ms=50");
+        let url = format!("{}/openapi.json", server.url().replace("127.0.0.1", SERVER_NAME));
+        let ca_file = server.ca_file();
+        let options = ["--fail", "--noproxy", "*", "--max-time", "120", "--cacert", ca_file.to_str().unwrap(), &url];
+        let (code, page, err) = run(&carrier.wrap(Path::new("curl"), dir.path()), &options);
+        assert!(code == 0 && page.len() > 10_000, "{err}");
     }
 }
 

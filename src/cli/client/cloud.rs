@@ -36,7 +36,7 @@ use tidegate_fleet::artifact::{Envelope, SecretKey};
 
 /// Timeout for a response from the cloud's API. It is long because the cloud writes each change to Pulsar and reads it
 /// back before it responds.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Maximum size of a response, enough for the full state of 1,000 gateways.
 const RESPONSE_BYTES_MAX: u64 = 32 << 20;
@@ -123,8 +123,8 @@ pub fn error_text(error: &ureq::Error, url: &str) -> String {
 
 pub fn unreachable_error(cloud: &str, reason: &str) -> CliError {
     CliError::temporary(format!(
-        "cannot reach the server at {cloud}: {reason}; check that `tidegate standalone` or `tidegate cloud` is \
-         running and that --cloud or --config is correct"
+        "cannot reach the server at {cloud}: {reason}; check the network, and that `tidegate standalone` or \
+         `tidegate cloud` runs there. For another server, run `tidegate operators login`, or pass --cloud or --config"
     ))
 }
 

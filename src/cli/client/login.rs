@@ -20,8 +20,8 @@ const FORMAT: u32 = 2;
 /// Maximum size of the saved file, enough for the CAs of a whole operating system.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Timeout for fetching the trust bundle. Every command waits this long for a server that does not respond.
-const BUNDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for asking for a newer trust bundle. Every command waits this long for a server that does not respond.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Login {
@@ -104,7 +104,7 @@ impl Login {
     /// Ignores errors, because the command's own request reports them.
     fn newer_bundle(&self) -> Option<TrustBundle> {
         let known = self.bundle.as_ref()?;
-        let chain = fetch_bundle(&self.url, &known.full_version()).ok()??;
+        let chain = fetch_bundle(&self.url, &known.full_version(), REFRESH_TIMEOUT).ok()??;
         Some(known.follow(&chain).bundle).filter(|newest| newest != known)
     }
 }
@@ -121,9 +121,9 @@ pub enum FetchError {
 
 /// Fetches the trust bundles from `url`, unless the newest has the version `known`. The server is not verified, so the
 /// caller must verify them.
-pub fn fetch_bundle(url: &str, known: &str) -> Result<Option<BundleChain>, FetchError> {
+pub fn fetch_bundle(url: &str, known: &str, within: Duration) -> Result<Option<BundleChain>, FetchError> {
     let tls = TlsConfig::builder().disable_verification(true).build();
-    let agent = http_agent::builder(url).tls_config(tls).timeout_global(Some(BUNDLE_TIMEOUT)).build().new_agent();
+    let agent = http_agent::builder(url).tls_config(tls).timeout_global(Some(within)).build().new_agent();
     let response = agent.get(format!("{url}{PATH}?bundle={known}")).call()?;
     let status = response.status();
     let body = response.into_body().into_with_config().limit(MESSAGE_BYTES_MAX as u64).read_to_vec();

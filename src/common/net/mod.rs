@@ -22,4 +22,5 @@ pub use outage::{Failure, Outage, RetrySchedule};
 pub use progress::{Progress, TimeoutError, client_slack};
 pub use proxy::ProxyRule;
 pub use traffic::CountingStream;
+pub(crate) use traffic::limit_segments;
 pub use tunnel::ProxyError;

@@ -95,13 +95,20 @@ pub(super) fn needs_name_server(host: &str) -> bool {
     host.parse::<IpAddr>().is_err() && !host.eq_ignore_ascii_case("localhost")
 }
 
+/// Keeps the packets of both directions within [`SEGMENT_BYTES_MAX`], unless `address` is a loopback address.
+///
+/// The handshake announces the size, so call this before `socket` connects to `address`, or listens on it.
+pub(crate) fn limit_segments(socket: &socket2::Socket, address: SocketAddr) {
+    if !address.ip().is_loopback() {
+        // A kernel without the option can still connect.
+        let _ = socket.set_tcp_mss(SEGMENT_BYTES_MAX);
+    }
+}
+
 /// Connects to `address`, and counts the attempt even if it fails or the future is dropped.
 pub(super) async fn connect(address: SocketAddr, traffic: &ByteCounter) -> io::Result<CountingStream> {
     let (socket, header) = if address.is_ipv4() { (TcpSocket::new_v4()?, 40) } else { (TcpSocket::new_v6()?, 60) };
-    if !address.ip().is_loopback() {
-        // The SYN announces the size, so this must come first. A kernel without the option can still connect.
-        let _ = SockRef::from(&socket).set_tcp_mss(SEGMENT_BYTES_MAX);
-    }
+    limit_segments(&SockRef::from(&socket), address);
     let mut attempt = AttemptGuard { socket: Some(socket.as_fd().try_clone_to_owned()?), header, traffic };
     let socket = Arc::new(Mutex::new(Socket::new(socket.connect(address).await?)));
     attempt.socket = None;
@@ -289,6 +296,17 @@ mod tests {
         runtime.spawn_blocking(|| std::thread::sleep(LOCAL_LOOKUP_MAX * 10));
         runtime.block_on(lookup("localhost", 6650, &traffic)).unwrap();
         assert_eq!(traffic.bytes(), 0);
+    }
+
+    /// A Pulsar cluster does not limit its packets, as Tidegate's own listeners do.
+    #[tokio::test]
+    async fn connection_to_another_machine_asks_for_small_segments() {
+        let listener = bound().listen(1).unwrap();
+        // This address reaches the listener, and is no loopback address.
+        let address = SocketAddr::from(([0, 0, 0, 0], listener.local_addr().unwrap().port()));
+        let _stream = connect(address, &ByteCounter::default()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        assert!(SockRef::from(&accepted).tcp_mss().unwrap() <= SEGMENT_BYTES_MAX);
     }
 
     #[tokio::test]

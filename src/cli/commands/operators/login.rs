@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use crate::client::cloud::{CloudClient, read_token, unreachable_error};
+use crate::client::cloud::{CloudClient, RESPONSE_TIMEOUT, read_token, unreachable_error};
 use crate::client::login::{Login, fetch_bundle};
 use crate::credentials::key_file::secret_key;
 use crate::credentials::server_files::read_cas;
@@ -109,7 +109,8 @@ fn login_of(args: &LoginArgs, text: String) -> Result<Login, CliError> {
         (url, _) => {
             let token = JoinToken::parse(&text, TokenKind::Operator).map_err(CliError::usage)?;
             let url = url.unwrap_or_else(|| format!("https://{}", token.address));
-            let chain = fetch_bundle(&url, "0").map_err(|error| unreachable_error(&url, &error.to_string()))?;
+            let chain = fetch_bundle(&url, "0", RESPONSE_TIMEOUT)
+                .map_err(|error| unreachable_error(&url, &error.to_string()))?;
             let chain = chain.ok_or_else(|| unreachable_error(&url, "it has no trust bundle"))?;
             let bundle = token.verify(&chain);
             Ok(Login::with_bundle(url, text, bundle.map_err(CliError::usage)?))
