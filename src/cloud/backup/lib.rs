@@ -36,12 +36,12 @@ use self::repository::RepositoryError;
 pub use self::writer::{ensure_own_snapshots, own_repository, start_next_repository};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_store::sinks::bucket::BucketError;
-use tidegate_store::stored::FileError;
+use tidegate_store::stored::{self, FileError};
 use tidegate_topics::TopicError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("cannot use {0}; check the path, the disk and the permissions")]
+    #[error("cannot use {0}; {remedy}", remedy = stored::remedy(&.0.source))]
     File(#[from] FileError),
     #[error(transparent)]
     Bucket(#[from] BucketError),

@@ -42,7 +42,7 @@ pub use self::read::{FileCopy, Snapshot, Snapshots};
 pub use self::write::{Entry, Opener, Source};
 use tidegate_common::sys::files;
 use tidegate_store::sinks::bucket::BucketError;
-use tidegate_store::stored::FileError;
+use tidegate_store::stored::{self, FileError};
 
 /// Files are cut at fixed offsets, because no file of a server moves its content.
 const BLOB_BYTES: usize = 4 << 20;
@@ -84,7 +84,7 @@ pub struct Damage {
 
 #[derive(Debug, thiserror::Error)]
 pub enum RepositoryError {
-    #[error("cannot use {0}; check the path, the disk and the permissions")]
+    #[error("cannot use {0}; {remedy}", remedy = stored::remedy(&.0.source))]
     File(#[from] FileError),
     #[error(transparent)]
     Bucket(#[from] BucketError),

@@ -69,6 +69,17 @@ impl FileError {
     }
 }
 
+/// Returns what the operator should do about an `error` of a file. Under systemd, a healthy disk can look read-only.
+pub fn remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::ReadOnlyFilesystem => {
+            "check the disk, and restart the service: systemd lets it write only to those directories of its \
+             ReadWritePaths= that exist at its start"
+        }
+        _ => "check the path, the disk and the permissions",
+    }
+}
+
 impl From<FileError> for io::Error {
     fn from(error: FileError) -> Self {
         Self::new(error.source.kind(), error)

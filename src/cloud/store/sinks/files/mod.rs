@@ -22,7 +22,7 @@ use super::recovery;
 use super::state::{self, CurrentFile, FileSinkState, LogExtent, StateError};
 use crate::checkpoint::Checkpoint;
 use crate::retention;
-use crate::stored::{FileError, inventory, listing};
+use crate::stored::{self, FileError, inventory, listing};
 use tidegate_cloud_config::FilesSink;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -47,7 +47,7 @@ pub enum FilesError {
     #[error("another process writes to {}; stop it, or give this sink another directory", dir.display())]
     InUse { dir: PathBuf },
     #[error("file sink error: {action} {}: {source}; nothing is lost because the broker keeps the events until a retry \
-         succeeds", path.display())]
+         succeeds; {}", path.display(), stored::remedy(source))]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error(
         "cannot load {}: {reason}; run the version that wrote it, or remove it to rebuild it from the files",

@@ -356,6 +356,12 @@ fn file_sink_detects_removal_of_its_open_file() {
 }
 
 #[test]
+fn read_only_directory_points_to_the_limits_of_the_service() {
+    let error = failed("cannot create directory", Path::new("/srv/events"))(io::ErrorKind::ReadOnlyFilesystem.into());
+    assert!(error.to_string().contains("ReadWritePaths="), "{error}");
+}
+
+#[test]
 fn failed_sink_write_or_sync_keeps_the_previous_commit() {
     let lane = LaneFixture::new();
     lane.store(1);
