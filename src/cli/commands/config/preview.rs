@@ -98,7 +98,10 @@ impl<'c> Documents<'c> {
             all.append(&Difference::between(&old_settings, &new_settings));
             if let Some((_, new)) = old.as_ref().zip(new).filter(|(old, new)| old.scope.needs != new.scope.needs) {
                 let needs = Vec::from_iter(new.scope.needs.iter().map(Layer::to_string));
-                all.text += &format!("  ! the layers that it needs change to [{}]\n", needs.join(", "));
+                all.text += &match needs.as_slice() {
+                    [] => "  ! from now on, this layer also runs without any other\n".to_owned(),
+                    needs => format!("  ! from now on, this layer runs only together with {}\n", needs.join(" and ")),
+                };
             }
         }
         if let Some(new) = new.filter(|_| !claims.is_empty()) {
