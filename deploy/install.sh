@@ -523,6 +523,16 @@ join_fleet() {
     fail "$name is installed, but has not joined; correct the problem above, then run: tidegate join TOKEN"
 }
 
+init_server() { # HOST [OPTION …]
+  # An interrupted "tidegate init" leaves cloud.toml in .init, and must run again.
+  if [ -e /etc/tidegate/cloud ] && [ ! -e /etc/tidegate/.init/cloud.toml ]; then
+    say "this server was set up before, so --init is ignored; it keeps its name, its keys and $config"
+    return
+  fi
+  "$program" init --name "$@" ||
+    fail "$name is installed, but \"tidegate init --name $*\" has failed; its message above says what to do"
+}
+
 rollback() {
   [ -e "$program.previous" ] || refuse "cannot roll back: $program.previous does not exist"
   binary=$program.wanted # the upgrade overwrites tidegate.previous
@@ -583,8 +593,7 @@ case $action in
     install
     save_key
     [ $joins = 0 ] || join_fleet
-    [ $inits = 0 ] || "$program" init --name "$@" ||
-      fail "$name is installed, but \"tidegate init --name $*\" has failed; its message above says what to do" ;;
+    [ $inits = 0 ] || init_server "$@" ;;
   rollback) rollback ;;
   uninstall) uninstall ;;
 esac
