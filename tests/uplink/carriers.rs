@@ -309,7 +309,8 @@ fn operator_works_behind_a_slow_carrier_that_drops_large_packets() {
         let dir = tempfile::tempdir().unwrap();
         let mut carrier = Carrier::start(1, "ip=4 mtu=1280 round_trip_ms=2500");
         let program = carrier.wrap(binary(), dir.path());
-        let env = [("XDG_CONFIG_HOME", dir.path().to_str().unwrap())];
+        let home = dir.path().join("home");
+        let env = [("XDG_CONFIG_HOME", home.to_str().unwrap())];
         let (code, out, err) = run_with_env(&program, &env, &["operators", "login", &server.token()]);
         assert_eq!(code, 0, "{out}{err}");
 
