@@ -298,7 +298,7 @@ mod tests {
         assert_eq!(traffic.bytes(), 0);
     }
 
-    /// A Pulsar cluster does not limit its packets, as Tidegate's own listeners do.
+    /// Tidegate's own listeners limit their packets, but a Pulsar cluster does not.
     #[tokio::test]
     async fn connection_to_another_machine_asks_for_small_segments() {
         let listener = bound().listen(1).unwrap();
