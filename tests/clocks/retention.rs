@@ -51,12 +51,21 @@ impl TimedSite {
     /// Stores an event, and waits until it is in a Parquet file.
     fn store_event(&mut self) {
         let events_before = self.stored_events();
+        self.deliver_event();
+        self.site.wait(0, "/v1/status", |_| self.stored_events() > events_before);
+        self.wait_until_converted();
+    }
+
+    fn deliver_event(&mut self) {
         self.events += 1;
         let url = format!("{}/v1/devices/oven/events", self.site.gateways[0].url());
         web::post(url).send_json(json!({ "heat": self.events })).unwrap();
         self.site.wait(0, "/v1/audit", |audit| audit["totals"]["delivered"] == self.events);
+    }
+
+    fn wait_until_converted(&self) {
         let is_converted = || event_files(&self.lane()).is_ok_and(|files| files.iter().all(|file| is_parquet(file)));
-        self.site.wait(0, "/v1/status", |_| self.stored_events() > events_before && is_converted());
+        self.site.wait(0, "/v1/status", |_| is_converted());
     }
 
     fn lane(&self) -> PathBuf {
@@ -146,6 +155,19 @@ fn files_from_a_wrong_clock_expire_by_their_true_age() {
     assert_eq!(timed.stored_events(), 2);
     timed.time.skip(6 * DAY);
     timed.run_until("the deletion after a year", |timed| timed.stored_events() == 0);
+}
+
+#[test]
+fn events_from_just_between_a_jump_back_and_a_kill_are_kept() {
+    let mut timed = TimedSite::start("clock-kill", "");
+    for days in [-500, -600, -700] {
+        timed.set_error(days);
+        timed.deliver_event();
+        timed.restart_with_error(0);
+        timed.run_retention();
+        timed.wait_until_converted();
+        assert_eq!(timed.stored_events() as u64, timed.events);
+    }
 }
 
 #[test]

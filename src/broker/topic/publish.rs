@@ -231,7 +231,7 @@ impl Topic {
             let written =
                 target.and_then(|(segment, snapshot)| self.write(segment, snapshot.as_deref(), first, &entries));
             state = self.lock();
-            result = written.map(|segment| self.record_write(&mut state, segment));
+            result = written.map(|segment| Self::record_write(&mut state, segment));
         }
         if result.is_err() {
             // The entries that arrived meanwhile must not be stored without their predecessors.
@@ -275,7 +275,11 @@ impl Topic {
         let appended = entries.iter().map(|(sequence, bytes)| record::size(*sequence, bytes)).sum();
         let zeros = space.reserve_zeros(segment.zeros_after(appended, space.segment_bytes()));
         let before = segment.disk_bytes();
-        let written = segment.append(snapshot, first, entries, zeros);
+        let written = self.store.retention_clock.stamping(|| {
+            let written = segment.append(snapshot, first, entries, zeros);
+            segment.modified_ms = self.store.clock.unix_ms_or_zero();
+            written
+        });
         if written.is_ok() {
             space.count((segment.disk_bytes() - before).cast_signed());
         }
@@ -283,16 +287,12 @@ impl Topic {
         written.map(|()| segment).map_err(|e| self.store.disk_error("write", &e))
     }
 
-    fn record_write(&self, state: &mut State, mut segment: Segment) {
+    fn record_write(state: &mut State, segment: Segment) {
         let log = &mut state.log;
-        let now_ms = self.store.clock.unix_ms_or_zero();
-        // The retention clock must see each wrong time that becomes a stamp.
-        self.store.retention_clock.ages();
         if log.segments.pop_if(|last| last.ledger == segment.ledger).is_none() {
-            log.open_since_ms = Some(now_ms);
+            log.open_since_ms = Some(segment.modified_ms);
             log.snapshot_ledger = segment.ledger;
         }
-        segment.modified_ms = now_ms;
         log.segments.push(segment);
     }
 

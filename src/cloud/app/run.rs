@@ -343,7 +343,8 @@ impl SinkStarter<'_> {
             observers = Observers::new([Box::new(self.live.clone())]);
             self.tasks.spawn_contained("standby live stream", standby::run(consume.clone(), observers.clone()));
         }
-        let setup = lane::LaneSetup { consume, sink: sink.clone(), lock, clock: self.clock.clone(), observers };
+        let (clock, retention_clock) = (self.clock.clone(), self.retention_clock.clone());
+        let setup = lane::LaneSetup { consume, sink: sink.clone(), lock, clock, retention_clock, observers };
         self.tasks.spawn("cloud lane", lane::run(setup));
         Ok(())
     }

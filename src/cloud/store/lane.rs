@@ -7,6 +7,7 @@
 //! partitions of all processes, which causes the next conflict.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -24,6 +25,7 @@ use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
 use tidegate_cloud_config::Sink;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::{random, tasks};
 use tidegate_pulsar::wire::LinkError;
 use tidegate_topics::{Cluster, TopicError};
@@ -68,6 +70,7 @@ pub struct LaneSetup {
     pub lock: LaneLock,
     /// Source of the timestamps in file names.
     pub clock: Clock,
+    pub retention_clock: Arc<RetentionClock>,
     pub observers: Observers,
 }
 
@@ -217,7 +220,7 @@ fn store(
             let _ = opened.send(writer.through().clone());
         }
         let started = Instant::now();
-        match writer.run(&mut chunks, runtime) {
+        match writer.run(&mut chunks, &setup.retention_clock, runtime) {
             Err(e) if e.is_overtaken() && sinks::is_shared(&setup.sink) => {
                 tracing::info!(lane = &**monitor.lane(), sink = setup.sink.name(), "{e}");
             }
@@ -238,7 +241,7 @@ fn store(
 
 /// Opens the sink and creates the lane's writer. Returns `None` if another cluster has the lease.
 fn open_writer(setup: &LaneSetup, runtime: &Handle) -> Result<Option<LaneWriter>, SinkError> {
-    let LaneSetup { consume, sink, lock, clock, observers } = setup;
+    let LaneSetup { consume, sink, lock, clock, observers, .. } = setup;
     let monitor = consume.monitor.clone();
     let metrics = consume.metrics.clone();
     let opened = sinks::open(sink, lock, &consume.pulsar, monitor.lane(), clock, runtime, &consume.stopping)

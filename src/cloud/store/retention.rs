@@ -23,7 +23,7 @@ pub const PART: &str = "old events";
 /// The component under which it shows that a jump of the clock holds deletion back.
 pub const CLOCK_PART: &str = "system clock";
 
-/// Interval at which the clock is watched. A wrong time that lasts less long can go unnoticed.
+/// Interval at which the clock is watched. A wrong time that lasts less long is noticed only by the writes during it.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// A limit is enforced in steps of this share, because only completed files are deleted.
 pub(super) const STEPS: u32 = 8;

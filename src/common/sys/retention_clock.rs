@@ -7,7 +7,8 @@
 //! Data that is stamped by a clock that is behind would look old once the clock is right. The periods in which that
 //! happened are remembered, and [`DataAges`] corrects their stamps.
 //!
-//! Architecture invariant: whatever deletes by age takes the present from a [`RetentionClock`].
+//! Architecture invariant: whatever deletes by age takes the present from a [`RetentionClock`], and that clock sees
+//! each time that becomes a stamp.
 
 use std::fs::File;
 use std::io;
@@ -147,6 +148,22 @@ impl RetentionClock {
             now_ms: state.time.now_ms.min(state.wall_ms),
             latest_ms: state.time.now_ms.max(state.wall_ms),
             slow_periods: state.time.slow_periods.clone(),
+        }
+    }
+
+    /// Runs `write`, which gives data a stamp. If the system clock is behind, that is saved at once, because after a
+    /// crash nothing else would tell that the data is new. Blocks on disk I/O only while the clock is behind.
+    pub fn stamping<T>(&self, write: impl FnOnce() -> T) -> T {
+        self.save_if_behind();
+        let result = write();
+        self.save_if_behind();
+        result
+    }
+
+    fn save_if_behind(&self) {
+        let is_behind = self.advance().time.jump_ms < 0;
+        if is_behind {
+            self.save_if_due();
         }
     }
 
@@ -461,6 +478,23 @@ mod tests {
             let is_kept = |stamp_ms| restarted.ages().slow_stamps_since(cutoff_ms).any(|ms| ms.contains(&stamp_ms));
             assert_eq!([stale_ms, stale_ms + DAY_MS].map(is_kept), [false, true], "{stale_ms}");
         }
+    }
+
+    #[test]
+    fn stamp_from_just_before_a_crash_has_its_true_age() {
+        let dir = tempfile::tempdir().unwrap();
+        let (clock, hand) = Clock::set_to(START_MS);
+        let age_after_crash = |stamp_ms| {
+            let (right_clock, _) = Clock::set_to(START_MS);
+            days_old(&RetentionClock::open(dir.path(), right_clock), stamp_ms)
+        };
+        let retention = RetentionClock::open(dir.path(), clock);
+        let [before_ms, during_ms] = [START_MS - 400 * DAY_MS, START_MS - 800 * DAY_MS];
+
+        hand.store(before_ms, Relaxed);
+        assert_eq!(retention.stamping(|| age_after_crash(before_ms)), 0);
+        retention.stamping(|| hand.store(during_ms, Relaxed));
+        assert_eq!(age_after_crash(during_ms), 0);
     }
 
     #[test]

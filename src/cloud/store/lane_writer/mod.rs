@@ -24,6 +24,7 @@ use super::observer::{ObservedEvent, Observer, Observers};
 use super::sinks::{CommitStats, Event, LaneSink, SinkError};
 use tidegate_audit::{EventArrival, Summary, Verdict};
 use tidegate_common::event::Timestamp;
+use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_common::sys::watchdog::WatchedWork;
 use tidegate_pulsar::names::RunStart;
 use tidegate_pulsar::wire::Payload;
@@ -153,48 +154,62 @@ impl LaneWriter {
     }
 
     /// Stores messages from `chunks` until all senders are dropped, then makes a final commit.
-    pub fn run(mut self, chunks: &mut mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<(), SinkError> {
+    pub fn run(
+        mut self,
+        chunks: &mut mpsc::Receiver<MessageChunk>,
+        retention_clock: &RetentionClock,
+        runtime: &Handle,
+    ) -> Result<(), SinkError> {
         let work = WatchedWork::new(format!("writer of lane {}", self.monitor.lane()));
         self.follow_erasures()?;
         loop {
-            let next = self.next(chunks, runtime)?;
+            let input = self.next(chunks, runtime)?;
+            let is_last = matches!(input, WriterInput::End);
             // The watchdog covers only local sinks: an unresponsive database is no reason to restart this process.
             let _piece = self.sink.is_local().then(|| work.start());
-            self.follow_erasures()?;
-            match next {
-                WriterInput::Chunk(chunk) => {
-                    self.handle_chunk(chunk)?;
-                    let is_busy = self.sink.is_busy();
-                    if !is_busy {
-                        self.end_commit()?;
-                    }
-                    let may_grow = is_busy && self.raw_bytes < BUSY_BYTES;
-                    if !may_grow && (self.is_full() || self.due().is_some_and(|at| at <= Instant::now())) {
-                        self.commit()?;
-                    }
-                }
-                WriterInput::Due => self.commit()?,
-                // A reachable database with nothing uncommitted has recovered. A disk that was full proves its recovery
-                // only by a commit. One without events counts once it is clear that none are waiting.
-                WriterInput::Idle if (!self.sink.is_local() || self.has_committed) && self.dirty_since.is_none() => {
-                    self.refresh()?;
-                    self.monitor.clear_problem(self.monitor.sink());
-                }
-                WriterInput::Idle | WriterInput::Erasure => {}
-                WriterInput::Reported => self.handle_reports(),
-                WriterInput::End => {
-                    if self.dirty_since.is_some() {
-                        self.commit()?;
-                    }
-                    return self.end_commit();
-                }
-            }
-            if self.monitor.has_requests() {
-                self.handle_requests()?;
-            } else if self.dirty_since.is_none() && self.refreshed.elapsed() >= REFRESH_INTERVAL {
-                self.refresh()?;
+            retention_clock.stamping(|| self.handle_input(input))?;
+            if is_last {
+                return Ok(());
             }
         }
+    }
+
+    fn handle_input(&mut self, input: WriterInput) -> Result<(), SinkError> {
+        self.follow_erasures()?;
+        match input {
+            WriterInput::Chunk(chunk) => {
+                self.handle_chunk(chunk)?;
+                let is_busy = self.sink.is_busy();
+                if !is_busy {
+                    self.end_commit()?;
+                }
+                let may_grow = is_busy && self.raw_bytes < BUSY_BYTES;
+                if !may_grow && (self.is_full() || self.due().is_some_and(|at| at <= Instant::now())) {
+                    self.commit()?;
+                }
+            }
+            WriterInput::Due => self.commit()?,
+            // A reachable database with nothing uncommitted has recovered. A disk that was full proves its recovery
+            // only by a commit. One without events counts once it is clear that none are waiting.
+            WriterInput::Idle if (!self.sink.is_local() || self.has_committed) && self.dirty_since.is_none() => {
+                self.refresh()?;
+                self.monitor.clear_problem(self.monitor.sink());
+            }
+            WriterInput::Idle | WriterInput::Erasure => {}
+            WriterInput::Reported => self.handle_reports(),
+            WriterInput::End => {
+                if self.dirty_since.is_some() {
+                    self.commit()?;
+                }
+                return self.end_commit();
+            }
+        }
+        if self.monitor.has_requests() {
+            self.handle_requests()?;
+        } else if self.dirty_since.is_none() && self.refreshed.elapsed() >= REFRESH_INTERVAL {
+            self.refresh()?;
+        }
+        Ok(())
     }
 
     fn next(&mut self, chunks: &mut mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<WriterInput, SinkError> {

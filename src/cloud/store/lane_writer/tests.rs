@@ -8,6 +8,7 @@ use super::testing::{Bench, chunk, message};
 use super::*;
 use crate::sinks;
 use tidegate_cloud_config::FilesSink;
+use tidegate_common::sys::clock::Clock;
 use tidegate_fleet::report::{LaneProgress, LostEvents, RunProgress};
 
 impl Bench {
@@ -28,6 +29,11 @@ impl Bench {
         }
         String::from_utf8(text).unwrap()
     }
+}
+
+fn run(writer: LaneWriter, chunks: &mut mpsc::Receiver<MessageChunk>, retention_clock: &RetentionClock) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    writer.run(chunks, retention_clock, runtime.handle()).unwrap();
 }
 
 #[test]
@@ -263,9 +269,27 @@ fn sink_commits_event_that_arrives_during_the_previous_commit() {
     let more = chunk(&acks, vec![message("a.b.c", 2, 2, 0, 1)]);
     let meanwhile: Box<dyn FnOnce()> = Box::new(move || send.try_send(more).unwrap());
     let table = Table { goes_on: true, meanwhile: Some(meanwhile), ..Table::default() };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    bench.open_table(table, Checkpoint::default()).run(&mut receive, runtime.handle()).unwrap();
+    let retention_clock = RetentionClock::open(bench.dir.path(), Clock::system());
+    run(bench.open_table(table, Checkpoint::default()), &mut receive, &retention_clock);
     assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 2 }));
+}
+
+#[test]
+fn event_that_a_slow_clock_stamps_just_before_a_crash_is_not_old() {
+    const NOW_MS: i64 = 1_800_000_000_000;
+    const STAMP_MS: i64 = NOW_MS - 400 * 86_400_000;
+    let bench = Bench::new();
+    let (clock, hand) = Clock::set_to(NOW_MS);
+    let retention_clock = RetentionClock::open(bench.dir.path(), clock.clone());
+    let (send, mut receive) = mpsc::channel(1);
+    send.try_send(chunk(&Arc::new(watch::channel(None).0), vec![message("a.b.c", 1, 1, 0, 1)])).unwrap();
+    drop(send);
+
+    hand.store(STAMP_MS, Ordering::Relaxed);
+    run(bench.open(), &mut receive, &retention_clock);
+    hand.store(NOW_MS, Ordering::Relaxed);
+    let age = RetentionClock::open(bench.dir.path(), clock).ages().age(STAMP_MS);
+    assert!(age < Duration::from_secs(3600), "{age:?}");
 }
 
 #[test]
