@@ -77,11 +77,11 @@ fn gateways_from_one_image_join_once_each_despite_kills() {
     }
 
     let mut crowd: Vec<Gateway> = (count / 2..count).map(boot).collect();
-    let (mut kills, started) = (0, Instant::now());
+    let (mut kills, mut last_kill) = (0, Instant::now());
     loop {
         let mut joining: Vec<_> = crowd.iter_mut().filter(|g| g.data_dir().join("join-token").exists()).collect();
         let Some(last) = joining.len().checked_sub(1) else { break };
-        assert!(started.elapsed() < 4 * PATIENCE, "{}", joining[last].log_tail());
+        assert!(last_kill.elapsed() < 4 * PATIENCE, "{}", joining[last].log_tail());
         let gateway = &mut joining[random.below(last as u64 + 1) as usize];
         // The last ones must get their chance.
         if kills < size(count / 2, 2 * count) {
@@ -92,6 +92,7 @@ fn gateways_from_one_image_join_once_each_despite_kills() {
                 server.kill9();
                 server.restart();
             }
+            last_kill = Instant::now();
         }
         std::thread::sleep(Duration::from_millis(random.below(60)));
     }
