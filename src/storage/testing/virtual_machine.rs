@@ -179,8 +179,13 @@ impl VirtualMachine {
         for program in [Path::new("/bin/busybox"), program] {
             let libraries = Command::new("ldd").arg(program).output().unwrap();
             let libraries = String::from_utf8_lossy(&libraries.stdout).into_owned();
-            for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
-                let place = root.join(library.trim_start_matches('/'));
+            for line in libraries.lines() {
+                let Some(library) = line.split_whitespace().find(|word| word.starts_with('/')) else { continue };
+                // The machine's loader knows only its default folders, and not that of a compiler in /opt.
+                let place = match line.trim().split_once(" => ") {
+                    Some((name, _)) if !name.starts_with('/') => root.join("lib").join(name),
+                    _ => root.join(library.trim_start_matches('/')),
+                };
                 fs::create_dir_all(place.parent().unwrap()).unwrap();
                 fs::copy(library, place).unwrap();
             }
