@@ -303,6 +303,13 @@ make_config() {
   # tidegate assigns new keys to the owner of their directory.
   directory "$user:$user" 0750 "$root/etc/tidegate/tls"
   directory "$user:$user" 0750 "$root$data"
+  # A mounted card, or a first try with sudo. Only systemd would correct the owner of all files itself.
+  if [ -z "$root" ] && [ -n "$(find "$data" -prune -type d -user 0)" ]; then
+    chown -Rh "$user:$user" "$data" ||
+      fail "cannot give $data to the user $user; it needs a writable file system that has owners, such as ext4"
+    chmod 0750 "$data"
+    say "gave $data to the user $user; it was root's"
+  fi
   [ ! -e "$config" ] || return 0
   example=$here/../config/$role.toml
   [ -r "$example" ] || example=$root/usr/share/doc/tidegate/$role.toml

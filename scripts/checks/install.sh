@@ -405,6 +405,8 @@ for dir in /etc /usr/local /var/lib /var/log; do
   mkdir -p "$1$dir/upper" "$1$dir/work"
   mount -t overlay overlay -o "lowerdir=$dir,upperdir=$1$dir/upper,workdir=$1$dir/work" "$dir"
 done
+# This machine may have files from its own use of Tidegate. They vanish only from the overlays.
+find /etc /usr/local /var/lib /var/log -name '*tidegate*' -prune -exec rm -rf {} +
 # Like /tmp on a small gateway: in memory, too small for the binary, and noexec.
 mkdir "$1/tmp"
 mount -t tmpfs -o noexec,size=1M tmpfs "$1/tmp"
@@ -414,8 +416,12 @@ export TMPDIR=$1/tmp
 server=$!
 trap 'systemctl stop tidegate-edge; kill $server' EXIT
 installer() { deploy/install.sh --role edge --service systemd "$@"; }
-mkdir -p /etc/tidegate
-printf 'TIDEGATE_HTTP_LISTEN=%s\nTIDEGATE_MQTT_LISTEN="off"\n' "$2" >/etc/tidegate/edge.env
+configure() {
+  mkdir -p /etc/tidegate
+  printf 'TIDEGATE_HTTP_LISTEN=%s\nTIDEGATE_MQTT_LISTEN="off"\n' "$1" >/etc/tidegate/edge.env
+}
+post() { curl -fsS -m 30 -H 'content-type: application/json' -d '{"n":1}' "http://$1/v1/devices/d/events"; }
+configure "$2"
 installer --binary "$3"
 id tidegate
 [ "$(stat -c %U:%G:%a /etc/tidegate/edge.toml /etc/tidegate/tls /var/lib/tidegate /usr/local/bin/tidegate | xargs)" = \
@@ -437,12 +443,26 @@ cmp "$3" /usr/local/bin/tidegate
 [ -z "$(ls -A "$TMPDIR")" ]
 installer --uninstall --purge
 [ -z "$(find /etc /usr/local /var/lib /var/log -name '*tidegate*' -print)" ]
-! id tidegate 2>/dev/null
+if id tidegate 2>/dev/null; then exit 1; fi
+
+# A first try as root leaves an event in the directory that the service will use.
+TIDEGATE_GATEWAY_DATA_DIR=/var/lib/tidegate TIDEGATE_HTTP_LISTEN=$2 TIDEGATE_MQTT_LISTEN=off "$3" edge >"$1/try.log" 2>&1 &
+try=$!
+trap 'systemctl stop tidegate-edge; kill $server $try' EXIT
+for _ in $(seq 300); do ! curl -fs "http://$2/readyz" || break; sleep 0.2; done
+post "$2" | grep -q '"last":1}'
+kill $try
+wait $try
+trap 'systemctl stop tidegate-edge; kill $server' EXIT
+configure "$2"
+installer --binary "$3"
+post "$2" | grep -q '"last":2}'
 MACHINE
   rm -rf "$MANAGER" && mkdir "$MANAGER" "$work/cover"
   ROOT='' unshare -m --propagation private bash -e "$work/machine" "$work/cover" "${edge#http://}" "$work/v1" "$work/hangs" "$work/v2" \
     "${ports[2]}" "${ports[3]}" "${ports[4]}" >"$work/out" 2>&1 || no "installation as root"
   ok "as root: user, owners and modes are correct; the service runs as that user and joins; a bad upgrade rolls back; --purge leaves nothing; no binary runs from /tmp"
+  ok "the service continues with the events of a first try as root"
 else
   not_run 'an installation as root' 'it needs root, mount namespaces, and no user tidegate'
 fi
