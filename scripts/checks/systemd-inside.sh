@@ -65,7 +65,8 @@ install_and_upgrade() {
 
   before=$(pid)
   systemctl reload tidegate-edge
-  [ "$(pid)" = "$before" ] && [ "$(state)" = active ]
+  [ "$(pid)" = "$before" ]
+  [ "$(state)" = active ]
   journalctl -u tidegate-edge -o cat | grep -q 'configuration reloaded'
   ok "reload: the same process is ready again after reading the configuration"
 
@@ -195,7 +196,8 @@ serial_port
 upgrade_from_the_center
 dpkg --purge tidegate
 [ "$(state)" != active ]
-[ -z "$(find /etc /usr -name '*tidegate*')" ] && [ -z "$(ls -A /var/lib/tidegate)" ]
+[ -z "$(find /etc /usr -name '*tidegate*')" ]
+[ -z "$(ls -A /var/lib/tidegate)" ]
 ok "purged: nothing is left"
 echo 'all done'
 sleep 1000
