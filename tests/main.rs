@@ -25,4 +25,5 @@ mod summaries;
 // A module here, and not the crate, because the areas add their own methods to its types.
 #[allow(dead_code)] // some parts serve only the journeys and the benchmarks
 mod support;
+mod upgrades;
 mod uplink;

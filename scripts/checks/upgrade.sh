@@ -3,17 +3,17 @@
 #
 # usage: scripts/checks/upgrade.sh [COMMIT]
 #
-# The default is the last release before this commit. Until there is one, it is FORMATS_FROZEN_AT.
+# The default is the last release before this commit. Without a tag, it is RELEASE_0_3_0.
 # With TIDEGATE_TEST_EARLIER_BINARY, that program is used instead of a build.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/lib/need.sh
 
 # Later builds must work with the files and messages of this commit. See docs/reference/formats.md.
-readonly FORMATS_FROZEN_AT=3745bee302da5f7c1333ed6a04d7d27fa2829aca
+readonly RELEASE_0_3_0=c56e25cadf7dc318fdd36fc7ad37e61413e52e8a
 
 default_commit() {
-  git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null || echo "$FORMATS_FROZEN_AT"
+  git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null || echo "$RELEASE_0_3_0"
 }
 
 if [ -z "${TIDEGATE_TEST_EARLIER_BINARY:-}" ]; then

@@ -26,15 +26,19 @@ impl Receiver {
     }
 
     /// `answer` gets a body, and returns the status, which header lines may follow, and a body after an empty line.
-    pub fn answering(mut answer: impl FnMut(&str) -> &'static str + Send + 'static) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    pub fn answering(answer: impl FnMut(&str) -> &'static str + Send + 'static) -> Self {
+        Self::on(TcpListener::bind("127.0.0.1:0").unwrap(), answer)
+    }
+
+    /// Like [`Self::answering`], until `listener` is shut down.
+    pub fn on(listener: TcpListener, mut answer: impl FnMut(&str) -> &'static str + Send + 'static) -> Self {
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
         let bodies = Arc::<Mutex<Vec<String>>>::default();
         let accepted = bodies.clone();
         let headers = Arc::<Mutex<Vec<String>>>::default();
         let seen = headers.clone();
         let serve = move || {
-            for mut stream in listener.incoming().map(Result::unwrap) {
+            for mut stream in listener.incoming().map_while(Result::ok) {
                 let Some(body) = read_body(&stream, &seen) else { continue };
                 let response = answer(&body);
                 let (status, text) = response.split_once("\r\n\r\n").unwrap_or((response, ""));

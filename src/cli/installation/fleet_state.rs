@@ -1,4 +1,4 @@
-//! Tells a server whose data disk is missing from a new one.
+//! Tells a server whose data disk is missing from a new one, and refuses data that this release cannot read.
 //!
 //! The evidence of an earlier run must not be on that disk. It is the second copy of the configuration, which only a
 //! running server creates, and which no backup has.
@@ -9,6 +9,7 @@ use std::path::Path;
 use crate::terminal::error::CliError;
 use tidegate_cloud::scrub::config_files;
 use tidegate_cloud_config::CloudConfig;
+use tidegate_cloud_migrations::data_format;
 use tidegate_common::sys::{files, retention_clock};
 
 /// A server leaves all of these in `cloud.data_dir`, so one may be lost. Commands also write there, but other files.
@@ -19,6 +20,7 @@ pub const LOCK_FILE: &str = "control.lock";
 
 /// Call it before anything writes to the server's directories, because that would hide the fault.
 pub fn ensure_present(config: &CloudConfig) -> Result<(), CliError> {
+    data_format::ensure_readable(&config.cloud.data_dir, config.history_dir().as_deref()).map_err(CliError::usage)?;
     let evidence = config.file.as_deref().and_then(config_files::existing_copy);
     let Some(evidence) = evidence.filter(|_| !config.cloud.is_worker()) else { return Ok(()) };
     let data_dir = &config.cloud.data_dir;

@@ -18,6 +18,7 @@ use tidegate_cloud::api;
 use tidegate_cloud::run::RunningCloud;
 use tidegate_cloud::scrub::config_files::{ConfigFiles, Fault};
 use tidegate_cloud_config::CloudConfig;
+use tidegate_cloud_migrations::data_format;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
@@ -95,6 +96,7 @@ pub fn lock_data_dir(config: &CloudConfig) -> Option<File> {
     let dir = &config.cloud.data_dir;
     // A full or read-only disk must not keep events from a database, or its own alert from being sent.
     wait_for_lock(dir)
+        .inspect(|_| data_format::mark(dir))
         .inspect_err(
             |error| tracing::warn!(dir = %dir.display(), %error, "cannot lock cloud.data_dir; starting anyway"),
         )

@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::Alerts;
 use super::engine::Transition;
+use tidegate_cloud_migrations as migrations;
 use tidegate_common::event::Timestamp;
 use tidegate_config::EPISODES_LANE;
 use tidegate_control::views::Views;
@@ -135,7 +136,9 @@ impl Consumer for Poll<'_> {
 /// Like [`parse`], for the episode alone. A chart reads thousands, and most have no attribute that needs a look.
 pub fn episode_of(event: &StoredEvent<'_>) -> Option<Episode> {
     match event.plain_data() {
-        Some(data) if event.ty() == EVENT_TYPE && data.len() <= LINE_BYTES_MAX => serde_json::from_str(data).ok(),
+        Some(data) if event.ty() == EVENT_TYPE && data.len() <= LINE_BYTES_MAX => {
+            migrations::read(data.as_bytes(), migrations::reports::episode).ok()
+        }
         _ => parse(&event.line()).map(|transition| transition.episode),
     }
 }
@@ -146,7 +149,7 @@ fn parse(line: &[u8]) -> Option<Transition> {
         return None;
     }
     let StoredEpisode { gateway, seq, ty, time, extensions, properties, data: mut episode } =
-        serde_json::from_slice(line).ok()?;
+        migrations::read(line, migrations::reports::stored_episode).ok()?;
     if ty != EVENT_TYPE || properties.contains_key(UNTAGGED) {
         return None;
     }

@@ -33,14 +33,15 @@ use self::receiver::CONNECTIONS_MAX;
 pub use self::receiver::{SampleResults, send_samples};
 use self::sender::Sender;
 use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, Key, OpenAlert, ReceiverView, Silence};
+use tidegate_cloud_migrations as migrations;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::clock_steps::ClockSteps;
-use tidegate_common::sys::files;
-use tidegate_common::sys::state_file::StateFormat;
+use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::text::escape;
 use tidegate_common::sys::token_bucket::TokenBucket;
+use tidegate_common::sys::{files, quarantine};
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_control::{Control, DescriptionsTopic};
 use tidegate_fleet::problem::ProblemCode;
@@ -148,7 +149,7 @@ impl Alerts {
     /// Loads the state from `dir`. If there is none, alerts fire anew and nothing is silenced. Blocks on disk I/O.
     pub fn open(dir: &Path, sink_dir: &Path, clock: Clock) -> Self {
         let path = dir.join(FILE);
-        let saved = FORMAT.load::<engine::format::SavedState>(&path).map(SavedState::from).unwrap_or_default();
+        let saved = load_state(&path).map(SavedState::from).unwrap_or_default();
         let budget = TokenBucket::with_burst(SAVED_BYTES_PER_SECOND, SAVED_BYTES_BURST, Duration::ZERO);
         Self {
             elapsed_offset_ms: saved.elapsed_ms - clock.running_ms(),
@@ -530,6 +531,13 @@ impl Alerts {
     }
 }
 
+/// Quarantines a file that cannot be used.
+fn load_state(path: &Path) -> Option<engine::format::SavedState> {
+    quarantine::load(path, FORMAT.file_bytes_max(), |file| {
+        migrations::read(FORMAT.decode(file)?, migrations::alerts::convert).map_err(|_| FormatError::UnknownContent)
+    })
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
 }
@@ -558,6 +566,17 @@ mod tests {
         assert_eq!((view.items[0].alert.key.device.as_str(), view.silences[0].id.as_str()), ("pump-3", "s1"));
         let written = alerts.engine().state_for_saving(Now { unix_ms: 0, elapsed_ms: saved.elapsed_ms });
         assert_eq!(serde_json::to_value(written).unwrap(), sample.values()[1]);
+    }
+
+    #[test]
+    fn state_of_data_format_1_keeps_its_alerts_and_silences() {
+        let dir = tempfile::tempdir().unwrap();
+        let old = &Sample::named("format-1/alerts.json").values()[1];
+        FORMAT.write(&dir.path().join(FILE), old).unwrap();
+        let view = Alerts::open(dir.path(), dir.path(), Clock::system()).view();
+        assert_eq!((view.items[0].alert.key.device.as_str(), view.silences[0].id.as_str()), ("pump-3", "s1"));
+        assert_eq!(view.recent.len(), old["recent"].as_array().unwrap().len());
+        assert!(view.recent.iter().all(|alert| alert.summary.contains("too warm")), "{:?}", view.recent);
     }
 
     #[test]

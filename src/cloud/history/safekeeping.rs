@@ -322,7 +322,11 @@ pub fn incoming_path(dir: &Path) -> PathBuf {
 /// Verifies the file at [`incoming_path`]. Returns the files that it lists, and that are damaged or missing here.
 pub fn check_incoming(dir: &Path) -> Result<Vec<PeriodFile>, HistoryError> {
     let incoming = incoming_path(dir);
-    file::verify_unchanging(&incoming, &mut |_| true)?;
+    let has_current_schema = file::verify_copy(&incoming)?;
+    if !has_current_schema {
+        // Schema 7 has all periods in the database.
+        return Ok(Vec::new());
+    }
     files::create_dir_durable(&dir.join(periods::FOLDER))?;
     damaged_files::only_damaged(periods::listed(&file::open_unchanging(&incoming)?, dir)?)
 }

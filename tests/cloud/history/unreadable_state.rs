@@ -23,29 +23,6 @@ fn wait_for_pump(site: &Site) -> Value {
 }
 
 #[test]
-fn history_of_another_version_stays_and_raises_an_alert() {
-    let mut site = stopped_site("history-version");
-    let database = rusqlite::Connection::open(site.path(HISTORY)).unwrap();
-    database
-        .execute_batch("create table later (years); insert into later values (5); pragma user_version = 99")
-        .unwrap();
-    database.execute_batch("update checksum set version = 99").unwrap();
-    database.close().unwrap();
-    let before = fs::read(site.path(HISTORY)).unwrap();
-
-    site.clouds[0].restart();
-    let page = site.wait(0, "/v1/devices", |page| page["total"] == 1 || page.to_string().contains("version 99"));
-    assert!(fs::read(site.path(HISTORY)).unwrap() == before, "the database was changed: {page}");
-    site.wait(0, "/v1/alerts", |alerts| alerts["items"].to_string().contains("schema version 99"));
-    let (_, findings, _) = site.cli(0, &["doctor"]);
-    assert!(findings.contains("schema version 99"), "{findings}");
-
-    // The remedy needs no restart.
-    fs::rename(site.path(HISTORY), site.path("history.db")).unwrap();
-    wait_for_pump(&site);
-}
-
-#[test]
 fn cloud_quarantines_damaged_history_and_the_state_of_alerts_and_sinks() {
     let mut site = stopped_site("history-damage");
     let mut damaged = fs::read(site.path(HISTORY)).unwrap();

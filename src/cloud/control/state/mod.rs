@@ -45,6 +45,7 @@ use self::rollout::{
 use self::staged::{StagedChanges, StagedRecord};
 use self::trust_check::TrustCheck;
 use tidegate_api::descriptions::DescriptionsChange;
+use tidegate_cloud_migrations as migrations;
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::assignment::GATEWAY_BYTES_MAX;
 use tidegate_fleet::artifact::{Rejection, Sha256Digest, TrustStore};
@@ -99,6 +100,13 @@ pub struct ApplyResult {
     pub result: Result<(), EventRejection>,
 }
 
+/// The data format that a report has shown. Only the episodes in it differ.
+#[derive(PartialEq, Eq)]
+enum Spelling {
+    Current,
+    DataFormat1,
+}
+
 impl ControlState {
     /// Creates an empty state that accepts documents signed by the keys in `trust`.
     pub fn new(trust: TrustStore) -> Self {
@@ -128,7 +136,8 @@ impl ControlState {
     /// Applies the next message of the rollout log. Unreadable messages are counted too, so that all processes agree on
     /// event numbers.
     pub fn apply_event(&mut self, payload: Option<&[u8]>) -> ApplyResult {
-        let Some(event) = payload.and_then(|bytes| serde_json::from_slice::<Event>(bytes).ok()) else {
+        let converted = payload.and_then(|bytes| migrations::apply(bytes, migrations::rollouts::event).ok());
+        let Some(event) = converted.and_then(|bytes| serde_json::from_slice::<Event>(&bytes).ok()) else {
             if payload.is_some_and(is_from_newer_version) {
                 self.unknown_event = Some(self.rollouts.index() + 1);
             }
@@ -205,9 +214,11 @@ impl ControlState {
         change: &DescriptionsChange,
         origin: ChangeOrigin,
     ) -> Result<(), DescriptionsError> {
+        let record = origin.record;
         self.descriptions.apply(change, origin)?;
         self.staged.forget_results();
-        self.part_records.extend(self.descriptions.last_record());
+        // A gateway may name a change that has no effect any more, because a migration has removed its rule.
+        self.part_records.insert(record);
         if change.rules.is_some() || change.series.is_some() {
             self.selections = SelectionCache::default();
             self.parts_to_check.extend(self.fleet.after(None).map(|(gateway, _)| gateway.clone()));
@@ -307,8 +318,7 @@ impl ControlState {
         let signed = UnverifiedReport::parse(payload);
         // A payload without a signature is parsed too, to tell an unsigned report from an unreadable message.
         let json = signed.as_ref().map_or(payload, |signed| signed.report);
-        let mut report: GatewayReport =
-            tidegate_common::json::from_slice(json).map_err(|_| ReportRejection::Unreadable)?;
+        let (mut report, spelling) = parse_report(json).ok_or(ReportRejection::Unreadable)?;
         if !is_gateway(&report.gateway) || key.is_some_and(|key| key != report.gateway) {
             return Err(ReportRejection::Unreadable);
         }
@@ -329,6 +339,9 @@ impl ControlState {
         report.progress.retain(LaneProgress::is_valid);
         self.progress.extend(report.progress.iter().map(|lane| (report.gateway.clone(), lane.clone())));
         self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })?;
+        if spelling == Spelling::DataFormat1 {
+            self.fleet.mark_too_old(&gateway);
+        }
         // If one of several machines under this name stops, the others may still run.
         if self.members.is_shared(&gateway, received_ms) {
             self.fleet.ignore_stop(&gateway);
@@ -373,6 +386,14 @@ impl ControlState {
             self.rollouts.ids().filter_map(|id| self.rollouts.created(id)?.revision).flat_map(Revision::documents);
         self.recent.gateway_documents(&self.rollouts).chain(rolled_out).collect()
     }
+}
+
+fn parse_report(json: &[u8]) -> Option<(GatewayReport, Spelling)> {
+    if let Ok(report) = tidegate_common::json::from_slice(json) {
+        return Some((report, Spelling::Current));
+    }
+    let converted = migrations::apply(json, migrations::reports::report).ok()?;
+    Some((tidegate_common::json::from_slice(&converted).ok()?, Spelling::DataFormat1))
 }
 
 /// Returns whether `name` is a valid gateway name, by the same rule as `gateway.id`.

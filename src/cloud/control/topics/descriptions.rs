@@ -21,6 +21,7 @@ use crate::state::reports::ReportedState;
 use crate::state::staged::StagedRecord;
 use tidegate_api::descriptions::DescriptionsChange;
 use tidegate_api::gateways::Names;
+use tidegate_cloud_migrations as migrations;
 use tidegate_common::sys::random;
 use tidegate_fleet::alerts::LocalRules;
 use tidegate_fleet::artifact::device_list::ListOwner;
@@ -205,7 +206,8 @@ impl DescriptionsTopic {
     }
 
     pub(super) fn apply(&self, entry: &Entry) {
-        let change = serde_json::from_slice::<DescriptionsChange>(entry.payload.as_deref().unwrap_or_default());
+        let payload = entry.payload.as_deref().unwrap_or_default();
+        let change = migrations::read::<DescriptionsChange>(payload, migrations::rules::convert);
         let mut shared = self.replica.lock();
         shared.progress.descriptions.problem = None;
         let state = &mut shared.state;

@@ -235,7 +235,7 @@ impl KeysTopic {
                 shared.announce_sends();
                 self.writer.notify(entry, applied);
             }
-            Err(error @ (RecordError::Newer(_) | RecordError::Renamed)) => {
+            Err(error @ RecordError::Newer(_)) => {
                 tracing::error!("{error}");
                 shared.state.unsupported_record = Some(error.to_string());
             }

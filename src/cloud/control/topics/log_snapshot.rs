@@ -22,6 +22,7 @@ use crate::state::formats::log_snapshot::{Snapshot, Versioned};
 use crate::state::recent_changes::RecentChanges;
 use crate::state::rollout::{Rollouts, UnixMs};
 use tidegate_cloud_config::Pulsar;
+use tidegate_cloud_migrations as migrations;
 use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::blocking::spawn_blocking;
@@ -156,7 +157,8 @@ pub async fn load(replica: &Replica) -> LogStart {
 
 async fn try_load(replica: &Replica) -> Result<LogStart, TopicError> {
     let Some(bytes) = read_newest(replica).await? else { return Ok(LogStart::default()) };
-    let Ok(Ok(snapshot)) = spawn_blocking(move || decode(&bytes[..]).map(LogSnapshot::from_format)).await else {
+    let read = move || decode(&bytes, migrations::rollouts::snapshot).map(LogSnapshot::from_format);
+    let Ok(Ok(snapshot)) = spawn_blocking(read).await else {
         replica.lock().unsaved_events.has_unreadable_snapshot = true;
         return Ok(LogStart::default());
     };
@@ -342,7 +344,21 @@ mod tests {
         let stored = encode(&snapshot.into_format()).unwrap();
         let json: Value = serde_json::from_slice(&zstd::decode_all(&stored[..]).unwrap()).unwrap();
         assert_eq!(json, sample.values()[0]);
-        assert!(decode::<Versioned>(&encode(&json!({ "V2": json["V1"] })).unwrap()[..]).is_err());
+        let later = encode(&json!({ "V2": json["V1"] })).unwrap();
+        assert!(decode::<Versioned>(&later, migrations::rollouts::snapshot).is_err());
+    }
+
+    #[test]
+    fn snapshot_of_data_format_1_keeps_its_targets() {
+        let old = Sample::named("format-1/rollout-snapshot.json").values().remove(0);
+        let saved: Versioned = decode(&encode(&old).unwrap(), migrations::rollouts::snapshot).unwrap();
+        let new = serde_json::to_value(saved).unwrap();
+        let target = |id: &str| &new["V1"]["rollouts"]["rollouts"][id]["target"]["Document"];
+        assert_eq!(target("a"), &json!({ "layer": old["V1"]["rollouts"]["rollouts"]["a"]["target"]["Document"] }));
+        assert_eq!(target("c"), &json!({ "all": {} }));
+        let gateway = &new["V1"]["rollouts"]["gateways"]["press-7"];
+        assert!(gateway["intended"]["last"].is_object());
+        assert_eq!(gateway["intended"]["last"], gateway["document"]["target"]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use crate::state::ControlState;
 use crate::state::formats::report_snapshot::{Gateway, Snapshot};
 use crate::state::reports::ReportedState;
 use crate::state::rollout::GatewayName;
+use tidegate_cloud_migrations::{self as migrations, Migration};
 use tidegate_common::sys::state_file::{FormatError, StateFormat};
 use tidegate_common::sys::{files, quarantine};
 use tidegate_topics::Bookmark;
@@ -123,7 +124,7 @@ impl Snapshot {
     pub fn load(path: &Path) -> Option<Self> {
         // A file that cannot be used is kept. It may hold a report that the broker no longer retains.
         quarantine::load(path, FORMAT.file_bytes_max(), |file| {
-            decode(FORMAT.decode(file)?).map_err(|_| FormatError::UnknownContent)
+            decode(FORMAT.decode(file)?, migrations::reports::snapshot).map_err(|_| FormatError::UnknownContent)
         })
     }
 
@@ -145,8 +146,12 @@ pub fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
     json.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
 }
 
-pub fn decode<T: DeserializeOwned>(bytes: impl io::Read) -> io::Result<T> {
-    Ok(serde_json::from_reader(BufReader::new(zstd::Decoder::new(bytes)?))?)
+/// Reads the output of [`encode`]. Only a snapshot that needs its `migration` is ever in memory as JSON.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8], migration: Migration) -> io::Result<T> {
+    match serde_json::from_reader(BufReader::new(zstd::Decoder::new(bytes)?)) {
+        Ok(value) => Ok(value),
+        Err(_) => Ok(migrations::read(&zstd::decode_all(bytes)?, migration)?),
+    }
 }
 
 #[cfg(test)]
@@ -170,5 +175,16 @@ mod tests {
         let path = dir.path().join("reports");
         snapshot.save(&path).unwrap();
         assert_eq!(serde_json::to_value(Snapshot::load(&path)).unwrap(), sample.values()[1]);
+    }
+
+    #[test]
+    fn snapshot_of_data_format_1_has_its_codes_and_episodes() {
+        let old = &Sample::named("format-1/report-snapshot.json").values()[1];
+        let snapshot: Snapshot = decode(&encode(old).unwrap(), migrations::reports::snapshot).unwrap();
+        assert_eq!(snapshot.gateways.len(), old["gateways"].as_array().unwrap().len());
+        let reported = &snapshot.gateways[0].reported;
+        assert_eq!(reported.rejected.as_ref().unwrap().code, "outdated");
+        assert_eq!(reported.decided.as_ref().unwrap().code, "", "a reason without a code");
+        assert!(reported.is_too_old);
     }
 }

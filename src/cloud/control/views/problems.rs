@@ -8,7 +8,7 @@ use crate::state::rollout::GatewayName;
 use crate::state::{ControlState, timestamp};
 use tidegate_common::sys::clock::{DRIFT_MS_MAX, describe_offset};
 use tidegate_fleet::artifact::Rejection;
-use tidegate_fleet::problem::{Problem, ProblemCode};
+use tidegate_fleet::problem::{Problem, ProblemCode, Severity};
 
 /// What alerts need to know about a gateway that has joined, and so is expected to report.
 #[derive(Clone, Debug, Default)]
@@ -101,6 +101,15 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
     let seconds_since = |time_ms: u64| now_ms.saturating_sub(time_ms) / 1000;
     for lasted_s in problems.iter_mut().flat_map(|problem| &mut problem.lasted_s) {
         *lasted_s = lasted_s.saturating_add(seconds_since(reported.present_ms));
+    }
+    if reported.is_too_old {
+        let detail = format!(
+            "It runs a build from before release 0.3.0, which can miss alarms and refuses newer rules. Upgrade it with \
+             \"tidegate release rollout {} --gateway {gateway}\", or run install.sh on it.",
+            env!("CARGO_PKG_VERSION")
+        );
+        let problem = Problem::new(Severity::Critical, ProblemCode::AlertsBlind, "Its program is too old", detail);
+        problems.insert(0, problem.about("too-old"));
     }
     // A gateway that knows that its clock is wrong says so itself. Otherwise either clock may be the wrong one.
     let knows_fault = problems.iter().any(|problem| problem.code == ProblemCode::ClockWrong);

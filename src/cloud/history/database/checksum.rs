@@ -107,7 +107,23 @@ pub fn verify(sql: &Connection, pace: &mut dyn FnMut(u64) -> bool) -> Result<()>
     if !definitions(&intact)?.iter().all(|definition| stored.contains(definition)) {
         return Err(damage("its schema has changed"));
     }
+    verify_rows(sql, VERSION, pace)
+}
 
+/// Like [`verify`], for a database of any `version`, whose schema it cannot check.
+pub fn verify_rows(sql: &Connection, version: i64, pace: &mut dyn FnMut(u64) -> bool) -> Result<()> {
+    let sum = sum_of_rows(sql, pace)?;
+    let query = "select 1 from checksum, pragma_user_version where sum = ?1 and version = ?2 and user_version = ?2";
+    if !sql.prepare(query)?.exists([i64::from(sum), version])? {
+        return Err(damage("its checksum is wrong"));
+    }
+
+    // The sum covers neither the indexes nor the list of free pages.
+    let finding: String = sql.query_row("pragma main.integrity_check(1)", [], |row| row.get(0))?;
+    if finding == "ok" { Ok(()) } else { Err(damage(finding)) }
+}
+
+pub fn sum_of_rows(sql: &Connection, pace: &mut dyn FnMut(u64) -> bool) -> Result<u32> {
     let mut sum = 0_u32;
     let mut bytes = 0;
     for table in summed_tables(sql)? {
@@ -123,14 +139,7 @@ pub fn verify(sql: &Connection, pace: &mut dyn FnMut(u64) -> bool) -> Result<()>
             }
         }
     }
-    let query = "select 1 from checksum, pragma_user_version where sum = ?1 and version = ?2 and user_version = ?2";
-    if !sql.prepare(query)?.exists([i64::from(sum), VERSION])? {
-        return Err(damage("its checksum is wrong"));
-    }
-
-    // The sum covers neither the indexes nor the list of free pages.
-    let finding: String = sql.query_row("pragma main.integrity_check(1)", [], |row| row.get(0))?;
-    if finding == "ok" { Ok(()) } else { Err(damage(finding)) }
+    Ok(sum)
 }
 
 pub fn damage(reason: impl Display) -> Error {

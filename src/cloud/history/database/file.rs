@@ -9,6 +9,7 @@ use rusqlite::{Connection, OpenFlags};
 use super::VERSION;
 use super::checksum::{self, blame_the_file, damage};
 use crate::HistoryError;
+use tidegate_cloud_migrations::history as migration;
 use tidegate_common::sys::{files, quarantine};
 
 pub const FILE: &str = "history.db";
@@ -20,7 +21,8 @@ const MARKER_FILE: &str = "history.db.expected";
 const WRITE_VERSION_OFFSET: usize = 18;
 const WRITE_VERSION_MAX: u8 = 2;
 
-/// Opens and locks the database in `dir`, or creates one without tables. Verifies it if it has up to `verified_bytes_max`.
+/// Opens and locks the database in `dir`, or creates one without tables. Verifies it if it has up to `verified_bytes_max`,
+/// and converts that of an earlier release.
 pub fn connect(dir: &Path, verified_bytes_max: u64) -> Result<Connection, HistoryError> {
     let path = dir.join(FILE);
     if is_expected(dir) && !path.try_exists()? {
@@ -37,16 +39,20 @@ pub fn connect(dir: &Path, verified_bytes_max: u64) -> Result<Connection, Histor
     // An exclusive lock needs no shared memory, which a network file system lacks.
     sql.execute_batch("pragma locking_mode = exclusive")?;
 
-    let version: i64 = sql.query_row("pragma user_version", [], |row| row.get(0))?;
+    let version = schema_version(&sql)?;
     if version == 0 && !has_tables(&sql)? {
         return if is_expected(dir) { Err(damage("it has no tables").into()) } else { Ok(sql) };
     }
     if version != VERSION {
         let second_copy = sql.query_row("select version from checksum", [], |row| row.get::<_, i64>(0));
-        if second_copy.is_ok_and(|version| version == VERSION) {
+        if second_copy.is_ok_and(|copy| copy != version && migration::SCHEMAS.contains(&copy)) {
             return Err(damage("its header has a wrong version").into());
         }
-        return Err(HistoryError::Version { path, version });
+        if !migration::SCHEMAS.contains(&version) {
+            return Err(HistoryError::Version { path, version });
+        }
+        migrate(&sql, version)?;
+        return Ok(sql);
     }
     if bytes <= Some(verified_bytes_max) {
         checksum::verify(&sql, &mut |_| true).map_err(blame_the_file)?;
@@ -65,6 +71,18 @@ pub fn open_unchanging(path: &Path) -> rusqlite::Result<Connection> {
 pub fn verify_unchanging(path: &Path, pace: &mut dyn FnMut(u64) -> bool) -> rusqlite::Result<()> {
     check_header(path)?;
     checksum::verify(&open_unchanging(path)?, pace).map_err(blame_the_file)
+}
+
+/// Like [`verify_unchanging`], for a copy that an earlier release may have made. Returns whether it has today's schema.
+pub fn verify_copy(path: &Path) -> rusqlite::Result<bool> {
+    let sql = open_unchanging(path)?;
+    let version = schema_version(&sql)?;
+    if version == VERSION || !migration::SCHEMAS.contains(&version) {
+        return verify_unchanging(path, &mut |_| true).map(|()| true);
+    }
+    check_header(path)?;
+    checksum::verify_rows(&sql, version, &mut |_| true).map_err(blame_the_file)?;
+    Ok(false)
 }
 
 pub fn has_tables(sql: &Connection) -> rusqlite::Result<bool> {
@@ -87,6 +105,22 @@ pub fn move_away(dir: &Path, reason: &str) -> Result<(), HistoryError> {
     if !crate::safekeeping::quarantined(dir, FILE).is_empty() {
         files::remove_if_exists(&dir.join(MARKER_FILE))?;
     }
+    Ok(())
+}
+
+fn schema_version(sql: &Connection) -> rusqlite::Result<i64> {
+    sql.query_row("pragma user_version", [], |row| row.get(0))
+}
+
+/// Verifies the old rows first, because the new checksum would hide their damage.
+fn migrate(sql: &Connection, version: i64) -> rusqlite::Result<()> {
+    checksum::verify_rows(sql, version, &mut |_| true).map_err(blame_the_file)?;
+    let transaction = sql.unchecked_transaction()?;
+    migration::convert(sql)?;
+    sql.execute("update checksum set sum = ?", [checksum::sum_of_rows(sql, &mut |_| true)?])?;
+    transaction.commit()?;
+    sql.execute_batch("pragma wal_checkpoint(truncate)")?;
+    tracing::info!("history is converted");
     Ok(())
 }
 

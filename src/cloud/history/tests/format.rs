@@ -55,6 +55,46 @@ fn sample_is_read_beside_a_table_of_a_later_release() {
     assert_eq!(arrived(&rig.series("pump-3", -3 * HOUR..0)[0]), points);
 }
 
+/// Returns a history that has the sample of schema 7 after `change`.
+fn rig_of_schema_7(change: &str) -> Rig {
+    let rig = Rig::starting_at(START_MS, Settings::default());
+    let sample = Sample::named("format-1/history.sql").text();
+    connect(&rig).execute_batch(&format!("pragma journal_mode = wal; {sample} {change}")).unwrap();
+    rig
+}
+
+/// Both samples have the same readings.
+#[test]
+fn schema_7_is_converted_to_the_rows_of_the_sample() {
+    let rows = |dump: &str| -> Vec<String> {
+        let tables = ["gateways", "devices", "series", "blocks", "activity", "bookmarks"];
+        let is_row = |line: &&str| tables.iter().any(|table| line.starts_with(&format!("insert into {table} ")));
+        let mut rows: Vec<String> = dump.lines().filter(is_row).map(str::to_owned).collect();
+        rows.sort();
+        rows
+    };
+    let rig = rig_of_schema_7("");
+    rig.history.open_database().unwrap();
+    let sql = connect(&rig);
+    assert_eq!(rows(&dump(&sql)), rows(&Sample::named("history.sql").text()));
+    database::checksum::verify(&sql, &mut |_| true).unwrap();
+}
+
+#[test]
+fn conversion_hides_no_damage() {
+    let rig = rig_of_schema_7("update series set number = 7;");
+    let error = rig.history.open_database().unwrap_err().to_string();
+    assert!(error.contains("checksum is wrong"), "{error}");
+    assert!(dump(&connect(&rig)).starts_with("pragma user_version = 7"));
+}
+
+#[test]
+fn backups_copy_of_schema_7_is_accepted() {
+    let rig = rig_of_schema_7("");
+    fs::rename(rig.dir.path().join("history.db"), safekeeping::incoming_path(rig.dir.path())).unwrap();
+    assert_eq!(safekeeping::check_incoming(rig.dir.path()).unwrap(), []);
+}
+
 #[test]
 fn unreadable_tables_do_not_count_as_none() {
     let rig = sample_rig(r#"update tables set json = '[{"later":1}]';"#);

@@ -21,6 +21,7 @@ use serde::de::DeserializeOwned;
 use crate::sealed_file::{LoadError, ZSTD_LEVEL};
 use tidegate_common::sys::state_file::StateFormat;
 use tidegate_common::sys::{files, quarantine};
+use tidegate_migrations::Migration;
 use tidegate_storage::outbox::Codec;
 
 const PAGE_BYTES: usize = 4096;
@@ -56,10 +57,10 @@ impl PatchedFile {
     }
 
     /// Returns the newest state that is intact, if there is one. A damaged file is quarantined.
-    pub fn load<T: DeserializeOwned>(&self) -> Option<T> {
+    pub fn load<T: DeserializeOwned>(&self, migration: Migration) -> Option<T> {
         let (state, json, rest) = quarantine::load(&self.path, self.format.file_bytes_max(), |file| {
             let (json, rest) = self.decode(file)?;
-            Ok::<_, LoadError>((serde_json::from_slice::<T>(&json)?, json, rest.to_vec()))
+            Ok::<_, LoadError>((tidegate_migrations::read::<T>(&json, migration)?, json, rest.to_vec()))
         })?;
         files::sync_inherited(&self.path);
         let is_patch_at = |at: usize| rest[at] == b'{' && self.format.decode_start(&rest[at..]).is_ok();
@@ -190,7 +191,7 @@ mod tests {
         for step in 0..150 {
             save(&file, step);
             inodes.push(fs::metadata(&file.path).unwrap().ino());
-            assert_eq!(open(dir.path()).load(), Some(state(step)));
+            assert_eq!(open(dir.path()).load(|_| ()), Some(state(step)));
         }
         inodes.dedup();
         assert_eq!(inodes.len(), 3, "one file without space, and two with");
@@ -212,9 +213,9 @@ mod tests {
             torn[lost.clone()].copy_from_slice(&old[lost]);
             fs::write(&file.path, torn).unwrap();
             let restarted = open(dir.path());
-            assert_eq!(restarted.load(), Some(state(2)));
+            assert_eq!(restarted.load(|_| ()), Some(state(2)));
             save(&restarted, 4);
-            assert_eq!(restarted.load(), Some(state(4)));
+            assert_eq!(restarted.load(|_| ()), Some(state(4)));
         }
         assert!(quarantine::list(dir.path()).is_empty());
     }
@@ -227,7 +228,7 @@ mod tests {
         content[intact.trim_ascii_end().len() + 100] ^= 1;
         fs::write(&file.path, content).unwrap();
         for _ in 0..2 {
-            assert_eq!(open(dir.path()).load(), Some(state(2)));
+            assert_eq!(open(dir.path()).load(|_| ()), Some(state(2)));
             assert_eq!(quarantine::list(dir.path()).len(), 1);
         }
     }
@@ -240,7 +241,7 @@ mod tests {
         save(&file, 1);
         fs::remove_file(&file.path).unwrap();
         save(&file, 2);
-        assert_eq!(file.load(), Some(state(2)));
+        assert_eq!(file.load(|_| ()), Some(state(2)));
     }
 
     /// The sample has one part per line. It is only read, because another version of zstd may write other bytes.

@@ -49,7 +49,7 @@ impl Store {
 
     /// Returns `None` if there is no file, or if nothing in it can be used. Blocks on disk I/O.
     pub fn load(&self) -> Option<State> {
-        self.file.load()
+        self.file.load(tidegate_migrations::gateway::alerts)
     }
 
     /// Announces the last save before a stop. No other save may be in flight.
@@ -130,5 +130,16 @@ mod tests {
                 "SeriesTable refuses unknown fields",
             ])
             .check_state_file::<State>(FORMAT, Unknown::FieldsIgnored);
+    }
+
+    #[test]
+    fn alerts_file_of_data_format_1_keeps_its_episodes() {
+        let mut old = Sample::named("format-1/gateway-alerts.json").values().remove(1);
+        // The sample has every kind of rule, but a gateway gets only those about readings.
+        old["evaluator"]["rules"]["rules"].as_array_mut().unwrap().truncate(3);
+        let json = old.to_string();
+        let state: State = tidegate_migrations::read(json.as_bytes(), tidegate_migrations::gateway::alerts).unwrap();
+        assert_eq!(state.unsent[0].observation.describe("temp", None), "temp is -5 °C, above -15.5");
+        assert!(state.open_episodes().count() > 0 && state.ended.len() == 1);
     }
 }

@@ -53,6 +53,8 @@ pub struct ReportedState {
     pub first_seen_ms: u64,
     pub incarnation: String,
     pub software: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_too_old: bool,
     pub committed: RunningConfig,
     pub trial: Option<RunningConfig>,
     pub accepted: Option<(AssignmentNumber, u64)>,

@@ -44,6 +44,7 @@ use self::record::{
 };
 use crate::state::rollout::{self, GatewayName};
 use tidegate_api::gateways::Names;
+use tidegate_config::labels::Labels;
 use tidegate_fleet::artifact::{PublicKey, Sha256Digest};
 use tidegate_pulsar::names::{Shard, gateway_role};
 use tidegate_store::senders::SenderKey;
@@ -134,6 +135,7 @@ impl Members {
                 if let Some(name) = name {
                     self.set_name(&id, name);
                 }
+                self.take_name_from_label(&id, &labels);
                 let gateway = self.edit(&id);
                 gateway.is_described = true;
                 gateway.profile = gateway.profile.changed(groups.as_deref(), &labels);
@@ -329,6 +331,20 @@ impl Members {
         }
     }
 
+    /// Makes the label `name`, which people saw in data format 1, the gateway's name. No later record has that label.
+    ///
+    /// A name that operators have typed in their commands stays. Call it before `labels` join the profile.
+    fn take_name_from_label(&mut self, id: &GatewayName, labels: &Labels) {
+        let former_label = self.get(id).and_then(|gateway| gateway.profile.labels.get("name"));
+        let Some(label) = labels.get("name") else { return };
+        if former_label.is_some_and(|former| former == self.name_of(id)) && !label.is_empty() {
+            self.clear_name(id);
+        }
+        if name::check(label).is_ok() {
+            self.offer_name(id, label.clone());
+        }
+    }
+
     fn clear_name(&mut self, id: &GatewayName) {
         if let Some(name) = self.gateways.get_mut(id).and_then(|gateway| gateway.name.take()) {
             self.ids_by_name.remove(&name);
@@ -477,6 +493,7 @@ impl Members {
                 if let Some(wanted) = spec.name {
                     self.offer_name(name, wanted);
                 }
+                self.take_name_from_label(name, &spec.profile.labels);
                 let gateway = self.edit(name);
                 gateway.add_token_profile(&spec.profile);
                 // This time goes into the gateway's receipt, which counts only if it is later than `since_ms`. The

@@ -38,12 +38,6 @@ pub enum RecordError {
     /// The record may revoke a key, so a process that skips it must not hand out credentials.
     #[error("the keys topic has a record of format {0}, but this process reads format {FORMAT_VERSION}; upgrade it")]
     Newer(u32),
-    /// Skipping the record would lose the gateway's new ID, and make its events look forged.
-    #[error(
-        "the keys topic has a \"renamed\" record from a build before 0.3.0, which this build cannot read; run the \
-         build that wrote it, or set up a new server and join the gateways again"
-    )]
-    Renamed,
     /// The parser's text is left out, because it may quote a secret.
     #[error("the message is not a record of the keys topic")]
     Unreadable,
@@ -279,15 +273,8 @@ impl Record {
         }
         match serde_json::from_slice(bytes) {
             Ok(Versioned { version }) if version > FORMAT_VERSION => Err(RecordError::Newer(version)),
-            _ => serde_json::from_slice(bytes).map_err(|_| RecordError::of_unparsed(bytes)),
+            _ => serde_json::from_slice(bytes).map_err(|_| RecordError::Unreadable),
         }
-    }
-}
-
-impl RecordError {
-    fn of_unparsed(bytes: &[u8]) -> Self {
-        let json: serde_json::Value = serde_json::from_slice(bytes).unwrap_or_default();
-        if json.pointer("/change/renamed").is_some() { Self::Renamed } else { Self::Unreadable }
     }
 }
 

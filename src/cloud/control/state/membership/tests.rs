@@ -436,12 +436,6 @@ fn records_from_before_only_joined_gateways_were_managed_do_no_harm() {
 }
 
 #[test]
-fn old_renamed_record_is_told_from_garbage() {
-    let old = br#"{"version":1,"at_ms":1,"by":"ada","change":{"renamed":{"gateway":"b"}}}"#;
-    assert_matches!(Record::decode(old), Err(RecordError::Renamed));
-}
-
-#[test]
 fn record_of_a_newer_format_is_told_from_garbage() {
     assert_matches!(Record::decode(br#"{"version":2,"later":1}"#), Err(RecordError::Newer(2)));
     assert_matches!(Record::decode(br#"{"version":1}"#), Err(RecordError::Unreadable));
@@ -483,6 +477,24 @@ fn name_is_unique_and_never_the_id_of_another_gateway() {
     log.apply(rename("b", "store")).unwrap();
     log.show_receipt("store", 3, 5).unwrap();
     assert!(log.0.members.names().by_id.is_empty());
+}
+
+#[test]
+fn label_of_data_format_1_names_a_gateway_without_a_name() {
+    let describe = |id: &str, name: Option<&str>, label: &str| Change::Described {
+        gateway: id.into(),
+        name: name.map(str::to_owned),
+        groups: None,
+        labels: [("name".to_owned(), label.to_owned())].into(),
+    };
+    let mut log = Log::new();
+    assert_eq!([log.join("a", 1, 0), log.join("b", 2, 0), log.join("c", 3, 0)], [Ok(()); 3]);
+    log.apply(describe("a", None, "Harbor")).unwrap();
+    log.apply(describe("a", None, "Harbor store")).unwrap();
+    log.apply(describe("b", Some("store-7"), "North")).unwrap();
+    log.apply(describe("c", None, "Harbor store")).unwrap();
+    assert_eq!(["a", "b", "c"].map(|id| log.0.members.names().name_of(id)), ["Harbor store", "store-7", "c"]);
+    assert_eq!(log.get("c").profile.labels["name"], "Harbor store");
 }
 
 #[test]

@@ -69,6 +69,8 @@ pub struct ReportedState {
     pub incarnation: String,
     /// Tidegate version that the gateway runs.
     pub software: String,
+    /// Whether the program has data format 1. It calls itself 0.3.0 too, so only its episodes show that.
+    pub is_too_old: bool,
     pub committed: RunningConfig,
     /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
     pub trial: Option<RunningConfig>,
@@ -325,6 +327,13 @@ impl Fleet {
         }
     }
 
+    /// Notes that the last report of `gateway` had data format 1.
+    pub fn mark_too_old(&mut self, gateway: &GatewayName) {
+        if let Some(reported) = self.gateways.get_mut(gateway) {
+            reported.is_too_old = true;
+        }
+    }
+
     /// Marks a known gateway as having just reported.
     pub fn mark_fresh(&mut self, gateway: &GatewayName) {
         if self.gateways.contains_key(gateway) {
@@ -376,7 +385,11 @@ impl ReportedState {
         self.last_seen_ms = received_ms;
         self.disconnected_ms.take_if(|at_ms| received_ms.saturating_sub(*at_ms) > IN_FLIGHT_MS_MAX);
         self.incarnation = incarnation;
-        self.software = sanitize_name(report.software);
+        let software = sanitize_name(report.software);
+        if self.software != software {
+            self.is_too_old = false;
+        }
+        self.software = software;
         self.committed = report.committed;
         self.trial = report.trial;
         if self.committed.sha256.is_some() {
@@ -462,6 +475,10 @@ impl ReportedState {
 
     /// Keeps the local rules that `status` leaves out, if they are still the same.
     fn record_alerts(&mut self, mut status: AlertStatus, received_ms: u64) {
+        if !status.open.is_empty() {
+            // The caller sets it again if these episodes had to be converted.
+            self.is_too_old = false;
+        }
         let former = self.alerts.take().filter(|former| former.status.local_checksum == status.local_checksum);
         status.local_rules = status.local_rules.or(former.and_then(|former| former.status.local_rules));
         self.alerts = Some(ReportedAlerts { status, received_ms });
