@@ -3,7 +3,7 @@
 //! A file's name is the SHA-256 of its content, and every read checks that. The first copy is written first and deleted
 //! last. So a missing first copy is damage, while a missing second one may only be unfinished work.
 //!
-//! rustic_core 0.13 logs some errors and goes on, for example with a snapshot that lacks a file. So the backend keeps
+//! rustic_core 0.14 logs some errors and goes on, for example with a snapshot that lacks a file. So the backend keeps
 //! the place's first error for [`Backend::run`], and changes nothing after it.
 
 use std::collections::{BTreeMap, BTreeSet};

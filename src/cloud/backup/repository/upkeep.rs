@@ -81,7 +81,7 @@ impl Repository {
         self.backend.delete_unfinished()?;
         let options = PruneOptions::default()
             .keep_pack(Span::new().years(ANY_AGE_YEARS))
-            .keep_delete(Span::new().years(ANY_AGE_YEARS))
+            .keep_marked(Span::new().years(ANY_AGE_YEARS))
             .repack_cacheable_only(true)
             .max_repack(LimitOption::Unlimited)
             .no_resize(true);
