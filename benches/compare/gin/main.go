@@ -56,11 +56,8 @@ func main() {
 }
 
 func takeEvents(client pulsar.Client, topic, address string, atOnce bool) error {
-	producer, err := client.CreateProducer(pulsar.ProducerOptions{
-		Topic: topic,
-		// As short as it goes: Send does not wait for it, and SendAsync loses and delays least with it.
-		BatchingMaxPublishDelay: time.Millisecond,
-	})
+	// The client keeps its defaults. A shorter batch delay costs it throughput.
+	producer, err := client.CreateProducer(pulsar.ProducerOptions{Topic: topic})
 	if err != nil {
 		return err
 	}
