@@ -33,7 +33,7 @@ updates:
 
   # No release contains the remaining ones: they belong to examples, tests and benchmarks.
   - package-ecosystem: pip
-    directories: [/examples/anomaly, /tests]
+    directories: [/examples/anomaly, /scripts/checks, /tests]
     schedule:
       interval: quarterly
     cooldown:

@@ -37,6 +37,7 @@ for check in deb kubernetes observability; do
 done
 run_job release scripts/checks/release.sh
 run_job console scripts/checks/console.sh
+run_job lint scripts/checks/lint.sh
 run_job site scripts/site.sh
 run_job dependencies check_dependencies
 run_job advisories scripts/checks/advisories.sh

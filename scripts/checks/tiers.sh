@@ -25,7 +25,7 @@ exits() {
 script() { printf '%s\n' '#!/usr/bin/env bash' "${@:2}" | install -D /dev/stdin "$1"; }
 
 shellcheck -x .ci/run scripts/{demo,test}.sh scripts/tiers/*.sh scripts/lib/{jobs,need,not_run,processes}.sh \
-  scripts/checks/{advisories,all,demo,tiers}.sh
+  scripts/checks/{advisories,all,demo,lint,tiers}.sh
 ok "shellcheck"
 
 cp -r .ci scripts "$work"

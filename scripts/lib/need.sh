@@ -158,6 +158,29 @@ need_java() {
   export JAVA_HOME=$home PATH=$home/bin:$PATH
 }
 
+# need_node: puts Node.js 26 or later and its npm into PATH, if need be from conda-forge. Debian 12 has only 18.
+need_node() {
+  local found version=26
+  local own=$tools_dir/node$version
+  found=$(node --version 2>/dev/null | sed -E 's/^v([0-9]+).*/\1/') || true
+  if [ "${found:-0}" -ge $version ] && has npm; then return; fi
+  with_lock conda install_node "$own" $version || return
+  export PATH=$own/bin:$PATH
+}
+
+# install_node FOLDER VERSION: FOLDER/bin gets only two links, because conda's folder would also replace openssl.
+install_node() {
+  [ ! -x "$1/bin/npm" ] || return 0
+  if ! has micromamba; then
+    echo "missing: Node.js $2 with npm. Install it, or micromamba, and try again." >&2
+    return 64
+  fi
+  echo "installing Node.js $2 in $tools_dir" >&2
+  micromamba create -y -q -p "$1/conda" -c conda-forge "nodejs=$2" >/dev/null || return
+  mkdir -p "$1/bin"
+  ln -sf "$1"/conda/bin/{node,npm} "$1/bin/"
+}
+
 # need_venv VENV REQUIREMENTS: makes a virtual environment with the packages of this file, unless it has them already.
 # Its Python is the one of .python-version, if need be from conda-forge: pulsar-client and YDF have no build for 3.15.
 need_venv() {

@@ -62,8 +62,9 @@ to_filter() { echo "test(/^($(cut -d ' ' -f 1 | paste -sd '|'))\$/)"; }
 prepare() {
   local targets=(--workspace --all-features --lib --test '*')
   need_nextest
-  # Not in install_peers, because a job cannot export JAVA_HOME to the tests.
+  # Not in install_peers, because a job cannot export JAVA_HOME or PATH to the tests.
   need_java
+  need_node
   # The processor builds while the network brings the rest. A job could not ask for the password.
   [ "$(id -u)" = 0 ] || ! can_install || sudo true
   start_job 'servers and clients' install_peers

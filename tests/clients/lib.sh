@@ -50,7 +50,7 @@ pip_install() {
 
 # npm_install NAME@VERSION...: installs into $client_dir/node_modules.
 npm_install() {
-  need node=nodejs npm=npm
+  need_node
   [ "$(cat "$client_dir/npm-installed" 2>/dev/null)" != "$*" ] || return 0
   npm install --prefix "$client_dir" --loglevel=error --no-audit --no-fund "$@" >/dev/null
   echo "$*" >"$client_dir/npm-installed"
