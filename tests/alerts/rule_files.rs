@@ -34,7 +34,6 @@ fn file_of_rules_is_applied_once_and_overwrites_nobody_unasked() {
     assert_eq!(post(json!({ "version": 1, "rules": [] })).0, 409);
     for refusal in [
         apply(&format!("{text}topic = \"siren\"\n"), "", 64),
-        center.run("alerts set warm --topic siren", 64),
         post(json!({ "version": 3, "rules": [{ "topic": "siren" }] })).1,
     ] {
         assert!(refusal.contains("only a rule in edge.toml or in a signed document"), "{refusal}");

@@ -138,17 +138,6 @@ fn rules_judge_posted_csv_and_only_their_trial_judges_imports() {
 }
 
 #[test]
-fn gateway_refuses_an_import_and_names_the_command() {
-    let plant = Plant::start();
-    for (content_type, body) in
-        [("text/csv", "time,a\n1612080000,1\n"), ("application/x-ndjson", r#"{"time":1612080000}"#)]
-    {
-        let answer = post(&plant, "/v1/devices/old/events?import=true", content_type, body);
-        assert!(answer["status"] == 400 && answer.to_string().contains("tidegate devices import"), "{answer}");
-    }
-}
-
-#[test]
 fn ndjson_lies_at_its_times_and_its_export_can_be_imported() {
     let plant = Plant::start();
     let line = json!({ "time": "2021-01-31 08:00", "device": "old", "on": true, "mode": "-a, b", "gone": null,

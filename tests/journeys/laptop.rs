@@ -89,7 +89,7 @@ fn ca_file_of_a_receiver_is_saved_with_it() {
     let has_ca = || server.get("/v1/alerts/receivers").unwrap()["items"][0]["has_ca"].clone();
     server.succeed(&words(&format!("{set} --ca-file {}", server.ca_file().display())));
     assert_eq!(has_ca(), true);
-    server.succeed(&words(&format!("{set} --unset ca-file --cloud-ca-file {}", server.ca_file().display())));
+    server.succeed(&words(&format!("{set} --unset ca --cloud-ca-file {}", server.ca_file().display())));
     assert_eq!(has_ca(), false);
 }
 

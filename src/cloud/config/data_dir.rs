@@ -1,8 +1,7 @@
 //! The `[cloud]` section: the role, the data directory, and the directories that are in it by default.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::history::History;
 use super::time_zone::ZoneName;
 use super::{Broker, CloudConfig, FilesSink, Sink};
 use tidegate_config::syntax::reader::{ConfigReader, KeyPath};
@@ -51,73 +50,18 @@ impl Cloud {
 }
 
 /// Gives the directories that are not set their default place in the data directory.
-///
-/// Earlier builds had other defaults. Data that is still there is reported as an error.
-pub(super) fn resolve(config: &mut CloudConfig, reader: &mut ConfigReader<'_>) {
-    let data_key = KeyPath::of::<Cloud>("data_dir");
-    if !reader.is_set(data_key) {
-        check_not_left_behind(data_key, Path::new("./tidegate-models"), &config.cloud.data_dir, reader);
-    }
-    let broker_key = KeyPath::of::<Broker>("dir");
-    if !reader.is_set(broker_key) {
+pub(super) fn resolve(config: &mut CloudConfig, reader: &ConfigReader<'_>) {
+    if !reader.is_set(KeyPath::of::<Broker>("dir")) {
         config.broker.dir = config.cloud.broker_dir();
-        check_not_left_behind(broker_key, Path::new("./tidegate-broker"), &config.broker.dir, reader);
     }
     for (index, sink) in config.sinks.iter_mut().enumerate() {
-        let sink_key = KeyPath::in_table::<FilesSink>(index, "dir");
-        if reader.is_set(sink_key) {
+        if reader.is_set(KeyPath::in_table::<FilesSink>(index, "dir")) {
             continue;
         }
         match sink {
-            Sink::Files(files) => {
-                files.dir = config.cloud.events_dir();
-                check_not_left_behind(sink_key, Path::new("./tidegate-events"), &files.dir, reader);
-            }
+            Sink::Files(files) => files.dir = config.cloud.events_dir(),
             Sink::Mqtt(mqtt) => mqtt.dir = config.cloud.checkpoint_dir(&mqtt.name),
             Sink::Postgres(_) | Sink::ClickHouse(_) => {}
         }
-    }
-    let history_key = KeyPath::of::<History>("dir");
-    if !reader.is_set(history_key)
-        && let Some(files) = config.local_files()
-        && let Some(dir) = config.history_dir()
-    {
-        check_not_left_behind(history_key, &files.dir.join("_history"), &dir, reader);
-    }
-}
-
-/// Reports an error if the process would start afresh in `current`, although the `former` default of `key` exists.
-fn check_not_left_behind(key: KeyPath, former: &Path, current: &Path, reader: &mut ConfigReader<'_>) {
-    if former.is_dir() && !current.exists() {
-        let former = former.display();
-        let text = format!(
-            "is not set, and {former} has data of an earlier build; set this key to it, or move it to {}",
-            current.display()
-        );
-        reader.error(key, text);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tidegate_config::syntax::document::Document;
-    use tidegate_config::syntax::env::Env;
-
-    #[test]
-    fn former_default_directory_is_an_error_until_the_new_one_exists() {
-        let dir = tempfile::tempdir().unwrap();
-        let document = Document::new("cloud.toml", String::new());
-        let root = document.parse().unwrap();
-        let env = Env::empty();
-        let is_error = |former: &Path, current: &Path| {
-            let mut reader = ConfigReader::new(&document, &root, &env);
-            check_not_left_behind(KeyPath::of::<Broker>("dir"), former, current, &mut reader);
-            reader.has_error_in::<Broker>()
-        };
-        let missing = dir.path().join("missing");
-        assert!(is_error(dir.path(), &missing));
-        assert!(!is_error(dir.path(), dir.path()));
-        assert!(!is_error(&missing, &missing));
     }
 }

@@ -116,10 +116,6 @@ impl CloudConfig {
     /// Parses each key on its own. Opens no file.
     fn read_keys(reader: &mut ConfigReader<'_>) -> Self {
         let default = Self::default();
-        for name in ["alert", "notify"] {
-            let text = "is part of the fleet's state; move these tables to DIR/alerts.toml, and run \"tidegate config apply DIR\"";
-            reader.reject_section(name, text);
-        }
         Self {
             file: None,
             text: None,

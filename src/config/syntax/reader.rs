@@ -291,15 +291,8 @@ impl<'d> ConfigReader<'d> {
         }
     }
 
-    /// Reports the section `name` with `text`, if the file has it. This is for a section that has moved.
-    pub fn reject_section(&mut self, name: &'static str, text: &str) {
-        if let Some(value) = find(self.root, name) {
-            self.sections.push(name);
-            self.problem_at(self.document.location(value.span().start), name.to_owned(), text.to_owned());
-        }
-    }
-
-    /// Replaces the message for the unknown `key`, if the file has it. This is for a key that has moved.
+    /// Replaces the message for the unknown `key`, if the file has it. This is for a key that only other files
+    /// may have.
     pub(crate) fn explain_unknown_key(&mut self, key: &str, text: &str) {
         for problem in self.problems.iter_mut().filter(|problem| problem.key == key) {
             text.clone_into(&mut problem.text);

@@ -101,9 +101,7 @@ struct SetArgs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Key {
-    #[value(aliases = ["token_file", "secret-file"])]
     Token,
-    #[value(aliases = ["ca_file", "ca-file"])]
     Ca,
     From,
     To,

@@ -17,7 +17,7 @@ use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange, Descri
 use tidegate_api::routes::Operation;
 use tidegate_api::rules::{FleetRules, RuleStatus};
 use tidegate_common::sys::duration::signed_millis;
-use tidegate_config::fleet_rules::{NO_SWITCH, default_rules, initial_rule};
+use tidegate_config::fleet_rules::{default_rules, initial_rule};
 use tidegate_config::labels;
 use tidegate_config::units::parse_duration;
 use tidegate_readings::rules::{Precondition, Rule, Severity, When};
@@ -128,9 +128,6 @@ pub struct SetArgs {
     /// Change nothing, but show how often the rule would have fired in the last week
     #[arg(long)]
     dry_run: bool,
-    /// Exists only for its error.
-    #[arg(long, hide = true, aliases = ["payload-on", "payload-off"])]
-    topic: Vec<String>,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -211,9 +208,6 @@ fn describe_watched(RuleStatus { rule, watched, .. }: &RuleStatus) -> String {
 }
 
 fn set(args: &SetArgs) -> Result<(), CliError> {
-    if !args.topic.is_empty() {
-        return Err(CliError::usage(format!("a topic or payload {NO_SWITCH}")));
-    }
     let cloud = args.at.client()?;
     let old: DescriptionsView = cloud.get(Operation::GetDescriptions)?;
     let mut rules = old.rules.clone();

@@ -7,7 +7,7 @@ use crate::terminal::error::CliError;
 
 pub const AFTER: &str = "\
 The section [broker] of cloud.toml configures it (see docs/reference/broker.md):
-  tidegate broker run        listens on 127.0.0.1:6650, stores in ./tidegate-broker
+  tidegate broker run        listens on 127.0.0.1:6650, stores in ./tidegate-cloud-data/broker
 
 Its service URL is pulsar://127.0.0.1:6650, its admin URL http://127.0.0.1:6650.
 Every key can also be set as an environment variable, such as TIDEGATE_BROKER_DIR.

@@ -104,10 +104,8 @@ enum Key {
     Unit,
     Scale,
     Offset,
-    #[value(alias = "no_value")]
     NoValue,
     Counter,
-    #[value(alias = "silent_after")]
     SilentAfter,
     Hidden,
 }

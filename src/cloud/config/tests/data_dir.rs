@@ -1,7 +1,5 @@
 //! Loads the cloud's data directory, and the directories that follow it.
 
-use std::fs;
-
 use super::cloud;
 
 #[test]
@@ -15,22 +13,6 @@ fn data_dir_holds_broker_events_and_history_unless_they_are_set() {
     assert_eq!(dirs("[[sink]]\nkind = \"files\""), ["/d/broker", "/d/events", "/d/history"]);
     let set = "[broker]\ndir = \"/b\"\n[[sink]]\nkind = \"files\"\ndir = \"/e\"\n[history]\ndir = \"/h\"";
     assert_eq!(dirs(set), ["/b", "/e", "/h"]);
-}
-
-#[test]
-fn history_among_the_events_is_an_error() {
-    let dir = tempfile::tempdir().unwrap();
-    let former = dir.path().join("events/_history");
-    fs::create_dir_all(&former).unwrap();
-    let messages = cloud(&format!("[cloud]\ndata_dir = {:?}", dir.path())).unwrap_err().messages();
-    assert!(messages[0].contains("_history has data of an earlier build"), "{messages:?}");
-}
-
-#[test]
-fn alert_tables_in_the_cloud_are_rejected_with_their_replacement() {
-    let messages = cloud("[[alert]]\nname = \"warm\"\n[[notify]]\nname = \"phone\"").unwrap_err().messages();
-    assert_eq!(messages.len(), 2, "{messages:?}");
-    assert!(messages.iter().all(|message| message.contains("tidegate config apply")), "{messages:?}");
 }
 
 #[test]

@@ -46,8 +46,6 @@ const CHECKSUMS_KEY: &str = "tidegate.checksums";
 
 /// A damaged length must not exhaust the memory. A footer takes about 3 KB per row group.
 const FOOTER_BYTES_MAX: u64 = 256 << 20;
-/// The version in the footer of a file from before the seal, as Thrift encodes it.
-const UNSEALED_VERSION: &[u8] = b"tidegate.version\x18\x011";
 
 pub struct SealedWriter {
     writer: SerializedFileWriter<File>,
@@ -269,11 +267,10 @@ fn read_footer(file: &File) -> io::Result<Vec<u8>> {
     let start = end.checked_sub(length + (SEAL_BYTES + TAIL_BYTES) as u64).filter(|_| length <= FOOTER_BYTES_MAX);
     let bytes = read_range(file, start.ok_or_else(damaged)?..end)?;
     let (seal, sealed) = bytes.split_at(SEAL_BYTES);
-    if seal == seal_of(sealed) {
-        return Ok(sealed[..length as usize].to_vec());
+    if seal != seal_of(sealed) {
+        return Err(damaged());
     }
-    let is_old = !seal.starts_with(SEAL_MARK) && memchr::memmem::find(sealed, UNSEALED_VERSION).is_some();
-    Err(if is_old { other_version("1") } else { damaged() })
+    Ok(sealed[..length as usize].to_vec())
 }
 
 fn other_version(found: &str) -> io::Error {

@@ -365,11 +365,6 @@ fn parameter(context: &mut Context, name: &str, value: &str) -> Result<(), Rejec
         "subject" => &mut context.subject,
         "source" => &mut context.source,
         "type" => &mut context.ty,
-        // Ignoring it would let the rules take last year's readings for the present.
-        "import" if value != "false" => {
-            let detail = "a gateway takes no imports; run \"tidegate devices import FILE\" on the server";
-            return Err(Rejection::new(RejectionKind::BadRequest, detail));
-        }
         _ => return Ok(()),
     };
     let value = url::decode_query_value(name, value)?;
