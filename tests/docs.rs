@@ -1,6 +1,8 @@
-//! Checks that everything the documentation quotes or links to exists.
+//! Checks that everything the documentation quotes or links to exists, and that no documented name goes in silence.
 
 #![allow(clippy::unwrap_used)] // a test
+
+mod released;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -266,9 +268,24 @@ fn every_problem_is_documented() {
 /// Returns the metrics that `code` declares: each name in quotes that a help text follows.
 fn declared_metrics(code: &str) -> Vec<&str> {
     let is_name = |text: &str| text.contains('_') && text.chars().all(|c| c.is_ascii_lowercase() || c == '_');
-    let pieces: Vec<&str> = code.split('"').collect();
+    // The empty piece lets the last string of a file be a name.
+    let pieces: Vec<&str> = code.split('"').chain([""]).collect();
     let has_help = |rest: &[&str]| rest[0].starts_with(", help") || (rest[0].trim() == "," && rest[1].contains(' '));
     pieces.windows(3).filter(|next| is_name(next[0]) && has_help(&next[1..])).map(|next| next[0]).collect()
+}
+
+/// Returns the names of all metrics, without `tidegate_`.
+fn metrics() -> Vec<String> {
+    let mut metrics = Vec::new();
+    for path in files("src", "rs") {
+        let code = fs::read_to_string(path).unwrap();
+        if has(&code, "prometheus_client") {
+            let product = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+            metrics.extend(declared_metrics(product).into_iter().map(str::to_owned));
+        }
+    }
+    assert!(metrics.len() > 100, "only {} metrics were found: are they declared otherwise now?", metrics.len());
+    metrics
 }
 
 #[test]
@@ -291,15 +308,7 @@ fn every_metric_has_a_use() {
         ["", "_total", "_bucket", "_count", "_sum"].iter().any(|end| used.contains(format!("{name}{end}").as_str()))
     };
 
-    let mut metrics = Vec::new();
-    for path in files("src", "rs") {
-        let code = fs::read_to_string(path).unwrap();
-        if has(&code, "prometheus_client") {
-            let product = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            metrics.extend(declared_metrics(product).into_iter().map(str::to_owned));
-        }
-    }
-    assert!(metrics.len() > 100, "only {} metrics were found: are they declared otherwise now?", metrics.len());
+    let mut metrics = metrics();
     metrics.retain(|name| !is_used(name));
     assert!(metrics.is_empty(), "no page, dashboard, rule, problem or end-to-end test names {metrics:?}; delete them");
 }
