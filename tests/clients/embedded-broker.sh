@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Pulsar's clients for Python 3.13.0, Go 0.21.0 and Java 5.0.2 run the same cases against the embedded broker.
+# Pulsar's clients for Python 3.13.0, Go 0.22.0 and Java 5.0.2 run the same cases against the embedded broker.
 # usage: embedded-broker.sh [--pulsar] [python] [go] [java]    (default: all three)
 # --pulsar runs the cases against a real Pulsar instead, which shows that they describe Pulsar's behavior.
 pulsar_cache=${TIDEGATE_PULSAR_CACHE:-} # lib.sh unsets it
