@@ -1,6 +1,6 @@
 //! Checks that a name which a release has documented is gone only if the changelog says so.
 //!
-//! `tests/data/released/VERSION.txt` has the names of each release, one per line after its kind.
+//! `tests/data/releases/VERSION.txt` has the names of each release, one per line after its kind.
 //! `TIDEGATE_RECORD_NAMES=1 cargo test --test docs released` writes that file for the version in `Cargo.toml`.
 
 mod columns;
@@ -13,7 +13,7 @@ use std::path::Path;
 use self::names::KINDS;
 use crate::{files, quoted};
 
-const LISTS: &str = "tests/data/released";
+const LISTS: &str = "tests/data/releases";
 
 #[test]
 fn released_name_is_gone_only_with_a_row_in_the_changelog() {

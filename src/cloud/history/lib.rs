@@ -70,8 +70,7 @@ pub enum HistoryError {
     #[error("cannot read the stored events: {0}")]
     Files(#[from] std::io::Error),
     #[error(
-        "{} has schema version {version}, but this Tidegate reads only version {}; run the Tidegate that wrote it, or \
-         move history.db* and periods/ away to derive history from the stored events",
+        "{} has schema version {version}, but this Tidegate reads only version {}; install the release that wrote it",
         path.display(), database::VERSION
     )]
     Version { path: PathBuf, version: i64 },
