@@ -20,7 +20,8 @@ import tarfile
 import threading
 import time
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from compression.zstd import CompressionParameter
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -132,7 +133,7 @@ class Fleet:
     def run(self, line: str) -> str:
         env = {**self.env, "TIDEGATE_PASSPHRASE": self.passphrase} if self.passphrase else self.env
         command = [str(self.program), *shlex.split(line)]
-        done = subprocess.run(command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        done = subprocess.run(command, cwd=ROOT, env=env, input="", capture_output=True, text=True, check=False)
         if done.returncode != 0:
             sys.exit(f"tidegate {line}:\n{done.stdout}{done.stderr}")
         return done.stdout
@@ -182,7 +183,7 @@ class Fleet:
                 sys.exit(f"{path} still answers {answer}; the logs are in {ROOT}")
             time.sleep(0.3)
 
-    def post(self, gateway: str, device: str, *readings: dict[str, object]) -> None:
+    def post(self, gateway: str, device: str, *readings: Mapping[str, object]) -> None:
         lines = "".join(json.dumps(reading) + "\n" for reading in readings)
         self.request(f"{self.gateway_url(gateway)}/v1/devices/{device}/events", lines, "application/x-ndjson")
 
@@ -227,10 +228,10 @@ def set_up(fleet: Fleet) -> None:
 
 def post_history(fleet: Fleet, since: datetime, gap: timedelta) -> None:
     times = [since + index * gap for index in range((fleet.now() - since) // gap)]
-    hours = [(at - START + 30 * DAY) / HOUR for at in times]
     temperatures = [{"time": at.isoformat(), "t": -20 + index % 7 / 4} for index, at in enumerate(times)]
     fleet.post("store", "freezer-1", *temperatures)
-    fleet.post("north", "meter", *({"time": at.isoformat(), "energy": 150 * hour} for at, hour in zip(times, hours)))
+    counts = [{"time": at.isoformat(), "energy": 150 * ((at - START + 30 * DAY) / HOUR)} for at in times]
+    fleet.post("north", "meter", *counts)
     fleet.post("north", "tenant", {"energy": 7})
     fleet.wait_until_stored()
 
@@ -349,7 +350,7 @@ def pack(archive: Path) -> None:
     def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
         return entry.replace(uid=0, gid=0, uname="", gname="", deep=False)
 
-    with tarfile.open(archive, "w:zst", level=19) as tar:
+    with tarfile.open(archive, "w:zst", options={CompressionParameter.compression_level: 19}) as tar:
         for name in ["shown.json", "server", "backup", "operator", *GATEWAYS]:
             tar.add(ROOT / name, name, filter=without_owner)
 
