@@ -216,7 +216,7 @@ pub struct EpisodeView {
     #[serde(flatten)]
     pub key: Key,
     pub severity: Severity,
-    /// The one with which it began.
+    /// The one with which it began. A silence has its whole length, as far as that is known.
     pub observation: Observation,
     /// The observation in words, such as "temp is -5 °C, above -15".
     pub summary: String,

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ages::Dated;
+
 /// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + waiting + accepted +
 /// missing + kept + expired. A gateway's raw events form a stream of the lane `_raw`, as of its last heartbeat.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -22,6 +24,26 @@ pub struct AuditResponse {
     pub unheard: Vec<UnheardGateway>,
     /// The files of the sink that are damaged or missing. The counters still have their events as delivered.
     pub damaged: Vec<String>,
+    #[serde(default)]
+    pub offline: OfflineGateways,
+}
+
+/// The joined gateways that are offline. The counters lack the events that they have accepted since their last report.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct OfflineGateways {
+    pub count: usize,
+    /// The 20 that have been offline for the longest time.
+    pub items: Vec<OfflineGateway>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+pub struct OfflineGateway {
+    pub gateway: String,
+    /// Time of the last report, or null if none is known.
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub last_seen_at: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -83,6 +105,8 @@ pub struct StreamView {
     pub last: u64,
     #[serde(flatten)]
     pub counters: Counters,
+    /// The events that wait, as of the report that has told of them. Null if no report of the gateway is known.
+    pub backlog: Option<Dated<u64>>,
     /// Lost events, broken down by reason.
     pub lost: BTreeMap<Box<str>, u64>,
     pub runs: Vec<RunSummary>,

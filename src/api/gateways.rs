@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ages::Dated;
 use crate::documents::{LayerView, NamedDocument};
 use crate::members::Standing;
 use tidegate_fleet::artifact::ModelAssignment;
@@ -27,6 +28,10 @@ pub struct GatewayView {
     /// Time of the last report, or null if none is known.
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub last_seen_at: Option<String>,
+    /// Whether `last_seen_at` is null although it may have reported. Locking a gateway out discards its reports, and a
+    /// restore loses them.
+    #[serde(default)]
+    pub is_last_seen_unknown: bool,
     /// Whether its last report said that it stops.
     pub stopped: bool,
     /// When it lost its connection, unless it is back. Only a server with the embedded broker knows that.
@@ -52,6 +57,8 @@ pub struct GatewayView {
     /// Maximum time between the gateway's heartbeats, in seconds. It counts as online for at least twice as long.
     pub heartbeat_interval_s: Option<u64>,
     pub lanes: Vec<LaneBacklog>,
+    /// The events that wait in all `lanes`. Null if no heartbeat is known.
+    pub backlog: Option<Dated<u64>>,
     /// What is wrong with a gateway that is online, errors first.
     pub problems: Vec<Problem>,
     /// The gateway's own figures and problems, as of its last heartbeat.

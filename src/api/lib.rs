@@ -8,6 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
+pub mod ages;
 pub mod alerts;
 pub mod audit;
 pub mod call;

@@ -263,6 +263,9 @@ pub struct WaitingView {
     pub gateway: String,
     pub name: String,
     pub present: bool,
+    /// Time of the last report, or null if none is known.
+    #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
+    pub last_seen_at: Option<String>,
     /// The reason why the gateway rejected a message from the cloud, if it has done so since the update was sent.
     pub refused: Option<String>,
     /// The latest outcome that the gateway reported for the model being rolled out.

@@ -181,6 +181,9 @@ pub struct DryRun {
     pub events: u64,
     /// Whether a limit has ended the run early.
     pub is_cut_short: bool,
+    /// Whether the run lacks readings, so that the rules might have fired more often. `warnings` says why.
+    #[serde(default)]
+    pub is_partial: bool,
     /// One for each enabled rule about readings.
     pub items: Vec<RuleOutcome>,
     pub warnings: Vec<String>,

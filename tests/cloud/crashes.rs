@@ -466,6 +466,7 @@ async fn audit_accounts_exactly_for_events_evicted_by_full_gateways() {
             }
         }
     }
+    cloud.wait_for("/v1/audit", |audit| audit["offline"]["count"] == 0);
     let (code, out, _) = run(binary(), &["audit", "--cloud", &cloud.url()]);
     assert!(code == 0 && out.contains("thinned"), "{code}: {out}");
 }

@@ -30,7 +30,8 @@ fn events_survive_an_outage_and_kills_once_and_in_order() {
     plant.post_numbers(80..100);
     plant.assert_stored(0..100);
     plant.wait_output("audit", "press-7 telemetry 100 100 0 0 0 0");
-    plant.ok("audit");
+    // The control link may reconnect later than the lane.
+    plant.wait_success("audit");
 }
 
 #[test]
@@ -125,7 +126,7 @@ fn audit_lists_the_events_of_a_lost_disk_as_missing() {
     plant.fails("audit", "missing");
     plant.ok("audit press-7 --accept --reason broken-card");
     plant.wait_output("audit", "press-7 telemetry 4 1 0 0 3 0");
-    plant.ok("audit");
+    plant.wait_success("audit");
 }
 
 #[test]

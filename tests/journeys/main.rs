@@ -10,6 +10,7 @@
 #![allow(clippy::unwrap_used)] // tests fail by panicking
 #![allow(clippy::disallowed_methods)] // tests have clocks, threads and tasks of their own
 
+mod ages;
 mod alerts;
 mod changes;
 mod confirmations;

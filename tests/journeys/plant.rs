@@ -73,6 +73,12 @@ impl Plant {
         wait(|| self.run(line).1, |output| words(output).join(" ").contains(text))
     }
 
+    /// Repeats a command until it succeeds.
+    #[track_caller]
+    pub fn wait_success(&self, line: &str) {
+        wait(|| self.run(line), |(code, _)| *code == 0);
+    }
+
     /// Writes a file on the server, and returns its path.
     pub fn file(&self, name: &str, content: impl AsRef<[u8]>) -> String {
         let path = self.server.path(name);

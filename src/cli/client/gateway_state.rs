@@ -27,7 +27,7 @@ pub fn state(gateway: &GatewayView) -> String {
     parts.extend(gateway.problems.iter().map(|problem| format!("{}{}", problem.summary, lasted(problem.lasted_s))));
     parts.extend(last_known_problems(gateway).iter().map(|problem| format!("when last seen: {}", problem.summary)));
     parts.extend(model_failures(&gateway.models));
-    parts.extend(gateway.models.assigned.iter().filter_map(|model| model_progress(&gateway.models, model)));
+    parts.extend(gateway.models.assigned.iter().filter_map(|model| model_progress(gateway, model)));
     if gateway.lacks_trust_bundle {
         parts.push("lacks the newest trust bundle".to_owned());
     }
@@ -130,7 +130,7 @@ fn assignment_state(gateway: &GatewayView) -> Option<String> {
         return Some(format!("{}: {}", result.outcome.text(), result.reason));
     }
     if gateway.trial.is_some() {
-        return Some(if trial_waits(gateway) { "waits for another trial" } else { "on trial" }.to_owned());
+        return Some(activity(gateway, if trial_waits(gateway) { "waits for another trial" } else { "on trial" }));
     }
     if !assignment.outstanding {
         // It has committed the assignment once, but may since have lost it, or been started with --ignore-pushed.
@@ -143,8 +143,14 @@ fn assignment_state(gateway: &GatewayView) -> Option<String> {
     })
 }
 
+/// Words something that ends by itself. A gateway that is offline may have finished it long ago.
+fn activity(gateway: &GatewayView, words: &str) -> String {
+    if gateway.present { words.to_owned() } else { format!("{words} when last seen") }
+}
+
 /// Describes an assigned model or release that the gateway neither runs nor has rejected.
-fn model_progress(models: &ModelsView, assigned: &ModelAssignment) -> Option<String> {
+fn model_progress(gateway: &GatewayView, assigned: &ModelAssignment) -> Option<String> {
+    let models = &gateway.models;
     let ModelAssignment { name, version, mode, .. } = assigned;
     let status = models.present.iter().find(|status| status.name == *name);
     let is_running = match mode {
@@ -156,12 +162,12 @@ fn model_progress(models: &ModelsView, assigned: &ModelAssignment) -> Option<Str
     let is_fetching = status.and_then(|status| status.fetching).is_some_and(|fetch| fetch.version == *version);
     let result = models.reported.iter().find(|result| result.name == *name && result.version == *version);
     let progress = match result.map(|result| result.outcome) {
-        Some(ModelOutcome::Fetched) if is_upgrade && *mode != Mode::Off => "on trial",
+        Some(ModelOutcome::Fetched) if is_upgrade && *mode != Mode::Off => activity(gateway, "on trial"),
         _ if is_running => return None,
-        Some(ModelOutcome::Fetched) => "downloaded",
+        Some(ModelOutcome::Fetched) => "downloaded".to_owned(),
         Some(_) => return None,
-        None if is_fetching => "downloading",
-        None => "pending",
+        None if is_fetching => activity(gateway, "downloading"),
+        None => "pending".to_owned(),
     };
     Some(format!("{} {progress}", model_label(name, *version)))
 }
@@ -188,8 +194,26 @@ fn model_failures(models: &ModelsView) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_api::gateways::ModelResultView;
+    use tidegate_api::documents::NamedDocument;
+    use tidegate_api::gateways::{AssignmentView, ModelResultView};
     use tidegate_fleet::artifact::Sha256Digest;
+
+    #[test]
+    fn trial_of_an_offline_gateway_is_not_shown_as_running() {
+        let document = NamedDocument::default();
+        let assignment = AssignmentView {
+            number: 1,
+            document: document.clone(),
+            at: String::new(),
+            rollout: None,
+            document_rollout: None,
+            outstanding: true,
+        };
+        let trial = Some(RunningView { number: 1, document });
+        let offline = GatewayView { assignment: Some(assignment), trial, ..GatewayView::default() };
+        assert_eq!(state(&offline), "offline, on trial when last seen");
+        assert_eq!(state(&GatewayView { present: true, ..offline }), "on trial");
+    }
 
     #[test]
     fn gateway_status_shows_rejected_model_until_another_version_is_assigned() {

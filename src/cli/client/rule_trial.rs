@@ -14,9 +14,10 @@ use tidegate_readings::rules::WordedEpisode;
 /// Prints the result, and returns the server's warnings.
 pub fn run(cloud: &CloudClient, rules: Vec<Rule>) -> Result<Vec<String>, CliError> {
     let result: DryRun = cloud.post_once(Operation::DryRunRules, &DryRunRequest { rules })?;
-    let DryRun { from_ms, to_ms, events, items, warnings, .. } = result;
+    let DryRun { from_ms, to_ms, events, is_partial, items, warnings, .. } = result;
     print(&format!("nothing was changed; stored events from {} to {}: {events}\n\n", time(from_ms), time(to_ms)));
-    print(&table(&["RULE", "EPISODES", "DEVICES", "TOTAL TIME"], &items.iter().map(outcome_row).collect::<Vec<_>>()));
+    let rows: Vec<_> = items.iter().map(|outcome| outcome_row(outcome, is_partial)).collect();
+    print(&table(&["RULE", "EPISODES", "DEVICES", "TOTAL TIME"], &rows));
     let names = cloud.names()?;
     let longest: Vec<_> =
         items.iter().flat_map(|outcome| &outcome.longest).map(|past| episode_row(past, &names)).collect();
@@ -26,8 +27,12 @@ pub fn run(cloud: &CloudClient, rules: Vec<Rule>) -> Result<Vec<String>, CliErro
     Ok(warnings)
 }
 
-fn outcome_row(RuleOutcome { rule, episodes, devices, total_ms, .. }: &RuleOutcome) -> Vec<String> {
-    vec![rule.clone(), episodes.to_string(), devices.to_string(), duration(*total_ms)]
+fn outcome_row(RuleOutcome { rule, episodes, devices, total_ms, .. }: &RuleOutcome, is_partial: bool) -> Vec<String> {
+    if is_partial && *episodes == 0 {
+        return vec![rule.clone(), "unknown".to_owned(), "-".to_owned(), "-".to_owned()];
+    }
+    let or_more = if is_partial { " or more" } else { "" };
+    vec![rule.clone(), format!("{episodes}{or_more}"), devices.to_string(), duration(*total_ms)]
 }
 
 fn episode_row(PastEpisode { gateway, duration_ms, episode }: &PastEpisode, names: &Names) -> Vec<String> {

@@ -8,9 +8,10 @@ use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::table::table;
-use crate::terminal::text::{json_line, pluralize};
+use crate::terminal::text::{ago, json_line, pluralize};
 use tidegate_api::audit::{
-    ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, RunSummary, StreamView, Totals, UnheardGateway,
+    ActionRequest, ActionResult, AuditResponse, Counters, ForgedEvents, OfflineGateway, OfflineGateways, RunSummary,
+    StreamView, Totals, UnheardGateway,
 };
 use tidegate_api::call::Call;
 use tidegate_api::damage::REPAIR;
@@ -33,12 +34,15 @@ A stream is one lane of one gateway. Each of its acknowledged events is in one o
   KEPT       a raw event, which stays on the gateway because of a [[summary]] table
   EXPIRED    a raw event that has yielded its space there before anybody fetched it
 
+AS OF is the age of that report. The audit lacks the events that an offline gateway has accepted since then.
+
 Every start of a gateway begins a run. After a crash, or the restore of a copy of a running gateway, the end of the run
 before is unknown: it may have had more events. --json lists those runs. The audit cannot know of events whose every
 copy and report was overwritten. After a restore of the server, it fails until each gateway has reported or is accepted.
 
-Exit codes: 0 complete; 1 events are missing, damaged, unknown or not checked; 2 events still wait on gateways, or
-none is known yet; 64 unknown gateway, lane or sink; 75 the server is unreachable, or cannot read events or reports.";
+Exit codes: 0 complete; 1 events are missing, damaged, unknown or not checked; 2 events still wait on gateways, a
+gateway is offline, or no event is known yet; 64 unknown gateway, lane or sink; 75 the server is unreachable, or cannot
+read events or reports.";
 
 const EXIT_WAITING: u8 = 2;
 
@@ -96,7 +100,9 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         // A cloud that has started without its broker knows only the IDs.
         let names = cloud.names().unwrap_or_default();
         let of_streams = audit.streams.iter_mut().map(|stream| &mut stream.gateway);
-        for gateway in of_streams.chain(audit.unheard.iter_mut().map(|unheard| &mut unheard.gateway)) {
+        let unheard = audit.unheard.iter_mut().map(|unheard| &mut unheard.gateway);
+        let offline = audit.offline.items.iter_mut().map(|offline| &mut offline.gateway);
+        for gateway in of_streams.chain(unheard).chain(offline) {
             *gateway = names.name_of(gateway);
         }
         print(&render(&audit));
@@ -116,11 +122,13 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
     if let Some(gateway) = &args.gateway
         && audit.totals.streams == 0
         && audit.totals.closed_streams == 0
+        && audit.offline.count == 0
     {
         let message = format!("the audit knows no events of {gateway}; check its name with `tidegate gateways list`");
         return Err(CliError::usage(message));
     }
     verdict(&audit.totals.counters)?;
+    require_online(&audit.offline)?;
     require_events(&audit.totals)
 }
 
@@ -190,6 +198,24 @@ fn verdict(totals: &Counters) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Fails while a gateway is offline, because it may have accepted any number of events since its last report.
+fn require_online(offline: &OfflineGateways) -> Result<(), CliError> {
+    if offline.count == 0 {
+        return Ok(());
+    }
+    let line = |OfflineGateway { gateway, last_seen_at }: &OfflineGateway| match last_seen_at {
+        Some(time) => format!("\n  {gateway}, last report {}", ago(Some(time))),
+        None => format!("\n  {gateway}, no report is known"),
+    };
+    let listed: String = offline.items.iter().map(line).collect();
+    let more = if offline.count > offline.items.len() { "\n  …" } else { "" };
+    let message = format!(
+        "more events may wait on {}; if one is gone for good, run `tidegate gateways remove GATEWAY`{listed}{more}",
+        pluralize(offline.count, "offline gateway")
+    );
+    Err(CliError { code: EXIT_WAITING, message })
+}
+
 /// Fails for an empty audit, which proves nothing: a gateway may hold events that it has not reported yet.
 fn require_events(totals: &Totals) -> Result<(), CliError> {
     if totals.counters.acknowledged > 0 || totals.closed_streams > 0 || totals.without_stream.unwrap_or(0) > 0 {
@@ -211,7 +237,7 @@ fn render(audit: &AuditResponse) -> String {
         if has_raw {
             head.extend(["KEPT", "EXPIRED"]);
         }
-        head.push("NOTES");
+        head.extend(["AS OF", "NOTES"]);
         out += &table(&head, &audit.streams.iter().map(|stream| row(stream, has_raw)).collect::<Vec<_>>());
     }
     if let more @ 1.. = audit.streams_left_out {
@@ -247,8 +273,14 @@ fn row(stream: &StreamView, has_raw: bool) -> Vec<String> {
     if has_raw {
         row.extend([counters.kept.to_string(), counters.expired.to_string()]);
     }
-    row.push(notes.join("; "));
+    row.extend([report_age(stream), notes.join("; ")]);
     row
+}
+
+fn report_age(stream: &StreamView) -> String {
+    let Some(backlog) = &stream.backlog else { return "unknown".to_owned() };
+    let age = ago(Some(&backlog.at));
+    if backlog.is_current { age } else { format!("{age}, now offline") }
 }
 
 /// Lists the first gaps in the sequence numbers of `run`, if it has any.
@@ -294,7 +326,7 @@ mod tests {
         let text = render(&AuditResponse { streams: vec![stream], streams_left_out: 3, ..AuditResponse::default() });
         let row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         let notes = "missing 1,3-4,6,8,… of run 00ff; 9 unchecked; end of 1 earlier run(s) unknown";
-        assert_eq!(row.join(" "), format!("press-7 telemetry 100 80 5 full, 2 thinned 4 3 6 {notes}"));
+        assert_eq!(row.join(" "), format!("press-7 telemetry 100 80 5 full, 2 thinned 4 3 6 unknown {notes}"));
         assert!(text.contains("3 more streams"), "{text}");
         assert_eq!(render(&AuditResponse::default()), "no matching events have arrived\n");
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::{Alerts, intake};
+use tidegate_api::ages::extend_silence;
 use tidegate_api::alerts::{AckRequest, Acknowledgment, Alert, EpisodeList, EpisodeView, Key, State};
 use tidegate_common::event::pattern::matches;
 use tidegate_config::EPISODES_LANE;
@@ -49,14 +50,24 @@ impl Alerts {
     /// Only the episodes that fire have their acknowledgments. Blocks on disk I/O.
     pub fn episodes(&self, stored: &StoredEvents, query: &EpisodeQuery<'_>) -> EpisodeList {
         let mut found = Episodes::new();
+        let mut firing_until_ms = BTreeMap::new();
+        let now_ms = self.clock.unix_ms();
         for (episode, alert) in self.engine().firing_episodes() {
             let Key { gateway, device, .. } = &alert.key;
             if query.gateways.is_none_or(|all| all.contains(&gateway.as_str())) && matches(query.devices, device) {
                 let view = view_of_alert(alert, episode);
-                found.insert((gateway.clone(), view.id.clone()), view);
+                let id = (gateway.clone(), view.id.clone());
+                firing_until_ms.insert(id.clone(), alert.stale_since_ms.unwrap_or(now_ms));
+                found.insert(id, view);
             }
         }
         let missing = add_stored(&mut found, stored, query);
+        for (id, view) in &mut found {
+            if let Some(known_ms) = view.until_ms.or(firing_until_ms.get(id).copied()) {
+                extend_silence(&mut view.observation, view.since_ms..known_ms);
+                view.summary = view.observation.describe(&view.key.series, None);
+            }
+        }
         let overlaps = |view: &EpisodeView| {
             let last_ms = if view.state == State::Firing { i64::MAX } else { view.until_ms.unwrap_or(view.since_ms) };
             view.since_ms < query.range_ms.end && last_ms >= query.range_ms.start

@@ -1,7 +1,64 @@
 // The audit page.
 
-import { $, ask, count, figure, h, hint, moment, number, show, state, table } from "./common.js";
-import { again, link } from "./actions.js";
+import { $, ago, ask, count, figure, h, hint, moment, number, show, state, table } from "./common.js";
+import { again, link, notes } from "./actions.js";
+import { datedNumber } from "./fleet.js";
+
+/** Maximum number of offline gateways that the page names. */
+const OFFLINE_NAMED = 5;
+
+/**
+ * Lists the reasons why the figures may lack events.
+ * @param {Api["Audit"]} _
+ * @returns {Child[]}
+ */
+function doubts({ problems, unheard, offline }) {
+  /** @type {(gateway: Api["OfflineGateway"], at: number) => Child} */
+  const name = ({ gateway, last_seen_at: seen }, at) => [
+    at ? ", " : "",
+    link("gateways", gateway),
+    seen ? [" (last report ", ago(seen), ")"] : " (no report is known)",
+  ];
+  const named = offline.items.slice(0, OFFLINE_NAMED);
+  return [
+    ...problems.map((problem) => `The audit is not current: ${problem}.`),
+    unheard.length > 0 && `The events of ${count(unheard.length, "gateway")} since the restored backup are unknown.`,
+    offline.count > 0 && [
+      `More events may wait on ${count(offline.count, "offline gateway")}: `,
+      named.map(name),
+      offline.count > named.length ? ` and ${number(offline.count - named.length)} more.` : ".",
+    ],
+  ].filter(Boolean);
+}
+
+/**
+ * @param {Api["AuditTotals"]} totals
+ * @param {boolean} isCurrent
+ */
+function missingFigure({ missing, streams }, isCurrent) {
+  if (missing) return figure("Missing", state("bad", number(missing)), "sequence numbers not received");
+  if (!streams) return figure("Missing", "–", "no events yet");
+  if (!isCurrent) return figure("Missing", state("off", "none known"), "up to the last reports");
+  return figure("Missing", state("ok", "none"), "no gaps");
+}
+
+/**
+ * @param {Api["AuditTotals"]} totals
+ * @param {boolean} isCurrent
+ */
+function waitingFigure({ waiting }, isCurrent) {
+  if (isCurrent) return figure("Waiting", number(waiting), "on gateways, by their reports");
+  return figure("Waiting", state("off", "unknown"), `${number(waiting)} at the last reports`);
+}
+
+/**
+ * Renders the missing events of a stream. Without a current report, its newest ones may be missing unnoticed.
+ * @param {StreamAudit} stream
+ */
+export function missingEvents({ missing, backlog }) {
+  if (missing) return state("bad", number(missing));
+  return backlog?.is_current ? state("ok", "none") : state("off", "none known");
+}
 
 /**
  * Renders the audit: stored, missing and lost events.
@@ -10,7 +67,7 @@ import { again, link } from "./actions.js";
 export function audit(view) {
   show(
     view,
-    h("section", { "aria-label": "Totals" }, h("dl", { id: "totals", class: "numbers" })),
+    h("section", { "aria-label": "Totals" }, h("div", { id: "doubts" }), h("dl", { id: "totals", class: "numbers" })),
     h(
       "section",
       { "aria-labelledby": "streams-title" },
@@ -30,24 +87,18 @@ export function audit(view) {
   );
   const look = async () => {
     const name = $("of-gateway").value.trim();
-    const {
-      sink,
-      totals,
-      streams,
-      damaged,
-      streams_left_out: more,
-    } = await ask(`/v1/audit?limit=200${name && `&gateway=${encodeURIComponent(name)}`}`);
+    const answer = await ask(`/v1/audit?limit=200${name && `&gateway=${encodeURIComponent(name)}`}`);
+    const { sink, totals, streams, damaged, streams_left_out: more } = answer;
+    const reasons = doubts(answer);
+    const isCurrent = !reasons.length;
+    show($("doubts"), !isCurrent && notes(...reasons));
     const hasRaw = totals.kept > 0 || totals.expired > 0;
     show(
       $("totals"),
       figure("Stored", number(totals.delivered), `events of ${count(totals.streams, "stream")}, in ${sink}`),
-      figure(
-        "Missing",
-        totals.missing ? state("bad", number(totals.missing)) : totals.streams ? state("ok", "none") : "–",
-        totals.missing ? "sequence numbers not received" : totals.streams ? "no gaps" : "no events yet",
-      ),
+      missingFigure(totals, isCurrent),
       damaged.length > 0 && figure("Stored files", state("bad", "damaged"), "tidegate doctor lists them"),
-      figure("Waiting", number(totals.waiting), "still on gateways"),
+      waitingFigure(totals, isCurrent),
       hasRaw && figure("Kept", number(totals.kept), "raw events on gateways"),
       hasRaw && figure("Expired", number(totals.expired), "raw events, never fetched"),
       figure("Unchecked", totals.unchecked ? state("bad", number(totals.unchecked)) : "0", "beyond the audit's limits"),
@@ -75,7 +126,8 @@ export function audit(view) {
         link("gateways", stream.gateway),
         stream.lane,
         number(stream.delivered),
-        stream.missing ? state("bad", number(stream.missing)) : state("ok", "none"),
+        datedNumber(stream.backlog),
+        missingEvents(stream),
         stream.missing ? ranges(stream) : "–",
         lost(stream),
         ...(hasRaw ? [number(stream.kept), number(stream.expired)] : []),
@@ -87,6 +139,7 @@ export function audit(view) {
       ["Gateway"],
       ["Lane"],
       ["Stored", "num"],
+      ["Waiting", "num"],
       ["Missing"],
       ["Missing ranges", "wide"],
       ["Lost"],

@@ -11,13 +11,28 @@ const FORECAST_EVERY_MS = 60e3;
 /** @type {(kind: string, text: string, detail?: Child) => Child} */
 const line = (kind, text, detail) => h("div", {}, state(kind, text), detail);
 
+/**
+ * Renders a number from a gateway's report with its age.
+ * @param {Gateway["backlog"]} dated
+ * @returns {Child}
+ */
+export function datedNumber(dated) {
+  if (!dated) return "unknown";
+  return [
+    `${dated.is_current ? "" : "was "}${number(dated.value)}`,
+    h("div", { class: "soft" }, h("span", { class: "name" }, ago(dated.at))),
+  ];
+}
+
 /** @param {Gateway} gateway */
-export function presence({ standing, present, last_seen_at, problems, stopped, disconnected_at }) {
+export function presence(gateway) {
+  const { standing, present, last_seen_at, problems, stopped, disconnected_at } = gateway;
   if (standing === "pending") return state("busy", "waits for approval");
   if (standing === "revoked") return state("bad", "revoked");
   if (standing === "reserved" && !last_seen_at) return state("off", "reserved for a new machine");
   if (present) return state(problems.some(({ severity }) => severity !== "warning") ? "bad" : "ok", "online");
-  if (!last_seen_at) return standing === "joined" ? state("bad", "joined, but silent") : state("off", "never seen");
+  if (!last_seen_at && standing === "joined") return state("bad", "joined, but silent");
+  if (!last_seen_at) return state("off", gateway.is_last_seen_unknown ? "not in the fleet" : "never seen");
   return stopped ? state("off", "stopped") : state("bad", disconnected_at ? "disconnected" : "offline");
 }
 
@@ -55,7 +70,10 @@ export function configuration(gateway, withDetail) {
   const isCloned = machines.length > 1;
   return [
     committed ? named(committed) : "unknown",
-    trial && line("busy", `trial of ${named(trial)}`),
+    trial &&
+      (gateway.present
+        ? line("busy", `trial of ${named(trial)}`)
+        : line("off", `When last seen: trial of ${named(trial)}`)),
     !trial && assignment?.outstanding && line("busy", `waiting for ${named(assignment)}`),
     failed && line("bad", decided.outcome, [" ", ago(decided.at), withDetail && `: ${decided.reason}`]),
     refused && line("bad", "rejected", [" ", ago(refused.at), withDetail && `: ${refused.reason}`]),
@@ -65,12 +83,9 @@ export function configuration(gateway, withDetail) {
     gateway.duplicate_identity &&
       !isCloned &&
       line("bad", "duplicate identity", ": two machines use this ID; give one of them another gateway.hardware_id"),
-    gateway.key_conflict && line("bad", "key conflict"),
+    gateway.key_conflict && line("bad", "key conflict", [" ", ago(gateway.key_conflict.at)]),
   ];
 }
-
-/** @param {Gateway} gateway */
-const waiting = (gateway) => gateway.lanes.reduce((all, lane) => all + lane.events, 0);
 
 /** @param {Gateway} gateway */
 const models = (gateway) =>
@@ -82,7 +97,7 @@ const models = (gateway) =>
         {},
         `${model.name} ${model.version ?? "–"}`,
         model.shadow ? ` (+${model.shadow})` : "",
-        model.fetching ? `, downloading ${model.fetching.version}` : "",
+        model.fetching ? `, ${gateway.present ? "" : "was "}downloading ${model.fetching.version}` : "",
       ),
     );
 
@@ -255,8 +270,10 @@ export function fleet(view, _, query) {
               h("span", { class: "name" }, ago(gateway.last_seen_at)),
               h("div", { class: "soft" }, moment(gateway.last_seen_at)),
             ]
-          : "never",
-        gateway.last_seen_at ? number(waiting(gateway)) : "–",
+          : gateway.is_last_seen_unknown
+            ? "unknown"
+            : "never",
+        datedNumber(gateway.backlog),
         configuration(gateway),
         models(gateway).length ? models(gateway) : "–",
         gateway.software ?? "–",

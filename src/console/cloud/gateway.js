@@ -16,6 +16,7 @@ import {
   number,
   rawEvents,
   section,
+  serverNow,
   show,
   state,
   table,
@@ -33,7 +34,8 @@ import {
   showAnswer,
 } from "./actions.js";
 import { deviceTable } from "./device-list.js";
-import { configuration, named, presence, problems } from "./fleet.js";
+import { missingEvents } from "./audit.js";
+import { configuration, datedNumber, named, presence, problems } from "./fleet.js";
 import { nameGateway } from "./naming.js";
 import { sitePart } from "./site.js";
 import { stepTable } from "./changes.js";
@@ -83,6 +85,9 @@ function logLine(line) {
   return time.endsWith("Z") && Date.parse(time) ? [dateAndTime(time), ...rest].join(" ") : line;
 }
 
+/** An answer stays on the page, which is live otherwise. */
+const answerTime = () => hint("The gateway answered on ", dateAndTime(serverNow), ".");
+
 /** @param {Finding} found */
 const finding = (found) => [
   found.check,
@@ -131,7 +136,8 @@ export function gateway(view, [name], query) {
     ...Object.fromEntries(
       Object.entries(QUESTIONS).map(([action, [, request, render]]) => [
         action,
-        () => showAnswer($("answer"), () => askGateway(name, request).then((text) => render(text, name))),
+        () =>
+          showAnswer($("answer"), () => askGateway(name, request).then((text) => [answerTime(), render(text, name)])),
       ]),
     ),
     names: () => nameGateway(name),
@@ -170,10 +176,10 @@ export function gateway(view, [name], query) {
       .map((stream) => [
         stream.lane,
         number(stream.delivered),
-        stream.missing ? state("bad", number(stream.missing)) : state("ok", "none"),
+        missingEvents(stream),
         number(stream.duplicates_removed),
         moment(stream.last_at),
-        number(stream.waiting),
+        datedNumber(stream.backlog),
       ]);
     const more =
       !(devices instanceof Error) &&
@@ -181,7 +187,9 @@ export function gateway(view, [name], query) {
       h("a", { href: `#/devices?name=${path}` }, `All ${number(devices.total)} devices`);
     show(
       $("one"),
-      gateway ? about(gateway) : section(name, state("off", "never seen"), ": this gateway has not sent a report."),
+      gateway
+        ? about(gateway)
+        : section(name, state("off", "not in the fleet"), ": this gateway was removed, or has not joined."),
     );
     show(
       $("site-devices"),
@@ -195,7 +203,7 @@ export function gateway(view, [name], query) {
     );
     show(
       $("rest"),
-      gateway?.models && modelsOf(gateway.models),
+      gateway?.models && modelsOf(gateway.models, gateway),
       section(
         "Received events",
         table(
@@ -211,7 +219,7 @@ export function gateway(view, [name], query) {
           table(
             "Assignments",
             [["Number"], ["Time"], ["Document"], ["Rollout"], ["Result", "wide"]],
-            past.assignments.map(assignment),
+            past.assignments.map((change) => assignment(change, past.assignments)),
             "",
           ),
         ),
@@ -220,6 +228,9 @@ export function gateway(view, [name], query) {
   };
   return { look };
 }
+
+/** @param {Gateway} _ */
+const asOf = ({ heartbeat_at: at }) => (at ? ["from its report ", ago(at)] : "from no known report");
 
 /** @param {Gateway["link_usage"]} usage */
 function linkUsage(usage) {
@@ -269,12 +280,18 @@ function actions(gateway) {
   ];
 }
 
-/** @param {Api["AssignmentChange"]} change */
-function assignment(change) {
+/**
+ * @param {Api["AssignmentChange"]} change
+ * @param {Api["AssignmentChange"][]} all
+ */
+function assignment(change, all) {
+  const isSuperseded = all.some((other) => other.number > change.number);
   const kind = change.outcome === "success" ? "ok" : change.outcome === "failure" ? "bad" : "off";
   const outcome = change.outcome
     ? [state(kind, change.outcome), change.reason ? `: ${change.reason}` : ""]
-    : state("busy", "pending");
+    : isSuperseded
+      ? state("off", "superseded without a result")
+      : state("busy", "pending");
   return [
     String(change.number),
     moment(change.at),
@@ -291,7 +308,8 @@ function about(gateway) {
     "section",
     {},
     h("div", { class: "tools" }, h("h2", {}, "Gateway"), actions(gateway)),
-    gateway.present && gateway.health && figures(gateway, gateway.health),
+    gateway.present &&
+      gateway.health && [figures(gateway, gateway.health), hint("These figures are ", asOf(gateway), ".")],
     facts(
       [
         "State",
@@ -302,7 +320,7 @@ function about(gateway) {
         ],
       ],
       problems(gateway).length > 0 && ["Problems", problems(gateway, true)],
-      gateway.health?.raw && ["Raw events", rawEvents(gateway.health.raw)],
+      gateway.health?.raw && ["Raw events", [rawEvents(gateway.health.raw), ", ", asOf(gateway)]],
       name !== id && ["ID", h("span", { class: "id" }, id)],
       ["Software", gateway.software ? `version ${gateway.software}` : "unknown"],
       ["Groups", gateway.groups.join(", ") || "none"],
@@ -337,8 +355,11 @@ function about(gateway) {
   );
 }
 
-/** @param {Api["GatewayModels"]} _ */
-function modelsOf({ assigned, present, reported }) {
+/**
+ * @param {Api["GatewayModels"]} _
+ * @param {Gateway} gateway
+ */
+function modelsOf({ assigned, present, reported }, gateway) {
   const names = [...new Set([...assigned, ...present, ...reported].map((model) => model.name))].sort();
   /** @param {string} name */
   const row = (name) => {
@@ -350,10 +371,17 @@ function modelsOf({ assigned, present, reported }) {
     const bad = ["reverted", "refused"].includes(last?.outcome ?? "");
     return [
       name,
-      is?.version ? `version ${is.version}` : "none",
+      gateway.heartbeat_at
+        ? [is?.version ? `version ${is.version}` : "none", h("div", { class: "soft" }, asOf(gateway))]
+        : "unknown",
       wanted.join(", ") || "–",
       last
-        ? [state(bad ? "bad" : "ok", `${last.outcome} ${last.version}`), last.reason ? `: ${last.reason}` : ""]
+        ? [
+            state(bad ? "bad" : "ok", `${last.outcome} ${last.version}`),
+            " ",
+            ago(last.at),
+            last.reason ? `: ${last.reason}` : "",
+          ]
         : "–",
     ];
   };

@@ -1,6 +1,6 @@
 // The published models, and the versions of one model.
 
-import { $, ask, bytes, h, hint, moment, number, section, show, state, table } from "./common.js";
+import { $, ago, ask, bytes, h, hint, moment, number, section, show, state, table } from "./common.js";
 import { link } from "./actions.js";
 
 /**
@@ -53,7 +53,13 @@ export function models(view, [name]) {
     const links = (found) =>
       found.length
         ? [
-            found.slice(0, 5).map(({ gateway }, at) => [at ? ", " : "", link("gateways", gateway)]),
+            found
+              .slice(0, 5)
+              .map(({ gateway, present, heartbeat_at: reported }, at) => [
+                at ? ", " : "",
+                link("gateways", gateway),
+                !present && reported && [" (offline; as of ", ago(reported), ")"],
+              ]),
             found.length > 5 && ` and ${number(found.length - 5)} more`,
           ]
         : "–";

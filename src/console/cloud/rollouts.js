@@ -2,6 +2,7 @@
 
 import {
   $,
+  ago,
   ask,
   count,
   duration,
@@ -12,6 +13,7 @@ import {
   moment,
   number,
   section,
+  serverNow,
   show,
   state,
   table,
@@ -147,21 +149,28 @@ export function rollout(view, [id]) {
   return { look };
 }
 
+/**
+ * Returns the class of the wave with the index `at`, and the kind and the words of its state.
+ * @param {Rollout} rollout
+ * @param {number} at
+ */
+function waveState(rollout, at) {
+  if (rollout.stage === "completed") return ["done", "ok", "done"];
+  if (aborted(rollout)) {
+    if (at > rollout.wave || !rollout.exposed) return ["next", "off", "never started"];
+    return at < rollout.wave ? ["next", "off", "passed before the abort"] : ["stopped", "bad", "stopped here"];
+  }
+  if (at < rollout.wave) return ["done", "ok", "done"];
+  if (rollout.stage === "draft" || at > rollout.wave) return ["next", "off", "pending"];
+  if (rollout.paused !== null) return ["now", "warn", "paused"];
+  const hasSoaked = rollout.soaks_until_ms !== null && rollout.soaks_until_ms <= serverNow;
+  return rollout.waits_for_approval && hasSoaked ? ["done", "ok", "done"] : ["now", "busy", "in progress"];
+}
+
 /** @param {Rollout} rollout */
 function progress(rollout) {
   const { plan, exposed, failed, paused, held } = rollout;
-  /** @param {number} at */
-  const phaseOf = (at) => {
-    if (rollout.stage === "completed" || at < rollout.wave) return "done";
-    if (rollout.stage === "draft" || at > rollout.wave) return "next";
-    return aborted(rollout) ? "stopped" : "now";
-  };
-  const words = {
-    done: ["ok", "done"],
-    next: ["off", "pending"],
-    now: ["busy", "in progress"],
-    stopped: ["bad", "stopped here"],
-  };
+  const hasEnded = rollout.stage === "completed" || aborted(rollout);
   /**
    * @param {Api["Wave"]} step
    * @param {number} at
@@ -174,11 +183,12 @@ function progress(rollout) {
     ]
       .filter(Boolean)
       .join(", ");
+    const [phase, kind, words] = waveState(rollout, at);
     return h(
       "li",
-      { class: phaseOf(at), "aria-current": phaseOf(at) === "now" ? "step" : null },
+      { class: phase, "aria-current": phase === "now" ? "step" : null },
       h("b", {}, `${percent(step.share_ppm)}: ${count(members, "gateway")}`),
-      state(...words[phaseOf(at)]),
+      state(kind, words),
       h("div", { class: "soft" }, more),
     );
   };
@@ -210,9 +220,9 @@ function progress(rollout) {
         failed ? state("bad", number(failed)) : "0",
         `limit: ${number(plan.failures_max)} or ${percent(plan.failures_share_max_ppm)}, then: ${plan.on_failure}`,
       ),
-      figure("Offline", number(rollout.absent), "not counted while offline"),
+      figure("Offline", number(rollout.absent), hasEnded ? "when the rollout ended" : "not counted while offline"),
     ),
-    rollout.soaks_until_ms && rollout.stage === "running"
+    rollout.soaks_until_ms && rollout.stage === "running" && paused === null
       ? h("p", {}, "This wave ends at ", moment(rollout.soaks_until_ms), " unless something changes.")
       : null,
   ];
@@ -271,9 +281,9 @@ function requestAction(path, id, action, rollout) {
 function rest(rollout) {
   const { failures, failed, waiting, waiting_for, problems } = rollout;
   const failureRows = failures.map(([name, reason]) => [link("gateways", name), reason || "no reason given"]);
-  const waitingRows = waiting.map(({ gateway, present, refused, model }) => [
+  const waitingRows = waiting.map(({ gateway, present, last_seen_at: seen, refused, model }) => [
     link("gateways", gateway),
-    present ? state("ok", "online") : state("bad", "offline"),
+    present ? state("ok", "online") : [state("bad", "offline"), seen && [", last seen ", ago(seen)]],
     refused ?? model ?? "no response yet",
   ]);
   const problemItems = problems.map((text) => h("li", { class: "warn" }, text));

@@ -292,18 +292,27 @@ async function dryRun(rule) {
 }
 
 /** @param {Api["DryRun"]} _ */
-function outcome({ from_ms, to_ms, events, items: [{ episodes, devices, total_ms, longest }] }) {
-  const result = episodes
-    ? state(
-        "warn",
-        `It would have fired ${count(episodes, "time")} for ${count(devices, "device")}, ${duration(total_ms / 1000)} in all`,
-      )
-    : state("off", "It would not have fired");
+function verdict({ events, is_cut_short, is_partial, items: [{ episodes, devices, total_ms }] }) {
+  if (episodes) {
+    const times = `${count(episodes, "time")} for ${count(devices, "device")}`;
+    const orMore = is_partial ? ", and perhaps more often" : "";
+    return state("warn", `It would have fired ${times}, ${duration(total_ms / 1000)} in all${orMore}`);
+  }
+  if (is_cut_short) return state("off", "Unknown: the trial stopped early");
+  if (!events) return state("off", "Unknown: there are no events to try it on");
+  if (is_partial) return state("off", "Unknown: it did not fire in the trial, but that lacks events");
+  return state("off", "It would not have fired");
+}
+
+/** @param {Api["DryRun"]} trial */
+function outcome(trial) {
+  const { from_ms, to_ms, events } = trial;
+  const [{ episodes, longest }] = trial.items;
   /** @param {Api["PastEpisode"]} _ */
   const item = ({ episode, duration_ms }) =>
     h("li", {}, moment(episode.since), `, for ${duration(duration_ms / 1000)}: ${episode.device}: ${episode.summary}`);
   return [
-    h("p", {}, result),
+    h("p", {}, verdict(trial)),
     episodes > 0 && h("ul", { "aria-label": "The longest alerts" }, longest.slice(0, EPISODES_SHOWN).map(item)),
     hint(`Tried on ${number(events)} stored events, from `, moment(from_ms), " to ", moment(to_ms), "."),
   ];

@@ -115,7 +115,7 @@ interface TrafficSample {
     fate: { is: string; device?: string; series?: string[]; problem?: string | null; cause?: string };
   }[];
   announcements: unknown[];
-  refusals: { device: string; address: string; cause: string; count: number }[];
+  refusals: { device: string; address: string; cause: string; count: number; last_seconds_ago: number }[];
   remarks: string[];
   left_out: number;
 }

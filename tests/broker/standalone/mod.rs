@@ -31,8 +31,8 @@ fn cli_commands_work_against_running_standalone_without_any_options() {
     workspace.wait_audited(1);
     assert_eq!(read_events(&workspace.path("tidegate-data/events")).unwrap().len(), 1);
 
-    workspace.succeed("audit");
     workspace.wait("the gateway's report", |workspace| workspace.succeed("gateways list").contains(" local "));
+    workspace.succeed("audit");
     assert!(workspace.succeed("outbox status").contains("running"));
     let id = workspace.succeed("devices command send sensor-1 reboot");
     assert!(workspace.succeed("devices command list sensor-1").contains(id.lines().next().unwrap()));
@@ -154,7 +154,7 @@ fn standalone_stores_every_acknowledged_event_once_after_kill() {
     }
     workspace.start("standalone");
     workspace.wait_audited(60);
-    workspace.succeed("audit");
+    workspace.wait("an audit that passes", |workspace| workspace.run("audit").0 == 0);
     let stored: Vec<u32> =
         read_events(&workspace.path("tidegate-data/events")).unwrap().iter().map(|e| e.crc).collect();
     let posted = (0..60).map(|n| crc32fast::hash(json!({ "temperature": n }).to_string().as_bytes()));
@@ -250,6 +250,7 @@ fn standalone_data_directory_is_movable_and_either_config_file_works() {
     workspace.env.pop();
     workspace.post(2);
     workspace.wait_audited(2);
+    workspace.wait("an audit that passes", |workspace| workspace.run("audit --config moved/cloud.toml").0 == 0);
 
     for file in ["moved/edge.toml", "moved/cloud.toml"] {
         assert!(workspace.succeed(&format!("outbox status --config {file}")).contains("running"));

@@ -3,6 +3,7 @@
 //! The pages show the true state even with the broker or gateway down, escape device input, and reject cross-site
 //! requests.
 
+mod ages;
 mod browser;
 mod charts;
 mod devices;

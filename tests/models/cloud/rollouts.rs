@@ -226,7 +226,7 @@ fn rollout_gate_stops_model_that_alarms_too_often_or_disagrees_with_active_one()
         assert!(scores["active"]["scored"].as_u64() > Some(100) && scores["disagreed"].is_null(), "{scores:#}");
     }
     let (code, out, _) = rollouts.site.model_cli(&["list", "press", "--gateways"]);
-    assert!(code == 0 && out.contains("press-1") && out.contains("SCORED"), "{out}");
+    assert!(code == 0 && out.contains("press-1") && out.contains("SCORED") && out.contains(" ago"), "{out}");
 }
 
 #[cfg(feature = "inference")]

@@ -206,7 +206,7 @@ pub fn progress_line(rollout: &RolloutView) -> String {
             )
         }
         phase @ (Phase::Running | Phase::Paused) => {
-            let soaking = if progress.soaks_until_ms.is_some() { ", soaking" } else { "" };
+            let soaking = if phase == Phase::Running && progress.soaks_until_ms.is_some() { ", soaking" } else { "" };
             format!(
                 "{target}, {}{in_wave}: {exposed} of {members} gateways, {succeeded} ok, {failed} \
                  failed, {absent} offline, {} pending{soaking}",

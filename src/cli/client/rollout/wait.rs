@@ -329,6 +329,7 @@ mod tests {
                     gateway: "press-7".to_owned(),
                     name: "press-7".to_owned(),
                     present: true,
+                    last_seen_at: None,
                     refused,
                     model: None,
                     scored: None,

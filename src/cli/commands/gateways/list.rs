@@ -168,7 +168,11 @@ fn health(gateways: &[GatewayView]) -> String {
 }
 
 fn last_seen(gateway: &GatewayView) -> String {
-    gateway.last_seen_at.as_deref().map_or_else(|| "never".to_owned(), |time| ago(Some(time)))
+    match &gateway.last_seen_at {
+        Some(time) => ago(Some(time)),
+        None if gateway.is_last_seen_unknown => "unknown".to_owned(),
+        None => "never".to_owned(),
+    }
 }
 
 fn health_row(gateway: &GatewayView) -> Vec<String> {
@@ -179,7 +183,7 @@ fn health_row(gateway: &GatewayView) -> Vec<String> {
     };
     vec![
         gateway.name.clone(),
-        or_dash(health.map(|_| gateway.lanes.iter().fold(0_u64, |sum, lane| sum.saturating_add(lane.events)))),
+        or_dash(gateway.backlog.as_ref().map(|backlog| backlog.value)),
         or_dash(health.and_then(|health| health.free_bytes).map(size)),
         or_dash(health.and_then(|health| health.flash_bytes_per_day).map(size)),
         or_dash(gateway.link_usage.map(link_per_month)),

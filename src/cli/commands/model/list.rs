@@ -6,7 +6,7 @@ use super::parse_name;
 use crate::client::cloud::{CloudArgs, CloudClient};
 use crate::terminal::error::CliError;
 use crate::terminal::table::table;
-use crate::terminal::text::{json_line, or_dash};
+use crate::terminal::text::{ago, json_line, or_dash};
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::models::{ModelSummary, ModelView, PublishProgress, VersionView};
 use tidegate_api::routes::Operation;
@@ -72,7 +72,7 @@ fn list_versions(cloud: &CloudClient, name: &ModelName, args: &Args) -> Result<S
         if rows.is_empty() {
             out += "no gateway has reported this model\n";
         } else {
-            let head = ["GATEWAY", "MODE", "VERSION", "SCORED", "FAILED", "ALARMS", "DISAGREED", "LATENCY"];
+            let head = ["GATEWAY", "MODE", "VERSION", "SCORED", "FAILED", "ALARMS", "DISAGREED", "LATENCY", "AS OF"];
             out += &format!("\n{}", table(&head, &rows));
         }
     }
@@ -108,6 +108,7 @@ fn score_rows(gateway: &GatewayView, name: &ModelName) -> Vec<Vec<String>> {
             or_dash(scores.map(|scores| scores.alarms)),
             or_dash(disagreed),
             or_dash(latency_us.map(|latency_us| format!("{latency_us} µs"))),
+            ago(gateway.heartbeat_at.as_deref()),
         ]
     };
     let scores = model.scores.unwrap_or_default();

@@ -9,6 +9,7 @@ use super::record::{Cause, EpisodeSource, Record};
 use super::values::{ValueUpdate, ago, duration};
 use super::{Gateways, Now};
 use crate::audience::Audience;
+use tidegate_api::ages::extend_silence;
 use tidegate_api::alerts::{Alert, Facts, Key, State};
 use tidegate_common::sys::text::escape;
 use tidegate_config::labels::{self, DeviceLabels};
@@ -63,7 +64,10 @@ impl Wording {
     pub(super) fn worded(&self, record: &Record, is_news: bool, now: Now) -> Alert {
         let mut finding = self.describe(&record.alert);
         if let (Cause::Episode(source), Facts::Episode { episode }) = (&record.cause, &record.alert.facts) {
-            if record.is_firing() {
+            if record.is_firing() && matches!(episode.observation, Observation::Silence { .. }) {
+                let known_ms = record.alert.stale_since_ms.unwrap_or(now.unix_ms);
+                finding = self.describe_episode(&record.alert.key, episode, Some(known_ms));
+            } else if record.is_firing() {
                 finding = self.describe_newest(record, episode, is_news, now).unwrap_or(finding);
             } else if let Some(of_all_episodes) = describe_worst_values(source, episode) {
                 finding = Episode { worst: None, ..(**episode).clone() }.describe(self.label(&record.alert.key));
@@ -93,10 +97,13 @@ impl Wording {
         Alert { summary, finding, device_name, ..alert }
     }
 
-    fn describe(&self, Alert { key, facts, state, unwatched_because, .. }: &Alert) -> String {
+    fn describe(&self, Alert { key, facts, state, until_ms, unwatched_because, .. }: &Alert) -> String {
         let is_resolved = *state == State::Resolved;
         let finding = match facts {
-            Facts::Episode { episode } => self.describe_episode(key, episode),
+            Facts::Episode { episode } => {
+                // If the server has ended the alert, nobody has watched the series up to that time.
+                self.describe_episode(key, episode, until_ms.filter(|_| !episode.is_open()))
+            }
             Facts::Offline { .. } | Facts::Unheard | Facts::NeverReported { .. } if is_resolved => {
                 "is online again".to_owned()
             }
@@ -119,8 +126,12 @@ impl Wording {
         }
     }
 
-    fn describe_episode(&self, key: &Key, episode: &Episode) -> String {
+    /// `known_ms` is the time up to which the episode is known to have lasted.
+    fn describe_episode(&self, key: &Key, episode: &Episode, known_ms: Option<i64>) -> String {
         let mut episode = episode.clone();
+        if let Some(known_ms) = known_ms {
+            extend_silence(&mut episode.observation, episode.since.unix_ms()..known_ms);
+        }
         if let Observation::Alarm { unusual, .. } = &mut episode.observation {
             for observed in unusual {
                 if let Some(label) = self.label(&Key { series: observed.series.clone(), ..key.clone() }) {

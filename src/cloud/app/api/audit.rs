@@ -31,6 +31,7 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Builds the audit for the sink, lane and gateway that `query` selects.
 pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, ApiError> {
     let gateways = query.get("gateway").map(|gateway| GatewayPattern(gateway.to_owned()));
+    let is_selected = |name: &str| gateways.as_ref().is_none_or(|pattern| pattern.matches(name));
     let limit = query.get("limit").map(|_| query.limit()).transpose()?;
     let (sink, monitors) = select(shared, query.get("sink"), query.get("lane"))?;
     let mut totals = Totals::default();
@@ -41,13 +42,12 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, ApiEr
     let damaged = damaged_files(shared, sink, query.get("lane"));
     for monitor in monitors {
         for ((gateway, reason), events) in whole_lane(shared, monitor).forged() {
-            if gateways.as_ref().is_none_or(|gateways| gateways.matches(&gateway)) {
+            if is_selected(&gateway) {
                 let lane = monitor.lane().to_string();
                 forged.push(ForgedEvents { gateway, lane, reason, advice: reason.advice().to_owned(), events });
             }
         }
-        let (mut found, without_stream) =
-            monitor.audit(|name| gateways.as_ref().is_none_or(|pattern| pattern.matches(gateway_of(name))));
+        let (mut found, without_stream) = monitor.audit(|name| is_selected(gateway_of(name)));
         if gateways.is_none() {
             *totals.without_stream.get_or_insert(0) += without_stream;
         } else if found.is_empty() {
@@ -65,24 +65,23 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, ApiEr
             }
         }
     }
-    let mut raw = Vec::new();
-    if query.get("lane").is_none() {
-        for (name, ..) in &all {
-            closed_gateways.remove(gateway_of(name));
-        }
-        let is_selected = |name: &str| gateways.as_ref().is_none_or(|pattern| pattern.matches(name));
-        raw = raw_streams(shared, |name| is_selected(name) && !closed_gateways.contains(name), &mut totals);
+    for (name, ..) in &all {
+        closed_gateways.remove(gateway_of(name));
     }
+    let is_expected = |name: &str| is_selected(name) && !closed_gateways.contains(name);
+    let raw = if query.get("lane").is_none() { raw_streams(shared, is_expected, &mut totals) } else { Vec::new() };
     if limit.is_some() {
         // The sort is stable, so streams with equal counts stay ordered by name.
         all.sort_by_key(|(.., summary)| Reverse((summary.unchecked > 0, summary.missing, summary.waiting)));
     }
     let left_out = totals.streams.saturating_sub(limit.unwrap_or(STREAMS_MAX));
     let views = all.into_iter().map(|(name, lane, summary)| stream_view(&name, lane, summary));
-    let streams = views.chain(raw).take(limit.unwrap_or(STREAMS_MAX)).collect();
-    let unheard = shared.control.unheard.list(|name| gateways.as_ref().is_none_or(|pattern| pattern.matches(name)));
+    let mut streams: Vec<_> = views.chain(raw).take(limit.unwrap_or(STREAMS_MAX)).collect();
+    shared.control.views.date_backlogs(&mut streams);
+    let offline = shared.control.views.offline(is_expected);
+    let unheard = shared.control.unheard.list(is_selected);
     let sink = sink.to_owned();
-    Ok(AuditResponse { sink, totals, streams, streams_left_out: left_out, forged, problems, unheard, damaged })
+    Ok(AuditResponse { sink, totals, streams, streams_left_out: left_out, forged, problems, unheard, damaged, offline })
 }
 
 /// Describes the damaged and missing files of `sink`, or of one of its lanes.
@@ -244,6 +243,7 @@ fn stream_view(name: &str, topic_lane: &str, summary: Summary) -> StreamView {
         first: summary.first,
         last: summary.last,
         counters,
+        backlog: None,
         first_at: at(summary.first_ms),
         last_at: at(summary.last_ms),
         lost: summary.lost_reasons.into_iter().collect(),

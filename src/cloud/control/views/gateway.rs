@@ -7,6 +7,7 @@ use crate::state::membership::{Gateway, Machine};
 use crate::state::reports::{ReportedModel, ReportedState};
 use crate::state::rollout::{Assignment, GatewayName};
 use crate::state::{ControlState, target, time};
+use tidegate_api::ages::Dated;
 use tidegate_api::gateways::{
     AssignmentResultView, AssignmentView, GatewayView, KeyConflictView, MachineView, ModelResultView, ModelsView,
     RejectionView, RunningView,
@@ -70,6 +71,17 @@ fn key_conflict_view(state: &ControlState, gateway: &GatewayName) -> Option<KeyC
     Some(KeyConflictView { key, reports: conflict.reports, at: time(conflict.last_seen_ms) })
 }
 
+fn backlog_view(reported: &ReportedState, is_online: bool) -> Dated<u64> {
+    let value = reported.lanes.iter().fold(0_u64, |sum, lane| sum.saturating_add(lane.events));
+    Dated { value, at: time(reported.present_ms), is_current: is_online }
+}
+
+/// Returns whether a lockout has discarded the gateway's reports, or a restore has lost them.
+fn has_lost_reports(state: &ControlState, name: &GatewayName) -> bool {
+    let is_locked_out = |gateway: &Gateway| gateway.has_joined() && gateway.registration.is_none();
+    state.members.get(name).is_some_and(is_locked_out) || state.members.unheard().contains_key(name)
+}
+
 pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, present_ms: u64) -> GatewayView {
     let reported = state.fleet.get(name);
     let gateway = state.members.get(name);
@@ -78,14 +90,14 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
     let accepted = reported.and_then(|reported| reported.accepted).map(|(accepted, _)| accepted);
     let is_of_earlier_epoch = accepted.is_some_and(|accepted| accepted.epoch < state.documents.trust().epoch());
 
-    let last_seen_at = reported.map(|reported| time(reported.last_seen_ms));
     let with_heartbeat = reported.filter(|reported| reported.present_ms > 0);
+    let present = reported.is_some_and(|reported| reported.is_online(now_ms, present_ms));
     let stopped = reported.is_some_and(|reported| reported.stopped);
     let duplicate_identity = reported.is_some_and(|reported| reported.has_duplicate_identity(now_ms));
     GatewayView {
         gateway: name.as_str().to_owned(),
         name: state.members.name_of(name).to_owned(),
-        present: reported.is_some_and(|reported| reported.is_online(now_ms, present_ms)),
+        present,
         standing: gateway.map(|gateway| gateway.standing).unwrap_or_default(),
         groups: state.members.groups(name).to_vec(),
         labels: gateway.map(|gateway| gateway.profile.labels.clone()).unwrap_or_default(),
@@ -98,6 +110,7 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
         uptime_s: with_heartbeat.map(|reported| reported.uptime_s),
         heartbeat_interval_s: reported.map(|reported| reported.next_s).filter(|seconds| *seconds > 0),
         lanes: reported.map(|reported| reported.lanes.clone()).unwrap_or_default(),
+        backlog: with_heartbeat.map(|reported| backlog_view(reported, present)),
         problems: problems(state, name, now_ms, present_ms),
         health: reported.and_then(health_view),
         link_usage: reported.and_then(|reported| reported.link_usage.view()),
@@ -127,7 +140,8 @@ pub fn gateway_view(state: &ControlState, name: &GatewayName, now_ms: u64, prese
         refused: current_rejection(state, name)
             .map(|rejected| RejectionView { reason: rejected.reason.clone(), at: time(rejected.received_ms) }),
         key: state.members.key(name).map(|key| key.id().to_string()),
-        last_seen_at,
+        last_seen_at: reported.map(|reported| time(reported.last_seen_ms)),
+        is_last_seen_unknown: reported.is_none() && has_lost_reports(state, name),
         stopped,
         disconnected_at: reported.and_then(|reported| reported.disconnected_ms).map(time),
         duplicate_identity,

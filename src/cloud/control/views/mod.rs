@@ -1,5 +1,6 @@
 //! Builds the API's responses and the gauges from the state. Nothing here writes to a topic.
 
+mod audit;
 mod device_configs;
 mod documents;
 mod gateway;
@@ -29,6 +30,7 @@ use super::state::reports::ReportedState;
 use super::state::rollout::{GatewayName, RolloutId};
 use super::topics::{ControlTopics, Replica, Trust};
 use tidegate_api::Page;
+use tidegate_api::audit::{OfflineGateways, StreamView};
 use tidegate_api::device_configs::GatewayConfigsView;
 use tidegate_api::documents::DocumentPage;
 use tidegate_api::gateways::GatewayView;
@@ -104,6 +106,22 @@ impl Views {
         let now_ms = self.replica.now_ms();
         self.replica
             .with(|state| state.is_known(&name).then(|| gateway_view(state, &name, now_ms, self.replica.present_ms)))
+    }
+
+    /// Gives each of `streams` its dated backlog.
+    pub fn date_backlogs(&self, streams: &mut [StreamView]) {
+        let now_ms = self.replica.now_ms();
+        self.replica.with(|state| {
+            for stream in streams {
+                stream.backlog = audit::backlog(state, stream, now_ms, self.replica.present_ms);
+            }
+        });
+    }
+
+    /// Returns the joined gateways that are offline, and whose IDs `selects` returns `true` for.
+    pub fn offline(&self, selects: impl Fn(&str) -> bool) -> OfflineGateways {
+        let now_ms = self.replica.now_ms();
+        self.replica.with(|state| audit::offline(state, selects, now_ms, self.replica.present_ms))
     }
 
     /// Returns the sites without their alerts, devices and state.

@@ -169,12 +169,14 @@ fn waiting_view(
         gateway: gateway.to_string(),
         name: state.members.name_of(gateway).to_owned(),
         present: false,
+        last_seen_at: None,
         refused: current_rejection(state, gateway).map(|rejected| rejected.reason.clone()),
         model: None,
         scored: None,
     };
     let Some(reported) = state.fleet.get(gateway) else { return view };
     view.present = reported.is_online(now_ms, present_ms);
+    view.last_seen_at = Some(time(reported.last_seen_ms));
     if let Some(model) = model {
         let result = reported.model_results.iter().find(|result| result.concerns(model));
         view.model = result.map(|result| result.outcome);

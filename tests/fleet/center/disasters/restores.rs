@@ -117,7 +117,8 @@ fn audit_names_the_machine_whose_later_events_a_restore_has_lost() {
     site.gateways[1].stop();
     site.server.stop();
     site.server.restart();
-    site.ok("audit");
+    // The server still knows that gw-1 has returned since the restore.
+    site.fails("audit", 2, "gw-1, last report");
 }
 
 #[test]

@@ -60,6 +60,7 @@ pub fn run(history: &History, targets: &RuleTargets, rules: &[Rule], now_ms: i64
         let end = time(to_ms);
         result.warnings.push(format!("{cutoff}, so it ends at {end}; try the rule with one gateway"));
     }
+    result.is_partial |= result.is_cut_short || !losses.is_empty();
     result.warnings.extend(loss::summarize(losses).iter().map(|loss| format!("the run may lack {loss}")));
     Ok(result)
 }

@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use tidegate_api::ages::extend_silence;
 use tidegate_api::rules::{DryRun, GatewayNames, PastEpisode, RuleOutcome};
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::pattern::matches;
@@ -163,9 +164,13 @@ impl<'s> Simulation<'s> {
 
     /// Counts the episodes that still fire. The result claims the whole window.
     pub fn finish(self) -> DryRun {
-        let Self { rules, window_ms, gateways, mut totals, .. } = self;
+        let Self { targets, rules, window_ms, gateways, mut totals } = self;
+        let mut behind = GatewayNames::default();
         let mut without_events = GatewayNames::default();
         for (name, gateway) in &gateways {
+            if !targets.gateways[*name].is_current {
+                behind.add(name);
+            }
             let Some(SimulatedGateway { evaluator, .. }) = gateway else {
                 without_events.add(name);
                 continue;
@@ -174,6 +179,8 @@ impl<'s> Simulation<'s> {
                 totals.count(name, episode.clone(), evaluator.now_ms());
             }
         }
+        let is_partial =
+            totals.events == 0 || totals.limit.is_some() || !totals.summarized.is_empty() || behind.count > 0;
         let mut warnings = Vec::from_iter(totals.limit);
         if totals.older_episodes > 0 {
             warnings.push(format!(
@@ -194,13 +201,19 @@ impl<'s> Simulation<'s> {
                  their gateways, rules see every reading"
             ));
         }
+        if behind.count > 0 {
+            warnings.push(format!("the run lacks the newest events of gateways that are offline or behind: {behind}"));
+        }
+        if totals.events == 0 {
+            warnings.push("the run has seen no event of a device that the rules select".to_owned());
+        }
         let mut items = Vec::new();
         for rule in rules {
             let Tally { outcome, devices } = totals.tallies.remove(&rule.name).unwrap_or_default();
             items.push(RuleOutcome { rule: rule.name.clone(), devices: devices.len(), ..outcome });
         }
         let (from_ms, to_ms) = window_ms.into_inner();
-        DryRun { from_ms, to_ms, events: totals.events, is_cut_short: false, items, warnings }
+        DryRun { from_ms, to_ms, events: totals.events, is_cut_short: false, is_partial, items, warnings }
     }
 }
 
@@ -226,12 +239,13 @@ impl Totals {
         }
     }
 
-    fn count(&mut self, gateway: &str, episode: Episode, until_ms: i64) {
+    fn count(&mut self, gateway: &str, mut episode: Episode, until_ms: i64) {
         if until_ms < self.from_ms {
             self.older_episodes += 1;
             return;
         }
         let duration_ms = (until_ms - episode.since.unix_ms()).max(0);
+        extend_silence(&mut episode.observation, episode.since.unix_ms()..until_ms);
         let Tally { outcome, devices } = self.tallies.entry(episode.rule.clone()).or_default();
         if devices.insert((gateway.to_owned(), episode.device.clone())) {
             self.entries += 1;
@@ -294,6 +308,16 @@ mod tests {
         let result = run(&rule, true, &[reading, summary]);
         assert_eq!(result.items[0].episodes, 0);
         assert!(result.warnings[0].contains("would have fired for store/freezer"), "{:?}", result.warnings);
+    }
+
+    #[test]
+    fn run_is_partial_without_events_or_with_a_gateway_that_is_behind() {
+        let reading = [json!({ "gateway": "store", "subject": "freezer", "time": at(0), "data": { "t": -1 } })];
+        let rule = json!({ "name": "warm", "series": "t", "above": 0 });
+        assert!(!run(&rule, true, &reading).is_partial);
+        for result in [run(&rule, false, &reading), run(&rule, true, &[])] {
+            assert!(result.is_partial && !result.warnings.is_empty(), "{result:?}");
+        }
     }
 
     #[test]
