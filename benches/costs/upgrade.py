@@ -93,6 +93,7 @@ def one_round(name, version, old_version):
 
     times = downtime(port, restart), downtime(port, lambda: upgrade(version))
     upgrade(old_version, "--rollback")
+    center("audit", name)
     gateway[0].terminate()
     gateway[0].wait()
     return times
@@ -107,7 +108,6 @@ with sandbox():
     center("release", "publish", version, NEW, "--base", OLD)
     print(center("release", "list"))
     restarts, upgrades = zip(*(one_round(f"gw-{n}", version, old_version) for n in range(ROUNDS)))
-    center("audit")
     rows = [
         [what, *(f"{figure(times):.0f}" for figure in (statistics.median, min, max))]
         for what, times in (("restart", restarts), ("upgrade", upgrades))

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde_json::Value;
 use tempfile::TempDir;
+use tidegate_common::security::tls::crypto_provider;
 use ureq::tls::TlsConfig;
 
 use crate::support::process::{Tidegate, pause_since, run_with_env};
@@ -145,7 +146,8 @@ impl Release {
     /// Returns the server's answer regardless of its status, or the client's error.
     pub fn get(&self, path: &str) -> String {
         // The certificate is valid only by the fleet's clock.
-        let tls = TlsConfig::builder().disable_verification(true).build();
+        let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(crypto_provider().into());
+        let tls = tls.disable_verification(true).build();
         let config = web::config().tls_config(tls).http_status_as_error(false).timeout_global(Some(PATIENCE));
         let token = fs::read_to_string(self.path("server/admin.token")).unwrap();
         let url = format!("https://localhost:{}{path}", self.recording.first_port + API_PORT);
