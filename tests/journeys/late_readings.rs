@@ -45,6 +45,29 @@ async fn old_cold_readings_leave_the_siren_on() {
 }
 
 #[tokio::test]
+async fn field_time_dates_a_reading_on_every_transport() {
+    let plant = Plant::start();
+    let phone = plant.receiver("phone", "text");
+    plant.push(&format!("{WARM}\n[[alert]]\nname = 'wet'\nseries = 'leak'\nabove = 0"));
+    plant.post("freezer", json!({ "temp": 5 }));
+    let old_ms = Clock::system().unix_ms() - 8 * HOUR_MS;
+    let times = [0, 1, 2].map(|hours| Timestamp::from_unix_ms(old_ms + hours * HOUR_MS).to_string());
+    let [as_json, as_line, over_mqtt] = times.clone().map(|time| json!({ "time": time, "temp": -20 }));
+    plant.post("freezer", as_json);
+    let request = web::post(format!("{}/v1/devices/freezer/events", plant.gateway.url()));
+    request.content_type("application/x-ndjson").send(as_line.to_string()).unwrap();
+    let mut logger = plant.gateway.client(Options::v311("freezer")).await;
+    logger.publish_and_wait("devices/freezer", over_mqtt.to_string()).await;
+
+    // Events are judged in order, so this alert shows that the old ones were.
+    plant.post("floor", json!({ "leak": 1 }));
+    phone.wait_line("WARNING wet");
+    assert_eq!(phone.lines("RESOLVED"), [""; 0]);
+    let stored: Vec<Value> = plant.wait_events("freezer", 4).iter().map(|event| event["time"].clone()).collect();
+    assert!(times.iter().all(|time| stored.contains(&json!(time))), "{stored:?}");
+}
+
+#[tokio::test]
 async fn episodes_of_a_buffer_reach_the_person_beside_the_live_alert() {
     let plant = Plant::start();
     let phone = plant.receiver("phone", "text");

@@ -105,8 +105,14 @@ impl Decoders {
     /// If there are several, each fits the outbox. They share the lane of `raw`.
     pub fn decode(&self, format: Payload, raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
         let mut events = self.convert(format, raw, context);
-        for event in events.iter_mut().filter(|event| event.time_is_ours && !context.time_fields.is_empty()) {
-            match time_field::read(&event.data, context.time_fields) {
+        for event in events.iter_mut().filter(|event| event.time_is_ours) {
+            let time = if context.time_fields.is_empty() {
+                // A will was written when its device connected.
+                time_field::read_default(&event.data).filter(|_| !context.is_will).map(Ok)
+            } else {
+                time_field::read(&event.data, context.time_fields)
+            };
+            match time {
                 Some(Ok(time)) => (event.time, event.time_is_ours) = (time, false),
                 Some(Err(unusable)) => set_extension(event, (SENT_TIME.to_owned(), unusable.sent), context),
                 None => {}

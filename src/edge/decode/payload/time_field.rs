@@ -1,5 +1,9 @@
 //! Reads the time of an event from a field of its JSON data. `[pure]`
 
+use std::sync::LazyLock;
+
+use memchr::memmem::Finder;
+
 use crate::json_parts::{self, find};
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::data::json_range;
@@ -7,6 +11,8 @@ use tidegate_common::sys::text::truncate;
 use tidegate_readings::series::parse_time;
 
 const QUOTE_BYTES_MAX: usize = 64;
+
+static TIME_KEY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(r#""time""#));
 
 /// A value in a time field that is no plausible time.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,6 +29,17 @@ pub fn read(data: &[u8], pointers: &[String]) -> Option<Result<Timestamp, Unusab
     let text = json_parts::text(value);
     let time = parse_time(&text);
     Some(time.ok_or_else(|| UnusableTime { sent: truncate(&text, QUOTE_BYTES_MAX).replace(char::is_control, " ") }))
+}
+
+/// Returns the time in the field `time` of a JSON object. It dates an event that has no other time, on every transport.
+///
+/// Any other value, such as a duration, is only a reading.
+pub fn read_default(data: &[u8]) -> Option<Timestamp> {
+    let json = &data[json_range(data)];
+    if !json.trim_ascii_start().starts_with(b"{") || TIME_KEY.find(json).is_none() {
+        return None;
+    }
+    parse_time(&json_parts::text(find(json, "/time")?))
 }
 
 #[cfg(test)]
