@@ -126,6 +126,11 @@ impl Pace {
         known.get(known.len() / 2).copied().map(i64::from)
     }
 
+    /// Returns the usual gap, unless the series is a state that has so far come only when it changed.
+    pub fn expected_gap_ms(&self) -> Option<i64> {
+        self.usual_gap_ms().filter(|_| self.gaps > 0)
+    }
+
     /// Forgets the days that are more than a week before `day`.
     fn begin_day(&mut self, day: i64) {
         if day > self.day {

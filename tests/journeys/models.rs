@@ -95,17 +95,15 @@ fn owner_is_told_of_each_pump_that_the_model_has_stopped_watching() {
 
     let mut running_time = RunningTime::build();
     let (mut plant, phone) = watch_pumps(r#"["current", "flow", "heat", "shake"]"#);
+    plant.gateway.stop();
     plant.gateway.env.extend(running_time.env());
+    plant.gateway.start_again();
     let start_ms = Clock::system().unix_ms() - 4 * 3_600_000;
-    for step in 0..5 {
-        let time = Timestamp::from_unix_ms(start_ms + step * 25 * 60_000).to_string();
-        let is_broken = step > 0;
-        if is_broken {
-            plant.gateway.stop();
-            running_time.skip(std::time::Duration::from_secs(25 * 60));
-            plant.gateway.start_again();
-        }
-        let healthy = json!({ "current": step % 3, "flow": step % 4, "heat": step % 5, "shake": step % 2 });
+    for step in 0..19 {
+        let time = Timestamp::from_unix_ms(start_ms + step * 10 * 60_000).to_string();
+        let is_broken = step > 10;
+        running_time.skip(std::time::Duration::from_mins(10));
+        let healthy = json!({ "current": 2 + step % 3, "flow": 2 + step % 4, "heat": step % 5, "shake": step % 2 });
         let without_probe = json!({ "current": 1, "flow": 1, "heat": null, "shake": 1 });
         let renamed = json!({ "current": 1, "flow_rate": 1, "heat": 1, "shake": 1 });
         for (device, broken) in [("pump-1", &healthy), ("pump-2", &without_probe), ("pump-3", &renamed)] {
@@ -120,10 +118,11 @@ fn owner_is_told_of_each_pump_that_the_model_has_stopped_watching() {
     plant.wait_output("alerts rules", "phone 3 series");
     // A start sends a report at once.
     plant.gateway.kill_and_restart();
-    phone.wait_line("Model pump no longer watches pump-2: heat has no value");
-    phone.wait_line("Model pump no longer watches pump-3: the device now sends flow_rate in place of flow");
+    let warning = "pump-2 on press-7: score.pump has no value, so the rule cannot judge it";
+    plant.server.wait_until("/v1/alerts", |alerts| alerts["items"].to_string().contains(warning));
+    phone.wait_line("Model pump no longer watches pump-3: flow has no value");
     assert_eq!(phone.lines("pump-1"), [""; 0]);
-    plant.wait_output("alerts rules", "cannot fire for pump-2 at press-7 and 1 more, whose readings the model pump");
+    plant.wait_output("alerts rules", "cannot fire for pump-2 at press-7, whose readings the model pump");
 }
 
 /// The steps are in `first_model.py`, which shares the example's simulated pump.

@@ -3,7 +3,7 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
-use super::engine::Notice;
+use super::engine::{Notice, is_unjudged};
 use tidegate_api::alerts::{Alert, Facts, State};
 use tidegate_cloud_config::time_zone::local_time;
 use tidegate_common::event::Timestamp;
@@ -96,6 +96,8 @@ fn heading(notice: &Notice) -> String {
     let Alert { key, severity, state, .. } = &notice.alert;
     match state {
         _ if notice.alert.is_late() => format!("EARLIER {} (was {})", key.rule, severity.name()),
+        // "RESOLVED" would say that the value is good again.
+        State::Resolved if is_unjudged(&notice.alert) => format!("JUDGED AGAIN {}", key.rule),
         State::Resolved if !notice.is_known_to_fire => format!("RESOLVED {} (was {})", key.rule, severity.name()),
         State::Resolved => format!("RESOLVED {}", key.rule),
         State::Unwatched if notice.alert.is_rule_changed => format!("RULE CHANGED {}", key.rule),

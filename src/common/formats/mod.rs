@@ -23,6 +23,10 @@ use self::coverage::Coverage;
 use crate::sys::hex::to_hex;
 use crate::sys::state_file::StateFormat;
 
+/// The fields of released samples that are still read, but no longer written, each with its sample. Earlier releases
+/// must have a default for them.
+const RETIRED_FIELDS: [(&str, &str); 2] = [("gateway-alerts.json", "cadence"), ("gateway-alerts.json", "active_ms")];
+
 /// A format's rule for content that a later release has added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unknown {
@@ -107,6 +111,11 @@ impl Sample {
         let read_one = |value| read(value).unwrap_or_else(|error| panic!("cannot read {path}: {error}, in {value}"));
         let parsed: Vec<T> = values.iter().map(read_one).collect();
 
+        let mut values = values.to_vec();
+        for (_, field) in RETIRED_FIELDS.iter().filter(|(sample, _)| self.path.ends_with(sample)) {
+            values.iter_mut().for_each(|value| remove_field(value, field));
+        }
+        let values = &values;
         let write_one = |value| serde_json::to_string(value).expect("the value can be written");
         let written: Vec<String> = parsed.iter().map(write_one).collect();
         let is_same = |(text, value): (&String, &Value)| text.parse::<Value>().is_ok_and(|text| text == *value);
@@ -127,6 +136,14 @@ impl Sample {
         let path = self.path.display();
         fs::write(format!("{path}.new"), written).expect("the folder of the samples is writable");
         panic!("today's code writes {path}.new instead of {path}; a released format must not change");
+    }
+}
+
+/// Removes `field` from each object in `value`.
+fn remove_field(value: &mut Value, field: &str) {
+    if let Value::Object(object) = value {
+        object.remove(field);
+        object.values_mut().for_each(|inner| remove_field(inner, field));
     }
 }
 

@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
 use super::observation::{Observation, UNIT_BYTES_MAX, bound, quantity};
-use super::rule::Severity;
+use super::rule::{Rule, Severity};
+use crate::series::SeriesKey;
 use tidegate_common::event::Timestamp;
+use tidegate_common::sys::text::escape;
 
 /// The type of the events whose data is an [`Episode`].
 pub const EVENT_TYPE: &str = "tidegate.episode";
@@ -32,6 +34,9 @@ pub struct Episode {
     /// Whether it was found in readings that arrived late. It then never fired, and says nothing about the present.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_late: bool,
+    /// Whether it only warns that the rule cannot judge the series, which has no value. It switches nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unjudged: bool,
     pub severity: Severity,
     pub device: String,
     /// Empty if the whole device is silent.
@@ -113,6 +118,27 @@ impl TimeCorrection {
 }
 
 impl Episode {
+    pub(super) fn begin(id: String, rule: &Rule, key: SeriesKey<'_>, since_ms: i64, observation: Observation) -> Self {
+        Self {
+            id,
+            rule: rule.name.clone(),
+            is_local: false,
+            is_switch: false,
+            is_late: false,
+            is_unjudged: false,
+            severity: rule.severity,
+            device: key.device.to_owned(),
+            series: key.series.to_owned(),
+            state: EpisodeState::Firing,
+            close_reason: None,
+            since: Timestamp::from_unix_ms(since_ms),
+            until: None,
+            observation,
+            worst: None,
+            unit: None,
+        }
+    }
+
     pub fn is_open(&self) -> bool {
         self.state == EpisodeState::Firing
     }
@@ -131,7 +157,12 @@ impl Episode {
 
     /// Returns one line without the device. It calls the series by its `label`, if there is one.
     pub fn describe(&self, label: Option<&str>) -> String {
-        let observed = self.observation.describe(&self.series, label);
+        let observed = match self.observation {
+            Observation::Silence { .. } if self.is_unjudged => {
+                format!("{} has no value, so the rule cannot judge it", escape(label.unwrap_or(&self.series)))
+            }
+            _ => self.observation.describe(&self.series, label),
+        };
         if self.is_late {
             return format!("{observed}, in the worst of the readings that arrived late");
         }

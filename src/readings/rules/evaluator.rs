@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use super::episode::{Episode, TimeCorrection};
 use super::gates::{Rank, Stated, follow_preconditions, prepare_gates, rank};
-use super::lapse::active_ms_between;
 use super::lateness::{Timing, newer_time_ms};
 use super::life::{is_repeat, is_sign_of_life};
 use super::limits::{DEVICES_MAX, Limit, NAME_BYTES_MAX, SERIES, UNWATCHED_SERIES};
@@ -14,12 +13,13 @@ use super::models::name_unusual_series;
 use super::precondition::Standings;
 use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample};
+use super::unjudged::{WAIT_MS_MIN, follow_new_needs, review};
 use super::watched_series::{DeviceLedger, Scope, Totals, WatchedSeries};
 use crate::series::{ALARM_PREFIX, Death, End, EventView, SCORE_PREFIX, for_each_reading};
 use tidegate_common::sys::text::{escape, shorten};
 
 const DAY_MS: i64 = 86_400_000;
-/// Time without a reading after which a series is forgotten, unless it has a condition or is watched for silence.
+/// Time without a reading after which a series is forgotten, unless it has a finding or is watched for silence.
 const FORGET_AFTER_MS: i64 = 90 * DAY_MS;
 /// Time after which a silence that found no room for its condition tries again.
 const RETRY_MS: i64 = 10_000;
@@ -58,10 +58,15 @@ pub struct Evaluator {
 pub(super) struct Device {
     pub series: BTreeMap<String, WatchedSeries>,
     pub ledger: DeviceLedger,
-    /// The time for which the device has been sending. It measures lapses.
-    pub active_ms: i64,
     /// No series has a deadline before this time.
     pub wake_ms: i64,
+}
+
+impl Device {
+    /// Returns the elapsed time of its last sign of life.
+    pub fn heard_ms(&self) -> Option<i64> {
+        Some(self.series.get(WHOLE_DEVICE)?.heard.elapsed_ms)
+    }
 }
 
 impl Evaluator {
@@ -95,6 +100,7 @@ impl Evaluator {
         self.for_each_series(|series, scope| {
             series.accept_unit_if_changed(&old_rules, scope);
             series.follow_new_rules(&old_rules, unix_ms, scope);
+            follow_new_needs(series, &old_rules, unix_ms, scope);
         });
         let now = self.moment(unix_ms);
         follow_preconditions(self, None, &now);
@@ -106,7 +112,7 @@ impl Evaluator {
         let expected = rules.expected();
         self.retain_series(|device, name, series| {
             let was_seen = series.last.is_some() || series.heard.event != NO_EVENT;
-            was_seen || series.condition_count() > 0 || expected.contains(&(device, name))
+            was_seen || series.has_findings() || expected.contains(&(device, name))
         });
         for (device, series) in expected {
             self.admit(device, series, now);
@@ -121,7 +127,7 @@ impl Evaluator {
             return;
         }
         if event.end() == Some(End::Replaced) {
-            self.forget_device(event.device, arrival.unix_ms);
+            self.replace_device(event.device, Arrival { elapsed_ms: self.now_ms, ..arrival });
             return;
         }
         let arrival = Arrival { elapsed_ms: self.now_ms, ..arrival };
@@ -194,6 +200,9 @@ impl Evaluator {
         if self.now_ms / DAY_MS != previous_day {
             self.forget_stale_series();
         }
+        if self.now_ms >= self.totals.review_ms {
+            review(&self.rules, self.salt, self.now_ms, &mut self.devices, &mut self.totals);
+        }
         if self.now_ms < self.wake_ms {
             return;
         }
@@ -216,13 +225,26 @@ impl Evaluator {
     /// Like [`Self::advance`], for time in which the gateway did not listen. It adds to no silence.
     pub fn skip_downtime(&mut self, elapsed_ms: i64) {
         let downtime_ms = (elapsed_ms - self.now_ms).max(0);
-        self.for_each_series(|series, _| series.heard.elapsed_ms += downtime_ms);
+        self.for_each_series(|series, _| {
+            series.heard.elapsed_ms += downtime_ms;
+            if let Some(lost) = &mut series.lost {
+                lost.elapsed_ms += downtime_ms;
+            }
+            if let Some(last_ms) = series.pace.last_ms() {
+                series.pace.skip_to(last_ms + downtime_ms);
+            }
+        });
         self.advance(elapsed_ms);
     }
 
     /// Lets each silence count from now, after a time in which events may have been missed.
     pub fn restart_silences(&mut self) {
-        self.for_each_series(|series, scope| series.heard.elapsed_ms = scope.now_ms);
+        self.for_each_series(|series, scope| {
+            series.heard.elapsed_ms = scope.now_ms;
+            if series.pace.last_ms().is_some() {
+                series.pace.skip_to(scope.now_ms);
+            }
+        });
     }
 
     /// Corrects the remembered times that the gateway's clock gave.
@@ -230,9 +252,14 @@ impl Evaluator {
         self.for_each_series(|series, _| series.correct_times(correction));
     }
 
-    /// Returns the elapsed time at which to call [`Self::advance`], if time alone can change anything.
+    /// Returns the elapsed time at which to call [`Self::advance`], if time alone can change a condition.
     pub fn wake_ms(&self) -> Option<i64> {
         (self.wake_ms < i64::MAX).then_some(self.wake_ms)
+    }
+
+    /// Like [`Self::wake_ms`], for warnings. It is set whenever a rule watches a series that has a pace.
+    pub fn review_ms(&self) -> Option<i64> {
+        (self.totals.review_ms < i64::MAX).then_some(self.totals.review_ms)
     }
 
     /// Closes the episodes of a device that was removed. Its next event makes it watched again.
@@ -260,6 +287,11 @@ impl Evaluator {
         std::mem::take(&mut self.totals.transitions)
     }
 
+    /// Like [`Self::take_transitions`], for the warnings that a rule cannot judge a series.
+    pub fn take_warnings(&mut self) -> Vec<Episode> {
+        std::mem::take(&mut self.totals.warnings)
+    }
+
     /// Returns the last limit that was reached since the last call, and a line that describes it.
     pub fn take_limit(&mut self) -> Option<(Limit, String)> {
         let (limit, device) = self.totals.limit.take()?;
@@ -270,6 +302,31 @@ impl Evaluator {
     pub fn open_episodes(&self) -> impl Iterator<Item = &Episode> {
         let devices = self.devices.values().filter(|device| device.ledger.conditions > 0);
         devices.flat_map(|device| device.series.values()).flat_map(WatchedSeries::open_episodes)
+    }
+
+    /// Returns the warnings that fire.
+    pub fn open_warnings(&self) -> impl Iterator<Item = &Episode> {
+        self.devices.values().flat_map(|device| device.series.values()).flat_map(|series| series.warnings.values())
+    }
+
+    /// Forgets a device that a mapping has renamed. A rule that names it cannot follow, and will warn of its series.
+    fn replace_device(&mut self, name: &str, arrival: Arrival) {
+        let mut orphans = Vec::new();
+        for (series_name, series) in self.devices.get(name).into_iter().flat_map(|device| &device.series) {
+            if series.needs.iter().any(|need| need.rule(&self.rules).device == name) {
+                orphans.push(series_name.clone());
+            }
+        }
+        self.forget_device(name, arrival.unix_ms);
+        let at = Moment::of_arrival(arrival);
+        for series_name in orphans {
+            self.admit(name, &series_name, at);
+            self.with_series(name, &series_name, |series, scope| {
+                series.lost = Some(at);
+                scope.totals.review_by(at.elapsed_ms + WAIT_MS_MIN);
+                None
+            });
+        }
     }
 
     /// Gives "no value" to the series that `death` ends. Their episodes go on.
@@ -379,15 +436,10 @@ impl Evaluator {
             Standings::new()
         };
         let Self { rules, salt, now_ms, devices, totals, .. } = self;
-        let Some(Device { series, ledger, active_ms, wake_ms }) = devices.get_mut(device_name) else {
+        let Some(Device { series, ledger, wake_ms }) = devices.get_mut(device_name) else {
             return Some(sample);
         };
         let Some(series) = series.get_mut(series_name) else { return Some(sample) };
-        if series_name == WHOLE_DEVICE {
-            *active_ms += active_ms_between(series.last.as_ref(), &sample);
-        } else {
-            series.cadence.count(&sample, series.last.as_ref(), *active_ms);
-        }
         let mut scope =
             Scope { rules, salt: *salt, device: device_name, series: series_name, now_ms: *now_ms, ledger, totals };
         if let Some(deadline_ms) = series.receive(sample, timing, &standings, &mut scope) {
@@ -405,7 +457,7 @@ impl Evaluator {
         }
         let mut series = WatchedSeries::new(at);
         series.bind(&self.rules, device_name, series_name);
-        let (quota, devices_max) = if series.is_watched() || series.is_deciding {
+        let (quota, devices_max) = if series.is_watched() || series.is_deciding || !series.needs.is_empty() {
             (SERIES, DEVICES_MAX)
         } else {
             (UNWATCHED_SERIES, DEVICES_MAX / 2)
@@ -448,6 +500,7 @@ impl Evaluator {
         self.series_count = self.devices.values().map(|device| device.series.len()).sum();
         self.has_preconditions = self.rules.rules.iter().any(|rule| rule.precondition.is_some());
         self.totals.conditions = self.devices.values().map(|device| device.ledger.conditions).sum();
+        self.totals.review_ms = self.now_ms;
         self.wake_ms = self.now_ms;
     }
 
@@ -494,13 +547,13 @@ impl Evaluator {
         let rules = self.rules.clone();
         self.retain_series(|_, _, series| {
             series.heard.elapsed_ms >= oldest_ms
-                || series.condition_count() > 0
+                || series.has_findings()
                 || series.is_deciding
                 || series.is_watched_for_silence(&rules)
         });
     }
 
-    /// `keep` gets the names of device and series. It must keep each series that has a condition.
+    /// `keep` gets the names of device and series. It must keep each series that has a finding.
     fn retain_series(&mut self, keep: impl Fn(&str, &str, &WatchedSeries) -> bool) {
         for (name, device) in &mut self.devices {
             device.series.retain(|series_name, series| keep(name, series_name, series));

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use super::evaluator::{Evaluator, WHOLE_DEVICE};
+use super::evaluator::Evaluator;
 use super::precondition::{Precondition, Standing, Standings};
 use super::rule::Rule;
 use super::sample::{Moment, Sample};
 use super::watched_series::WatchedSeries;
+use crate::pace::OVERDUE_AFTER_MS_MAX;
 use crate::series::{Definition, SeriesKey};
 
 /// The latest readings so far of an event's series that decide a precondition, whether they are live or late.
@@ -90,16 +91,19 @@ fn standings(evaluator: &Evaluator, series: &WatchedSeries, judge: impl Fn(&Prec
     rules.filter_map(|rule| Some((rule.name.clone(), judge(rule.precondition.as_ref()?)))).collect()
 }
 
-/// A value ends as it does in history: with its device's death, or after `silent_after`. So does one that has lapsed.
+/// An overdue value proves nothing, so the rule pauses and warns. Without a pace, a value lives as long as its device.
 fn standing_now(evaluator: &Evaluator, precondition: &Precondition, watched: &str) -> Standing {
     let device_name = precondition.device_for(watched);
     let Some(device) = evaluator.devices.get(device_name) else { return Standing::Unknown };
     let Some(series) = device.series.get(&precondition.series) else { return Standing::Unknown };
-    let definition = definition_of(series, device_name, precondition);
-    let heard = device.series.get(WHOLE_DEVICE).map_or(series.heard, |whole| whole.heard);
-    let is_silent = evaluator.now_ms() - heard.elapsed_ms > definition.silent_after_ms;
-    let last = series.last.as_ref().filter(|_| !is_silent && !series.cadence.has_stopped(device.active_ms));
-    last.map_or(Standing::Unknown, |last| precondition.judge(last, &definition))
+    let Some(last) = &series.last else { return Standing::Unknown };
+    let standing = precondition.judge(last, &definition_of(series, device_name, precondition));
+    let silence_ms = evaluator.now_ms() - device.heard_ms().unwrap_or(series.heard.elapsed_ms);
+    match series.overdue_ms() {
+        Some(overdue_ms) if standing != Standing::Unknown && evaluator.now_ms() > overdue_ms => Standing::Fails,
+        None if silence_ms > series.silent_after_ms().unwrap_or(OVERDUE_AFTER_MS_MAX) => Standing::Unknown,
+        _ => standing,
+    }
 }
 
 /// Only the same event, or a live value that is older, can tell the standing at the time of a late reading.

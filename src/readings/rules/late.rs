@@ -11,7 +11,8 @@ use super::limits::Limit;
 use super::precondition::{Standing, Standings};
 use super::rule::{Rule, When};
 use super::sample::{Moment, Sample, Verdict, excess};
-use super::watched_series::{DeviceLedger, Scope, Totals, WatchedSeries, definition, episode_of};
+use super::step::episode_of;
+use super::watched_series::{DeviceLedger, Scope, Totals, WatchedSeries, definition};
 use crate::series::Definition;
 use tidegate_common::event::Timestamp;
 

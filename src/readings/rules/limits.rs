@@ -7,6 +7,8 @@ pub(super) const SERIES: Quota = Quota { total: 20_000, per_device: 2000, guaran
 /// A series that no rule watches is kept only so that a new rule applies to its last value. It gets half the room.
 pub(super) const UNWATCHED_SERIES: Quota = Quota { total: 10_000, per_device: 1000, guaranteed: 0 };
 pub(super) const CONDITIONS: Quota = Quota { total: 2000, per_device: 200, guaranteed: 2 };
+/// Together with the conditions, this is what the server keeps for a gateway and for a device.
+pub(super) const WARNINGS: Quota = Quota { total: 500, per_device: 50, guaranteed: 0 };
 
 /// A device can end this many episodes at once, and after that one per [`END_INTERVAL_MS`]. Episodes are exempt from
 /// data limits, so a flapping device must not send them at the rate of its readings.
@@ -31,6 +33,7 @@ pub enum Limit {
     Devices,
     Series,
     Conditions,
+    Warnings,
     Flapping,
 }
 
@@ -66,6 +69,11 @@ impl Limit {
                 "some alerts of {device} are not raised, because the limit is {} per device and {} in all; narrow the \
                  rules' patterns",
                 CONDITIONS.per_device, CONDITIONS.total
+            ),
+            Self::Warnings => format!(
+                "rules cannot judge {device}, which gets no warning because {} series have one; remove the devices that \
+                 are gone",
+                WARNINGS.total
             ),
             Self::Flapping => format!(
                 "{device} has had over {ENDS_BURST} episodes in a short time, so they end late and merge; give the rule \

@@ -1,7 +1,8 @@
 //! Applies alert rules to readings. docs/reference/alerts.md has the behavior for users. `[pure]`
 //!
 //! A *condition* is one rule's finding about one series. It is *pending* until it has lasted for the rule's `for`.
-//! From then on it is an [`Episode`], whose start and end are its two *transitions*.
+//! From then on it is an [`Episode`], whose start and end are its two *transitions*. A rule that cannot judge a
+//! series, because that has no value, raises a *warning*.
 //!
 //! Architecture invariants:
 //! - The same events with the same arrivals give the same episodes with the same IDs, wherever the [`Evaluator`] was
@@ -12,9 +13,8 @@
 
 pub use self::episode::{CloseReason, EVENT_TYPE, Episode, EpisodeState, TimeCorrection, WordedEpisode};
 pub use self::evaluator::{Arrival, Evaluator};
-pub use self::lapse::Lapse;
 pub use self::limits::Limit;
-pub use self::models::{LapseCause, ModelLapse, ScoringModel, UnusualSeries};
+pub use self::models::{ModelFlaw, ModelFlawKind, ScoringModel, UnusualSeries};
 pub use self::observation::{
     Observation, ObservedSeries, ObservedValue, UNUSUAL_SERIES_MAX, quantity, rounded_quantity,
 };
@@ -25,7 +25,6 @@ pub use self::rule_set::{GatewayFacts, RuleSet};
 mod episode;
 mod evaluator;
 mod gates;
-mod lapse;
 mod late;
 mod lateness;
 mod life;
@@ -37,6 +36,8 @@ mod rule;
 mod rule_set;
 mod sample;
 mod saved;
+mod step;
+mod unjudged;
 mod watched_series;
 
 #[cfg(test)]
@@ -45,3 +46,5 @@ mod late_tests;
 mod precondition_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod unjudged_tests;

@@ -1,18 +1,22 @@
-//! Names the series behind a model's alarm, and finds the devices that a model no longer watches. `[pure]`
+//! Names the series behind a model's alarm, and finds the devices whose scores mislead. `[pure]`
 
 use serde::{Deserialize, Serialize};
 
 use super::episode::Episode;
 use super::evaluator::{Device, Evaluator};
-use super::lapse::{Absence, OVERDUE_MS_MIN, find_absence, shown};
 use super::observation::{Observation, ObservedSeries, UNUSUAL_SERIES_MAX, quantity};
 use super::rule_set::RuleSet;
+use super::unjudged::expiry;
 use super::watched_series::WatchedSeries;
+use crate::pace::OVERDUE_AFTER_MS_MIN;
 use crate::series::{ALARM_PREFIX, Definition, EventView, SCORE_PREFIX, SET_CLOCK_MS_MIN, SeriesKey};
 use tidegate_common::event::pattern::matches;
+use tidegate_common::sys::text::{escape, shorten};
 
 /// A model whose alarms have not paused for this long no longer fits its device. A repair takes less time.
 const MISFIT_AFTER_MS: i64 = 7 * 86_400_000;
+/// Longer names are shortened, so that a notification has room for the remedy.
+const SHOWN_BYTES_MAX: usize = 56;
 
 /// A series that has caused an alarm, as the field `unusual` of the alarm's data has it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -34,22 +38,18 @@ pub struct ScoringModel {
     pub takes_gaps: bool,
 }
 
-/// A device that a model has scored, and of whose faults it can no longer tell.
+/// A device that a model scores, and of whose faults it can still not tell. Scores that stop raise a rule's warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ModelLapse<'e> {
+pub struct ModelFlaw<'e> {
     pub model: &'e str,
     pub device: &'e str,
-    pub cause: LapseCause<'e>,
+    pub kind: ModelFlawKind<'e>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LapseCause<'e> {
-    /// This series has no value. Scores that go on use its earlier ones.
+pub enum ModelFlawKind<'e> {
+    /// This input has no value, so the scores use its earlier ones.
     NoValue(&'e str),
-    /// The device no longer sends `series`. Scores that go on use its last value.
-    NotSent { series: &'e str, successor: Option<&'e str> },
-    /// The scores have stopped, although the inputs arrive.
-    Unscored,
     /// One alert has lasted for [`MISFIT_AFTER_MS`], and hides each new fault.
     Misfit,
 }
@@ -59,43 +59,33 @@ struct AlarmData {
     unusual: Vec<UnusualSeries>,
 }
 
-impl ModelLapse<'_> {
-    /// Returns the lapses of `models`, which are in the order of their tables.
-    pub fn find<'e>(evaluator: &'e Evaluator, models: &'e [ScoringModel]) -> Vec<ModelLapse<'e>> {
-        let mut lapses = Vec::new();
+impl ModelFlaw<'_> {
+    /// Returns the flaws of `models`, which are in the order of their tables.
+    pub fn find<'e>(evaluator: &'e Evaluator, models: &'e [ScoringModel]) -> Vec<ModelFlaw<'e>> {
+        let mut flaws = Vec::new();
         for (name, device) in &evaluator.devices {
             if let Some(model) = models.iter().find(|model| matches(&model.device, name))
-                && let Some(cause) = find_cause(evaluator.rules(), name, device, model)
+                && let Some(kind) = find_kind(evaluator.rules(), name, device, model)
             {
-                lapses.push(ModelLapse { model: &model.name, device: name, cause });
+                flaws.push(ModelFlaw { model: &model.name, device: name, kind });
             }
         }
-        lapses
+        flaws
     }
 
-    /// Returns a sentence that stays the same while the lapse lasts.
+    /// Returns a sentence that stays the same while the flaw lasts.
     pub fn summary(&self) -> String {
-        let verb = if self.cause == LapseCause::Misfit { "fits" } else { "watches" };
+        let verb = if self.kind == ModelFlawKind::Misfit { "fits" } else { "watches" };
         format!("Model {} no longer {verb} {}", self.model, shown(self.device))
     }
 
     /// Returns the cause and the remedy.
     pub fn detail(&self) -> String {
-        match self.cause {
-            LapseCause::NoValue(series) => {
-                format!("{} has no value; check its probe, or train the model without it", shown(series))
+        match self.kind {
+            ModelFlawKind::NoValue(series) => {
+                format!("{} has no value; check its probe and its name, or train the model without it", shown(series))
             }
-            LapseCause::NotSent { series, successor: Some(new) } => {
-                format!("the device now sends {} in place of {}; train the model again", shown(new), shown(series))
-            }
-            LapseCause::NotSent { series, successor: None } => {
-                format!(
-                    "the device no longer sends {}; check its firmware, or train the model without it",
-                    shown(series)
-                )
-            }
-            LapseCause::Unscored => "its events get no score; see \"inference\" in the gateway's status".to_owned(),
-            LapseCause::Misfit => {
+            ModelFlawKind::Misfit => {
                 "it has raised alarms for a week, which hides new faults; repair the device, or train the model again"
                     .to_owned()
             }
@@ -124,29 +114,25 @@ pub(super) fn name_unusual_series(alarm: &EventView<'_>, rules: &RuleSet, device
     }
 }
 
-fn find_cause<'e>(rules: &RuleSet, name: &str, device: &'e Device, model: &'e ScoringModel) -> Option<LapseCause<'e>> {
-    let scores = &device.series.get(&format!("{SCORE_PREFIX}{}", model.name))?.cadence;
-    let inputs = || model.series.iter().filter_map(|series| device.series.get_key_value(series));
-    for (series, input) in inputs() {
-        if let Some(Absence { successor }) = find_absence((series, input), device) {
-            return Some(LapseCause::NotSent { series, successor });
+fn find_kind<'e>(rules: &RuleSet, name: &str, device: &Device, model: &'e ScoringModel) -> Option<ModelFlawKind<'e>> {
+    let scores = device.series.get(&format!("{SCORE_PREFIX}{}", model.name))?;
+    for series in &model.series {
+        let Some(input) = device.series.get(series) else { continue };
+        let ended_ms = match input.loss(rules, &definition(rules, name, series)) {
+            Some(_) if model.takes_gaps => None,
+            Some(loss) => Some(loss.elapsed_ms),
+            None => expiry(input, device).map(|absence| absence.from_ms),
+        };
+        if ended_ms.is_some_and(|ended_ms| scores.heard.elapsed_ms - ended_ms >= OVERDUE_AFTER_MS_MIN) {
+            return Some(ModelFlawKind::NoValue(series));
         }
     }
-    let has_stopped = scores.is_overdue(device.active_ms);
-    let lacks_number = |(series, input): &(&String, &WatchedSeries)| {
-        let Some(last) = &input.last else { return false };
-        let is_long_gap = last.at.shown_ms - input.heard.shown_ms >= OVERDUE_MS_MIN && !model.takes_gaps;
-        (has_stopped || is_long_gap) && last.value(&definition(rules, name, series)).number().is_none()
-    };
-    if let Some((series, _)) = inputs().find(lacks_number) {
-        return Some(LapseCause::NoValue(series));
-    }
-    if !has_stopped {
-        let alarms = device.series.get(&format!("{ALARM_PREFIX}{}", model.name))?;
-        return has_long_alert(alarms).then_some(LapseCause::Misfit);
-    }
-    // A device that sends only changes can rest for long, and still send other series.
-    inputs().any(|(_, input)| scores.is_overdue(input.cadence.last_ms)).then_some(LapseCause::Unscored)
+    let alarms = device.series.get(&format!("{ALARM_PREFIX}{}", model.name))?;
+    has_long_alert(alarms).then_some(ModelFlawKind::Misfit)
+}
+
+fn shown(name: &str) -> String {
+    shorten(&escape(name), SHOWN_BYTES_MAX).into_owned()
 }
 
 fn has_long_alert(alarms: &WatchedSeries) -> bool {
@@ -186,11 +172,11 @@ mod tests {
         }
     }
 
-    fn lapses(gateway: &Gateway) -> Vec<String> {
+    fn flaws(gateway: &Gateway) -> Vec<String> {
         let series = vec!["current".to_owned(), "flow".to_owned()];
         let models = [ScoringModel { name: "anomaly".to_owned(), device: "*".to_owned(), series, takes_gaps: false }];
-        let lapses = ModelLapse::find(&gateway.evaluator, &models);
-        lapses.iter().map(|lapse| format!("{}: {}", lapse.summary(), lapse.detail())).collect()
+        let flaws = ModelFlaw::find(&gateway.evaluator, &models);
+        flaws.iter().map(|flaw| format!("{}: {}", flaw.summary(), flaw.detail())).collect()
     }
 
     #[test]
@@ -204,54 +190,47 @@ mod tests {
     }
 
     #[test]
-    fn scores_that_stop_are_a_lapse_with_its_cause() {
-        for (data, cause) in [
-            (json!({"flow": null, "current": 1}), "flow has no value"),
-            (json!({"flow": -127, "current": 1}), "flow has no value"),
-            (json!({"flow": "ERROR", "current": 1}), "flow has no value"),
-            (json!({"Flow": 1, "Current": 1}), "the device now sends Current in place of current"),
-            (json!({"flow": 1, "current": 1}), "its events get no score"),
-        ] {
-            let mut gateway = scoring();
-            post_unscored(&mut gateway, 200..240, &data);
-            assert_eq!(lapses(&gateway), [""; 0]);
-            post_unscored(&mut gateway, 240..270, &data);
-            let found = lapses(&gateway).remove(0);
-            assert!(found.starts_with(&format!("Model anomaly no longer watches pump: {cause}")), "{found}");
-            gateway.post_scored(270, 270, SCORED, &json!({"flow": 1, "current": 1}));
-            assert_eq!(lapses(&gateway), [""; 0]);
-        }
+    fn rule_about_alarms_warns_when_the_scores_stop() {
+        let mut gateway = scoring();
+        post_unscored(&mut gateway, 200..250, &json!({"flow": null, "current": 1}));
+        assert_eq!(gateway.warnings_at(249), [""; 0]);
+        let warning = "pump Firing 190-: score.anomaly has no value, so the rule cannot judge it";
+        assert_eq!(gateway.warnings_at(250), [warning]);
+        assert_eq!(flaws(&gateway), [""; 0]);
+        gateway.post_scored(270, 270, SCORED, &json!({"flow": 1, "current": 1}));
+        assert!(gateway.warnings_at(270)[0].starts_with("pump Resolved 190-270"));
     }
 
     #[test]
-    fn lost_input_is_a_lapse_although_the_scores_go_on() {
-        for (data, cause) in [
-            (json!({"flow_rate": 1, "current": 1}), "now sends flow_rate in place of flow"),
-            (json!({"flow": -127, "current": 1}), "flow has no value"),
-        ] {
+    fn model_that_another_has_replaced_is_not_missed() {
+        let mut gateway = scoring();
+        assert_eq!(gateway.warnings_at(250).len(), 1);
+        for minute in (260..DAY).step_by(10) {
+            gateway.post_as(minute, "pump", "/devices/pump", None, &json!({"score.better": 0.3}));
+        }
+        assert_eq!(gateway.warnings_at(DAY).len(), 1);
+        assert_eq!(gateway.evaluator.open_warnings().count(), 0);
+    }
+
+    #[test]
+    fn lost_input_is_a_flaw_while_the_scores_go_on() {
+        for data in [json!({"flow_rate": 1, "current": 1}), json!({"flow": -127, "current": 1})] {
             let mut gateway = scoring();
             for minute in (200..270).step_by(10) {
                 gateway.post_scored(minute, minute, SCORED, &data);
             }
-            assert!(lapses(&gateway)[0].contains(cause));
+            assert!(flaws(&gateway)[0].starts_with("Model anomaly no longer watches pump: flow has no value"));
         }
-    }
-
-    #[test]
-    fn device_that_rests_is_no_lapse() {
-        let mut gateway = scoring();
-        post_unscored(&mut gateway, 200..DAY, &json!({"state": "idle"}));
-        assert_eq!(lapses(&gateway), [""; 0]);
     }
 
     #[test]
     fn alert_of_a_week_means_that_the_model_no_longer_fits() {
         let mut gateway = scoring();
         for minute in (200..=200 + 7 * DAY).step_by(20) {
-            assert_eq!(lapses(&gateway), [""; 0]);
+            assert_eq!(flaws(&gateway), [""; 0]);
             gateway.post_scored(minute, minute, SCORED, &json!({"flow": minute, "current": minute}));
             gateway.post_scored(minute, minute, ALARM, &json!({}));
         }
-        assert!(lapses(&gateway)[0].starts_with("Model anomaly no longer fits pump"));
+        assert!(flaws(&gateway)[0].starts_with("Model anomaly no longer fits pump"));
     }
 }

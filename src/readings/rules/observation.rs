@@ -62,6 +62,9 @@ pub struct ObservedValue {
     /// Whether the value is within the limits, but by less than the hysteresis.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_marginal: bool,
+    /// The rule's `while` in words, such as "running is true", if it held for this bad value.
+    #[serde(default, rename = "while", skip_serializing_if = "Option::is_none")]
+    pub precondition: Option<String>,
     /// The series of the rule's `while`, if it had no value. The rule then applies regardless.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown_series: Option<String>,
@@ -117,8 +120,8 @@ impl Observation {
 
     pub(super) fn bound_texts(&mut self) {
         match self {
-            Self::Value(ObservedValue { value, unit, unknown_series, .. }) => {
-                for text in unknown_series.iter_mut().chain([value]) {
+            Self::Value(ObservedValue { value, unit, precondition, unknown_series, .. }) => {
+                for text in precondition.iter_mut().chain(unknown_series).chain([value]) {
                     bound(text, VALUE_BYTES_MAX);
                 }
                 if let Some(unit) = unit {
@@ -190,9 +193,10 @@ impl ObservedValue {
             _ if self.is_marginal => ", which is still within the hysteresis".to_owned(),
             _ => String::new(),
         };
-        match &self.unknown_series {
-            Some(series) => format!("{limit}; {series} has no value, so the rule applies regardless"),
-            None => limit,
+        match (&self.precondition, &self.unknown_series) {
+            (Some(precondition), _) => format!("{limit} while {precondition}"),
+            (None, Some(series)) => format!("{limit}; {series} has no value, so the rule applies regardless"),
+            (None, None) => limit,
         }
     }
 }

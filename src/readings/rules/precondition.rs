@@ -2,6 +2,9 @@
 //!
 //! A rule judges values only while its precondition does not fail. The bad time of a pending condition adds up across
 //! the pauses, and an episode stays open through them.
+//!
+//! When the precondition begins to hold, the series' value may be that of the standstill. So the rule waits for the next
+//! reading. The held value counts only if none comes, as from a sensor that sends only changes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rule::{Rule, RuleError};
 use super::sample::{Moment, Sample, Verdict};
-use crate::series::{Definition, exact_number};
+use crate::series::{Definition, Value, exact_number};
 
 /// It has exactly one of `above`, `below` and `equals`. Its names are no patterns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -36,6 +39,7 @@ pub struct Precondition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Holds,
+    /// It was seen to fail, or its value is overdue.
     Fails,
     /// Its series has no value that it can compare. That counts as holding, so that a dead contact hides no fault.
     Unknown,
@@ -47,6 +51,11 @@ pub(super) struct Gate {
     pub standing: Standing,
     /// When it has stopped failing, if that was after the series' last reading. Bad time counts from then.
     pub resumed: Option<Moment>,
+    /// Whether the rule waits for the first reading since `resumed`.
+    pub is_waiting: bool,
+    /// The time for which the gate has been open since the series' last value, up to the elapsed time `counted_ms`.
+    pub open_ms: i64,
+    pub counted_ms: i64,
 }
 
 /// The standings of the rules that have a precondition, by the rule's name.
@@ -84,6 +93,11 @@ impl Precondition {
         }
     }
 
+    /// Returns whether it holds for a value with this `text`, if both are spellings of on and off.
+    pub fn compare_switch(&self, text: &str) -> Option<bool> {
+        Some(switch_position(self.equals.as_deref()?)? == switch_position(text)?)
+    }
+
     pub(super) fn check(&self) -> Result<(), RuleError> {
         let limits = [self.above.is_some(), self.below.is_some(), self.equals.is_some()];
         if self.series.is_empty() || limits.into_iter().filter(|is_set| *is_set).count() != 1 {
@@ -98,15 +112,35 @@ impl Precondition {
     }
 
     pub(super) fn judge(&self, sample: &Sample, definition: &Definition<'_>) -> Standing {
+        // A table can make a 0 a marker, or scale it.
+        if sample.value(definition) != Value::Missing
+            && !definition.converts()
+            && let Some(is_equal) = self.compare_switch(&sample.text)
+        {
+            return if is_equal { Standing::Holds } else { Standing::Fails };
+        }
         let limit = self.as_rule();
         match sample.judge(&limit, definition) {
             Verdict::Violated if sample.missed_unit(&limit).is_some() => Standing::Unknown,
             Verdict::Violated => Standing::Holds,
-            // `ERROR` or 1 in place of `true` does not say that the pump stands still.
+            // `ERROR` or 2 in place of `true` does not say that the pump stands still.
             _ if self.equals.as_deref().is_some_and(|wanted| !is_comparable(wanted, sample)) => Standing::Unknown,
             Verdict::Marginal | Verdict::Normal => Standing::Fails,
             Verdict::Unknown => Standing::Unknown,
         }
+    }
+}
+
+/// Returns `true` for 1, `true` and `on`, and `false` for 0, `false` and `off`, in any letter case.
+fn switch_position(text: &str) -> Option<bool> {
+    let is_any = |words: [&str; 2]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
+    let number = text.parse::<f64>().ok();
+    if number == Some(1.0) || is_any(["true", "on"]) {
+        Some(true)
+    } else if number == Some(0.0) || is_any(["false", "off"]) {
+        Some(false)
+    } else {
+        None
     }
 }
 
@@ -153,12 +187,41 @@ impl FromStr for Precondition {
 
 impl Gate {
     /// The gate of a rule without a precondition.
-    pub const OPEN: Self = Self { standing: Standing::Holds, resumed: None };
+    pub const OPEN: Self = Self { standing: Standing::Holds, ..Self::CLOSED };
     /// The gate before the first look at the precondition.
-    pub const CLOSED: Self = Self { standing: Standing::Fails, resumed: None };
+    pub const CLOSED: Self =
+        Self { standing: Standing::Fails, resumed: None, is_waiting: false, open_ms: 0, counted_ms: 0 };
 
     pub fn is_closed(&self) -> bool {
         self.standing == Standing::Fails
+    }
+
+    /// Returns whether the series' last value counts.
+    pub fn is_judging(&self) -> bool {
+        !self.is_closed() && !self.is_waiting
+    }
+
+    pub fn note_reading(&mut self, has_value: bool, now_ms: i64) {
+        self.resumed = None;
+        self.is_waiting = false;
+        if has_value && !self.is_closed() {
+            self.counted_ms = now_ms;
+        }
+        if has_value {
+            self.open_ms = 0;
+        }
+    }
+
+    /// Counts the time for which the gate has been open `until` a moment.
+    pub fn add_open_time(&mut self, until: &Moment) {
+        self.open_ms += self.resumed.map_or(until.elapsed_ms - self.counted_ms, |resumed| until.since_ms(&resumed));
+        self.counted_ms = until.elapsed_ms;
+    }
+
+    /// Returns the elapsed time at which the gate has been open for `duration_ms` since the last value, unless it is
+    /// closed. Short runs of a machine add up.
+    pub fn open_for_ms(&self, duration_ms: i64) -> Option<i64> {
+        (!self.is_closed()).then_some(self.counted_ms + duration_ms - self.open_ms)
     }
 
     /// Returns the moment from which the value of `last` counts.

@@ -24,10 +24,6 @@ fn pump(gateway: &mut Gateway, minute: i64, is_running: bool, pressure: f64) {
     gateway.post(minute, &json!({"pressure": pressure, "running": is_running}));
 }
 
-fn restart(gateway: &mut Gateway) {
-    gateway.evaluator = serde_json::from_str(&serde_json::to_string(&gateway.evaluator).unwrap()).unwrap();
-}
-
 #[test]
 fn week_of_a_pump_that_stops_every_ten_minutes_raises_nothing() {
     let mut at_once = station(0);
@@ -55,7 +51,7 @@ fn ten_dry_runs_with_good_runs_between_them_are_ten_episodes() {
         pump(&mut gateway, start, true, 0.3);
         pump(&mut gateway, start + 6, false, 0.0);
         assert_eq!(gateway.states_at(start + 9), [Firing], "a stop ends nothing");
-        restart(&mut gateway);
+        gateway.restart();
         pump(&mut gateway, start + 10, true, 3.0);
         pump(&mut gateway, start + 16, false, 0.0);
         assert_eq!(gateway.states_at(start + 19), [Resolved]);
@@ -66,48 +62,112 @@ fn ten_dry_runs_with_good_runs_between_them_are_ten_episodes() {
 fn bad_time_adds_up_across_stops_until_a_good_value_while_it_runs() {
     for (good_while_running, expected) in [(false, vec![Firing]), (true, vec![])] {
         let mut gateway = station(5);
-        gateway.post(0, &json!({"running": false, "pressure": 0}));
         for start in [10, 20] {
-            gateway.post(start, &json!({"running": true}));
-            restart(&mut gateway);
-            gateway.post(start + 2, &json!({"running": false}));
+            pump(&mut gateway, start, true, 0.0);
+            gateway.restart();
+            pump(&mut gateway, start + 2, false, 0.0);
         }
         pump(&mut gateway, 25, good_while_running, 3.0);
         pump(&mut gateway, 26, false, 0.0);
-        gateway.post(30, &json!({"running": true}));
+        pump(&mut gateway, 30, true, 0.0);
         assert_eq!(gateway.states_at(30), []);
         assert_eq!(gateway.states_at(31), expected);
     }
 }
 
 #[test]
-fn good_value_from_a_stop_ends_nothing() {
-    let mut gateway = station(0);
-    pump(&mut gateway, 0, true, 0.0);
-    pump(&mut gateway, 1, false, 3.0);
-    gateway.post(2, &json!({"running": true}));
-    gateway.set(&dry_run(0, &running()), &json!([{"unit": "bar"}]));
-    assert_eq!(gateway.states_at(3), [Firing]);
-    gateway.post(4, &json!({"pressure": 3}));
-    assert_eq!(gateway.states_at(5), [Resolved]);
+fn zero_of_the_standstill_is_not_judged_before_the_next_reading() {
+    for (pressure, expected) in [(3.0, vec![]), (0.5, vec![Some(0.5)])] {
+        let mut gateway = station(1);
+        gateway.post(0, &json!({"running": false}));
+        for minute in (0..=60).step_by(5) {
+            gateway.post(minute, &json!({"pressure": 0}));
+        }
+        gateway.post(61, &json!({"running": true}));
+        gateway.restart();
+        assert_eq!(gateway.states_at(64), []);
+        gateway.post(65, &json!({"pressure": pressure}));
+        assert_eq!(gateway.states_at(65), []);
+        gateway.evaluator.advance(66 * 60_000);
+        assert_eq!(Vec::from_iter(gateway.evaluator.open_episodes().map(Episode::worst_number)), expected);
+    }
+}
+
+fn flow_switch() -> Gateway {
+    Gateway::with(&json!([{"name": "dry", "series": "flow", "equals": "0", "for_ms": 300_000, "while": running()}]))
 }
 
 #[test]
-fn precondition_without_a_value_counts_as_holding_and_the_alert_says_so() {
-    let said = "pressure is 0, below 2; running has no value, so the rule applies regardless";
-    for failed in [json!(null), json!("ERROR"), json!(1)] {
-        let mut polled = station(0);
-        pump(&mut polled, 0, false, 0.0);
-        polled.post(1, &json!({"running": failed}));
-        assert_eq!(polled.at(2), [format!("freezer Firing 1-: {said}")]);
+fn switch_that_stays_at_zero_through_dry_starts_fires() {
+    let mut gateway = flow_switch();
+    gateway.post(0, &json!({"running": true, "flow": 1}));
+    gateway.post(600, &json!({"running": false, "flow": 0}));
+    for start in [700, 710] {
+        gateway.post(start, &json!({"running": true}));
+        gateway.restart();
+        gateway.post(start + 2, &json!({"running": false}));
     }
+    gateway.post(720, &json!({"running": true}));
+    assert_eq!(gateway.states_at(720), []);
+    assert_eq!(gateway.at(721), ["freezer Firing 720-: flow is 0 while running is true"]);
+}
 
+#[test]
+fn switch_that_was_repaired_during_a_stop_ends_its_alert_in_the_next_run() {
+    let mut gateway = flow_switch();
+    gateway.post(0, &json!({"running": true, "flow": 0}));
+    gateway.post(10, &json!({"running": false}));
+    gateway.post(20, &json!({"flow": 1}));
+    gateway.post(30, &json!({"running": true}));
+    assert_eq!(gateway.states_at(34), [Firing]);
+    assert_eq!(gateway.at(35), ["freezer Resolved 0-30: flow is 1"]);
+}
+
+#[test]
+fn zero_false_and_off_are_one_state() {
+    for wanted in ["true", "1", "ON"] {
+        for (off, on) in [(json!(0), json!(1)), (json!("OFF"), json!("on")), (json!(false), json!(true))] {
+            let mut gateway = Gateway::with(&dry_run(0, &json!({"series": "running", "equals": wanted})));
+            gateway.post(0, &json!({"running": off, "pressure": 0}));
+            assert_eq!(gateway.states_at(1), [], "{off} for {wanted}");
+            gateway.post(1, &json!({"running": on, "pressure": 0}));
+            assert_eq!(gateway.at(1), [format!("freezer Firing 1-: pressure is 0, below 2 while running is {wanted}")]);
+        }
+    }
+}
+
+#[test]
+fn overdue_precondition_raises_a_warning_and_no_alert() {
     let mut renamed = station(0);
     for minute in 0..300 {
         let name = if minute < 100 { "running" } else { "run" };
         renamed.post(minute, &json!({name: false, "pressure": 0}));
     }
-    assert_eq!(renamed.at(300), [format!("freezer Firing 159-: {said}")]);
+    assert_eq!(renamed.at(300), [""; 0]);
+    assert_eq!(renamed.warnings_at(300), ["freezer Firing 99-: running has no value, so the rule cannot judge it"]);
+}
+
+#[test]
+fn sensor_may_lack_a_value_only_while_its_pump_stands() {
+    for (pressure, warnings) in [(json!(3), 0), (json!(null), 1)] {
+        let mut gateway = station(0);
+        for minute in 0..600 {
+            let is_running = minute % 60 < 3;
+            gateway.post(minute, &json!({"running": is_running, "pressure": is_running.then_some(&pressure)}));
+        }
+        assert_eq!(gateway.warnings_at(600).len(), warnings);
+    }
+}
+
+#[test]
+fn precondition_without_a_value_counts_as_holding_and_the_alert_says_so() {
+    let said = "pressure is 0, below 2; running has no value, so the rule applies regardless";
+    for failed in [json!(null), json!("ERROR"), json!(2)] {
+        let mut polled = station(0);
+        pump(&mut polled, 0, false, 0.0);
+        polled.post(1, &json!({"running": failed}));
+        assert_eq!(polled.at(2), [format!("freezer Firing 1-: {said}")]);
+    }
 
     let mut silent = Gateway::default();
     let rules = dry_run(0, &json!({"device": "drive", "series": "running", "equals": "true"}));

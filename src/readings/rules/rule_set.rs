@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::rule::{Labels, Rule, When, has_labels};
-use crate::series::{SeriesKey, SeriesTable, SeriesTables};
+use super::unjudged::Need;
+use crate::series::{ALARM_PREFIX, SCORE_PREFIX, SeriesKey, SeriesTable, SeriesTables};
 use tidegate_common::event::pattern::matches;
 
 /// Everything that decides the episodes of one gateway, besides its events.
@@ -45,8 +46,8 @@ impl RuleSet {
         let device_labels = gateway.device_labels.iter().map(|(device, labels)| (device.clone(), used(labels)));
         let device_labels = device_labels.filter(|(_, labels)| !labels.is_empty()).collect();
         let gateway_labels = used(gateway.labels);
-        let has_precondition = rules.iter().any(|rule| rule.precondition.is_some());
-        let reduced = tables.0.iter().filter_map(|table| reduce(table, gateway.name, has_precondition));
+        let needs_values = rules.iter().any(|rule| rule.when != When::Silent);
+        let reduced = tables.0.iter().filter_map(|table| reduce(table, gateway.name, needs_values));
         let mut tables = SeriesTables(reduced.collect());
         if rules.is_empty() {
             tables.0.retain(|table| table.no_value.is_some() || table.counter.is_some());
@@ -66,13 +67,27 @@ impl RuleSet {
 
     /// Returns whether the precondition of some rule is about this series.
     pub fn decides_precondition(&self, device: &str, series: &str) -> bool {
-        self.rules.iter().any(|rule| {
-            rule.precondition.as_ref().is_some_and(|precondition| {
-                let is_its_device = |named: &String| named == device;
-                precondition.series == series
-                    && precondition.device.as_ref().map_or_else(|| self.selects_device(rule, device), is_its_device)
-            })
-        })
+        self.rules.iter().any(|rule| self.is_decided_by(rule, device, series))
+    }
+
+    /// Returns the rules that warn if a series has no value. A rule about its silence replaces them all.
+    pub(super) fn needs_of(&self, device: &str, series: &str) -> Vec<Need> {
+        let watching = self.rules_of(device, series);
+        // Alarms come only now and then. The scores show whether their model works.
+        if series.starts_with(ALARM_PREFIX) || watching.iter().any(|index| self.rules[*index].when == When::Silent) {
+            return Vec::new();
+        }
+        let mut needs = Vec::new();
+        for (index, rule) in self.rules.iter().enumerate() {
+            let is_scored =
+                rule.when == When::Alarm && series.starts_with(SCORE_PREFIX) && self.selects_device(rule, device);
+            if is_scored || watching.contains(&index) {
+                needs.push(Need::Judged(index));
+            } else if self.is_decided_by(rule, device, series) {
+                needs.push(Need::Deciding(index));
+            }
+        }
+        needs
     }
 
     pub(super) fn tables_of(&self, device: &str, series: &str) -> SeriesTables {
@@ -98,6 +113,14 @@ impl RuleSet {
         expected
     }
 
+    fn is_decided_by(&self, rule: &Rule, device: &str, series: &str) -> bool {
+        rule.precondition.as_ref().is_some_and(|precondition| {
+            let is_its_device = |named: &String| named == device;
+            precondition.series == series
+                && precondition.device.as_ref().map_or_else(|| self.selects_device(rule, device), is_its_device)
+        })
+    }
+
     fn selects_device(&self, rule: &Rule, device: &str) -> bool {
         let labels = self.device_labels.get(device).unwrap_or(&self.gateway_labels);
         rule.selects_device(device, &[labels, &self.gateway_labels])
@@ -113,8 +136,8 @@ fn applies_to(rule: &Rule, gateway: GatewayFacts<'_>) -> bool {
 }
 
 /// Returns the keys of `table` that rules and summaries use, or `None` if it has none for this gateway.
-fn reduce(table: &SeriesTable, gateway: &str, has_precondition: bool) -> Option<SeriesTable> {
-    let silent_after_ms = table.silent_after_ms.filter(|_| has_precondition);
+fn reduce(table: &SeriesTable, gateway: &str, needs_values: bool) -> Option<SeriesTable> {
+    let silent_after_ms = table.silent_after_ms.filter(|_| needs_values);
     let changes_numbers = table.scale.is_some() || table.offset.is_some() || table.no_value.is_some();
     let has_effect = changes_numbers || table.unit.is_some() || table.counter.is_some() || silent_after_ms.is_some();
     if !has_effect || !matches(&table.gateway, gateway) {

@@ -3,6 +3,7 @@
 use super::evaluator::Arrival;
 use super::rule::Rule;
 use crate::series::{Death, Definition, EventView, Reading, SET_CLOCK_MS_MIN, Value};
+use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_common::sys::text::truncate;
 
@@ -68,6 +69,12 @@ impl Moment {
     /// Returns whether people see the device's time. Otherwise they see the gateway's.
     pub fn shows_own_time(&self) -> bool {
         self.is_own_time && self.shown_ms == self.stated_ms
+    }
+
+    /// Returns the end, in Unix milliseconds, that this moment gives to an episode from `since`.
+    pub fn end_ms(&self, since: Timestamp) -> i64 {
+        // A clock may have been set back in between. A time of the gateway's stays, because it can still be corrected.
+        if self.shows_own_time() { self.shown_ms.max(since.unix_ms()) } else { self.shown_ms }
     }
 
     /// Returns the time since `earlier`: by the device's own times if they rise, and otherwise by the arrivals.

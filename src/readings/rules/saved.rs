@@ -6,9 +6,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::episode::Episode;
 use super::evaluator::{Device, Evaluator};
-use super::lapse::Cadence;
 use super::late::{Finding, Order, Span, Upload};
-use super::lateness::Pace;
+use super::lateness::Pace as LatePace;
 use super::limits::EndAllowance;
 use super::observation::Observation;
 use super::precondition::{Gate, Standing};
@@ -16,7 +15,14 @@ use super::rule::When;
 use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample};
 use super::watched_series::{Condition, DeviceLedger, Stage, WatchedSeries};
+use crate::pace::{Pace, ValueKind};
 use crate::series::exact_number;
+
+/// Release 0.3.0 counted a longer pause as 20 minutes, so only a shorter one is a true gap.
+const CADENCE_PAUSE_MS_MAX: i64 = 15 * 60_000;
+/// The number of gaps that a cadence must span to give a pace, and the steadiness of one that repeats a state.
+const CADENCE_GAPS_MIN: i64 = 10;
+const CADENCE_STEADINESS_MIN: u8 = 8;
 
 #[derive(Serialize, Deserialize)]
 struct SavedEvaluator<Rules, Devices> {
@@ -30,17 +36,14 @@ struct SavedEvaluator<Rules, Devices> {
 struct SavedDevice {
     series: BTreeMap<String, SavedSeries>,
     ledger: SavedLedger,
-    #[serde(default)]
-    active_ms: i64,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+/// The rate of a series as release 0.3.0 saved it. It is only read.
+#[derive(Deserialize)]
 struct SavedCadence {
     first_ms: i64,
     last_ms: i64,
-    last_pause_ms: i64,
     longest_pause_ms: i64,
-    events: u8,
     steadiness: u8,
 }
 
@@ -58,13 +61,19 @@ struct SavedAllowance {
 struct SavedSeries {
     last: Option<SavedSample>,
     heard: SavedMoment,
-    #[serde(default)]
-    cadence: SavedCadence,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lost: Option<SavedMoment>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pace: Pace,
+    #[serde(default, skip_serializing)]
+    cadence: Option<SavedCadence>,
     is_numeric: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     upload: Option<Box<SavedUpload>>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     conditions: BTreeMap<String, SavedCondition>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    warnings: BTreeMap<String, Episode>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     gates: BTreeMap<String, SavedGate>,
 }
@@ -73,6 +82,12 @@ struct SavedSeries {
 struct SavedGate {
     standing: SavedStanding,
     resumed: Option<SavedMoment>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    is_waiting: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    open_ms: i64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    counted_ms: i64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -190,33 +205,30 @@ impl Serialize for DeviceWriter<'_> {
 impl From<&Device> for SavedDevice {
     fn from(device: &Device) -> Self {
         let allowance = SavedAllowance { full_ms: device.ledger.allowance.full_ms };
-        Self { series: save_all(&device.series), ledger: SavedLedger { allowance }, active_ms: device.active_ms }
+        Self { series: save_all(&device.series), ledger: SavedLedger { allowance } }
     }
 }
 
 impl From<SavedDevice> for Device {
     fn from(saved: SavedDevice) -> Self {
         let allowance = EndAllowance { full_ms: saved.ledger.allowance.full_ms };
-        Self {
-            series: restore_all(saved.series),
-            ledger: DeviceLedger { allowance, conditions: 0 },
-            active_ms: saved.active_ms,
-            wake_ms: 0,
+        Self { series: restore_all(saved.series), ledger: DeviceLedger { allowance, conditions: 0 }, wake_ms: 0 }
+    }
+}
+
+impl SavedCadence {
+    /// Returns the pace of a series that came at a steady rate until `heard_ms`, so that an upgrade ends no watch.
+    fn pace(&self, heard_ms: i64, last: &SavedSample) -> Option<Pace> {
+        let gap_ms = self.longest_pause_ms;
+        let kind = ValueKind::of(last.number, self.steadiness >= CADENCE_STEADINESS_MIN);
+        if !(1..=CADENCE_PAUSE_MS_MAX).contains(&gap_ms) || self.last_ms - self.first_ms < CADENCE_GAPS_MIN * gap_ms {
+            return None;
         }
-    }
-}
-
-impl From<Cadence> for SavedCadence {
-    fn from(cadence: Cadence) -> Self {
-        let Cadence { first_ms, last_ms, last_pause_ms, longest_pause_ms, events, steadiness } = cadence;
-        Self { first_ms, last_ms, last_pause_ms, longest_pause_ms, events, steadiness }
-    }
-}
-
-impl From<SavedCadence> for Cadence {
-    fn from(cadence: SavedCadence) -> Self {
-        let SavedCadence { first_ms, last_ms, last_pause_ms, longest_pause_ms, events, steadiness } = cadence;
-        Self { first_ms, last_ms, last_pause_ms, longest_pause_ms, events, steadiness }
+        let mut pace = Pace::default();
+        for gaps_before in (0..=CADENCE_GAPS_MIN).rev() {
+            pace.record(heard_ms - gaps_before * gap_ms, kind);
+        }
+        Some(pace)
     }
 }
 
@@ -225,10 +237,13 @@ impl From<&WatchedSeries> for SavedSeries {
         Self {
             last: series.last.clone().map(Into::into),
             heard: series.heard.into(),
-            cadence: series.cadence.into(),
+            lost: series.lost.map(Into::into),
+            pace: series.pace,
+            cadence: None,
             is_numeric: series.is_numeric,
             upload: series.upload.as_deref().map(|upload| Box::new(upload.into())),
             conditions: save_all(&series.conditions),
+            warnings: series.warnings.clone(),
             gates: save_all(&series.gates),
         }
     }
@@ -237,7 +252,11 @@ impl From<&WatchedSeries> for SavedSeries {
 impl From<SavedSeries> for WatchedSeries {
     fn from(saved: SavedSeries) -> Self {
         let mut series = Self::new(saved.heard.into());
-        series.cadence = saved.cadence.into();
+        let former = saved.cadence.as_ref().zip(saved.last.as_ref());
+        let former_pace = former.and_then(|(cadence, last)| cadence.pace(series.heard.elapsed_ms, last));
+        series.pace = former_pace.unwrap_or(saved.pace);
+        series.lost = saved.lost.map(Into::into);
+        series.warnings = saved.warnings;
         series.last = saved.last.map(Into::into);
         series.is_numeric = saved.is_numeric;
         series.upload = saved.upload.map(|upload| Box::new((*upload).into()));
@@ -254,7 +273,13 @@ impl From<&Gate> for SavedGate {
             Standing::Fails => SavedStanding::Fails,
             Standing::Unknown => SavedStanding::Unknown,
         };
-        Self { standing, resumed: gate.resumed.map(Into::into) }
+        Self {
+            standing,
+            resumed: gate.resumed.map(Into::into),
+            is_waiting: gate.is_waiting,
+            open_ms: gate.open_ms,
+            counted_ms: gate.counted_ms,
+        }
     }
 }
 
@@ -265,7 +290,13 @@ impl From<SavedGate> for Gate {
             SavedStanding::Fails => Standing::Fails,
             SavedStanding::Unknown => Standing::Unknown,
         };
-        Self { standing, resumed: gate.resumed.map(Into::into) }
+        Self {
+            standing,
+            resumed: gate.resumed.map(Into::into),
+            is_waiting: gate.is_waiting,
+            open_ms: gate.open_ms,
+            counted_ms: gate.counted_ms,
+        }
     }
 }
 
@@ -324,7 +355,8 @@ impl From<&Upload> for SavedUpload {
             Order::Mixed => SavedOrder::Mixed,
             Order::Ended => SavedOrder::Ended,
         };
-        let pace = pace.map(|Pace { first, last_event, events }| SavedPace { first: first.into(), last_event, events });
+        let pace =
+            pace.map(|LatePace { first, last_event, events }| SavedPace { first: first.into(), last_event, events });
         Self { last: last.into(), order, pace, longest_pause_ms, live_ms, findings: save_all(&findings) }
     }
 }
@@ -350,7 +382,8 @@ impl From<SavedUpload> for Upload {
             SavedOrder::Mixed => Order::Mixed,
             SavedOrder::Ended => Order::Ended,
         };
-        let pace = pace.map(|SavedPace { first, last_event, events }| Pace { first: first.into(), last_event, events });
+        let pace =
+            pace.map(|SavedPace { first, last_event, events }| LatePace { first: first.into(), last_event, events });
         Self { last: last.into(), order, pace, longest_pause_ms, live_ms, findings: restore_all(findings) }
     }
 }
@@ -374,4 +407,8 @@ fn save_all<'v, Value, Saved: From<&'v Value>>(values: &'v BTreeMap<String, Valu
 
 fn restore_all<Saved, Value: From<Saved>>(saved: BTreeMap<String, Saved>) -> BTreeMap<String, Value> {
     saved.into_iter().map(|(name, saved)| (name, saved.into())).collect()
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

@@ -119,19 +119,25 @@ impl Gateway {
     /// Lets the time pass, and returns each transition since the last call as a line.
     pub fn at(&mut self, minute: i64) -> Vec<String> {
         self.evaluator.advance(minute * MINUTE_MS);
-        let minute = |time: Timestamp| (time.unix_ms() - START_MS) / MINUTE_MS;
-        let line = |episode: Episode| {
-            let until = episode.until.map(|until| minute(until).to_string()).unwrap_or_default();
-            format!(
-                "{} {:?} {}-{until}: {}",
-                episode.device,
-                episode.state,
-                minute(episode.since),
-                episode.describe(None)
-            )
-        };
-        self.evaluator.take_transitions().into_iter().map(line).collect()
+        self.evaluator.take_transitions().iter().map(line_of).collect()
     }
+
+    /// Does the same for the transitions of warnings.
+    pub fn warnings_at(&mut self, minute: i64) -> Vec<String> {
+        self.evaluator.advance(minute * MINUTE_MS);
+        self.evaluator.take_warnings().iter().map(line_of).collect()
+    }
+
+    /// Saves and restores the evaluator, which drops the transitions that nobody has taken.
+    pub fn restart(&mut self) {
+        self.evaluator = serde_json::from_str(&serde_json::to_string(&self.evaluator).unwrap()).unwrap();
+    }
+}
+
+fn line_of(episode: &Episode) -> String {
+    let minute = |time: Timestamp| (time.unix_ms() - START_MS) / MINUTE_MS;
+    let until = episode.until.map(|until| minute(until).to_string()).unwrap_or_default();
+    format!("{} {:?} {}-{until}: {}", episode.device, episode.state, minute(episode.since), episode.describe(None))
 }
 
 #[test]

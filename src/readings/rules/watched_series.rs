@@ -9,17 +9,17 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use serde_json::Number;
-
 use super::episode::{CloseReason, Episode, EpisodeState, TimeCorrection};
-use super::lapse::Cadence;
 use super::late::Upload;
 use super::limits::{CONDITIONS, EndAllowance, Limit};
-use super::observation::{Observation, ObservedValue, quantity};
-use super::precondition::{Gate, Precondition, Standing, Standings};
+use super::observation::Observation;
+use super::precondition::{Gate, Standing, Standings};
 use super::rule::{Rule, Severity, When};
 use super::rule_set::RuleSet;
-use super::sample::{Moment, Sample, Verdict, excess};
+use super::sample::{Moment, Sample, Verdict};
+use super::step::Step;
+use super::unjudged::{Need, WAIT_MS_MIN, closed, note_arrival};
+use crate::pace::Pace;
 use crate::series::{Definition, SeriesKey, SeriesTables, Value};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::hex::to_hex;
@@ -27,6 +27,8 @@ use tidegate_common::sys::hex::to_hex;
 const ID_BYTES: usize = 8;
 /// Time within which a scored event and its alarm both arrive. A gateway drops an alarm that has waited for a second.
 const ALARM_DELAY_MS_MAX: i64 = 5_000;
+/// The first few gaps of a series can be long by chance. They keep a rule waiting for at most this time.
+const UNPACED_GAP_MS_MAX: i64 = 10 * 60_000;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct WatchedSeries {
@@ -34,13 +36,18 @@ pub(super) struct WatchedSeries {
     pub last: Option<Sample>,
     /// The last reading that had a value, or the start of the watch. Its elapsed time skips the gateway's downtime.
     pub heard: Moment,
-    pub cadence: Cadence,
+    /// The first reading without a value since `heard`. Its elapsed time skips the downtime too.
+    pub lost: Option<Moment>,
+    /// The pace of the arrivals, in elapsed time.
+    pub pace: Pace,
     /// Whether the series has had a number. A word such as `ERROR` is then no sign that its probe works.
     pub is_numeric: bool,
     /// The late readings, if there were any.
     pub upload: Option<Box<Upload>>,
     /// By the rule's name.
     pub conditions: BTreeMap<String, Condition>,
+    /// The warnings that fire, by the rule's name.
+    pub warnings: BTreeMap<String, Episode>,
     /// By the name of each rule that has a precondition.
     pub gates: BTreeMap<String, Gate>,
     /// Whether a rule that watches the series has a precondition.
@@ -49,6 +56,7 @@ pub(super) struct WatchedSeries {
     pub is_deciding: bool,
     /// The indexes of the rules that watch the series.
     pub rules: Vec<usize>,
+    pub needs: Vec<Need>,
     pub tables: SeriesTables,
     /// The numbers that begin no condition, if one range describes them. Nearly all readings are among them.
     normal: Option<RangeInclusive<f64>>,
@@ -100,6 +108,10 @@ pub(super) struct DeviceLedger {
 pub(super) struct Totals {
     pub conditions: usize,
     pub transitions: Vec<Episode>,
+    /// The transitions of warnings.
+    pub warnings: Vec<Episode>,
+    /// No warning is due before this elapsed time.
+    pub review_ms: i64,
     /// The last limit that was reached, with the device's name.
     pub limit: Option<(Limit, String)>,
 }
@@ -109,14 +121,17 @@ impl WatchedSeries {
         Self {
             last: None,
             heard: watched_from,
-            cadence: Cadence::default(),
+            lost: None,
+            pace: Pace::default(),
             is_numeric: false,
             upload: None,
             conditions: BTreeMap::new(),
+            warnings: BTreeMap::new(),
             gates: BTreeMap::new(),
             is_gated: false,
             is_deciding: false,
             rules: Vec::new(),
+            needs: Vec::new(),
             tables: SeriesTables::default(),
             normal: None,
         }
@@ -125,6 +140,7 @@ impl WatchedSeries {
     /// Looks up the rules and tables of the series.
     pub fn bind(&mut self, rules: &RuleSet, device: &str, series: &str) {
         self.rules = rules.rules_of(device, series);
+        self.needs = rules.needs_of(device, series);
         self.tables = rules.tables_of(device, series);
         self.is_gated = self.rules.iter().any(|index| rules.rules[*index].precondition.is_some());
         self.is_deciding = rules.decides_precondition(device, series);
@@ -144,6 +160,11 @@ impl WatchedSeries {
         self.conditions.len()
     }
 
+    /// Returns whether a condition or a warning depends on the series being remembered.
+    pub fn has_findings(&self) -> bool {
+        !self.conditions.is_empty() || !self.warnings.is_empty()
+    }
+
     pub fn open_episodes(&self) -> impl Iterator<Item = &Episode> {
         self.conditions.values().filter(|condition| condition.is_open()).map(|condition| &condition.episode)
     }
@@ -151,26 +172,30 @@ impl WatchedSeries {
     /// Judges a live reading. Returns the next deadline, unless the reading cannot have brought one forward.
     pub fn observe(&mut self, mut sample: Sample, scope: &mut Scope<'_>) -> Option<i64> {
         let previous = self.last.take();
-        let definition = definition(&self.tables, scope);
-        if let Some(previous) = &previous {
-            sample.follow_unit(previous, &definition);
-        }
-        let value = sample.value(&definition);
+        let value = {
+            let definition = definition(&self.tables, scope);
+            if let Some(previous) = &previous {
+                sample.follow_unit(previous, &definition);
+            }
+            sample.value(&definition)
+        };
         self.is_numeric |= value.number().is_some();
+        let has_value = self.is_value(value, scope.rules);
+        note_arrival(self, previous.as_ref(), &sample, has_value, scope);
         let is_normal = value.number().zip(self.normal.as_ref()).is_some_and(|(n, normal)| normal.contains(&n));
         if is_normal && self.conditions.is_empty() && sample.former_unit.is_none() && !self.is_gated {
             self.heard = sample.at;
             self.last = Some(sample);
             return None;
         }
-        let has_value = value.number().is_some() || (value == Value::State && !self.expects_number(scope.rules));
+        let definition = definition(&self.tables, scope);
         for rule in self.rules.iter().map(|index| &scope.rules.rules[*index]) {
             let gate = gate_of(&self.gates, rule);
             let mut step = Step { rule, definition, gate, conditions: &mut self.conditions, scope };
             match rule.when {
                 When::Value => {
                     step.count_held_time(previous.as_ref(), &sample.at);
-                    step.gate.resumed = None;
+                    step.gate.note_reading(has_value, step.scope.now_ms);
                     step.judge_value(&sample);
                 }
                 When::Silent if has_value => step.end_silence(&sample),
@@ -182,25 +207,40 @@ impl WatchedSeries {
             self.heard = sample.at;
         }
         for gate in self.gates.values_mut() {
-            gate.resumed = None;
+            gate.note_reading(has_value, scope.now_ms);
         }
         self.last = Some(sample);
         self.next_deadline_ms(scope)
     }
 
-    /// Lets the preconditions have these `standings` from `at` on. It begins no episode for a value from before.
+    /// Lets the preconditions have these `standings` from `at` on.
     pub fn move_gates(&mut self, standings: &Standings, at: &Moment, scope: &mut Scope<'_>) {
-        let definition = definition(&self.tables, scope);
-        for rule in self.rules.iter().map(|index| &scope.rules.rules[*index]) {
+        let rules = scope.rules;
+        for position in 0..self.rules.len() {
+            let rule = &rules.rules[self.rules[position]];
             let Some(&standing) = standings.get(&rule.name) else { continue };
-            let gate = gate_of(&self.gates, rule);
-            if standing == Standing::Fails {
-                let mut step = Step { rule, definition, gate, conditions: &mut self.conditions, scope };
+            let mut gate = gate_of(&self.gates, rule);
+            if standing == Standing::Fails && !gate.is_closed() {
+                gate.add_open_time(at);
+                // In an upload, the device's own times can show that the wait was over before the stop.
+                if gate.is_waiting && gate.open_ms >= self.wait_ms(rule) {
+                    self.end_wait(rule, scope);
+                }
+                let definition = definition(&self.tables, scope);
+                let mut step = Step {
+                    rule,
+                    definition,
+                    gate: gate_of(&self.gates, rule),
+                    conditions: &mut self.conditions,
+                    scope,
+                };
                 step.count_held_time(self.last.as_ref(), at);
+                gate = Gate { open_ms: gate.open_ms, ..Gate::CLOSED };
+            } else if standing != Standing::Fails && gate.is_closed() {
+                gate = Gate { resumed: Some(*at), is_waiting: true, counted_ms: at.elapsed_ms, ..gate };
+                scope.totals.review_by(self.heard.elapsed_ms + WAIT_MS_MIN);
             }
-            let resumed =
-                (standing != Standing::Fails).then(|| if gate.is_closed() { Some(*at) } else { gate.resumed });
-            self.gates.insert(rule.name.clone(), Gate { standing, resumed: resumed.flatten() });
+            self.gates.insert(rule.name.clone(), Gate { standing, ..gate });
         }
     }
 
@@ -235,8 +275,12 @@ impl WatchedSeries {
     /// Makes the changes that are due by now.
     pub fn advance(&mut self, scope: &mut Scope<'_>) {
         self.advance_upload(scope);
-        for index in &self.rules {
-            let rule = &scope.rules.rules[*index];
+        let rules = scope.rules;
+        for position in 0..self.rules.len() {
+            let rule = &rules.rules[self.rules[position]];
+            if self.wait_end_ms(rule).is_some_and(|end_ms| end_ms <= scope.now_ms) {
+                self.end_wait(rule, scope);
+            }
             if self.deadline_ms(rule, scope).is_some_and(|deadline_ms| deadline_ms <= scope.now_ms) {
                 let definition = definition(&self.tables, scope);
                 let gate = gate_of(&self.gates, rule);
@@ -248,7 +292,8 @@ impl WatchedSeries {
     /// Returns the elapsed time at which [`Self::advance`] has work next.
     pub fn next_deadline_ms(&self, scope: &Scope<'_>) -> Option<i64> {
         let of_rules = self.rules.iter().filter_map(|index| self.deadline_ms(&scope.rules.rules[*index], scope));
-        of_rules.chain(self.upload.as_deref().map(Upload::deadline_ms)).min()
+        let of_gates = self.rules.iter().filter_map(|index| self.wait_end_ms(&scope.rules.rules[*index]));
+        of_rules.chain(of_gates).chain(self.upload.as_deref().map(Upload::deadline_ms)).min()
     }
 
     /// Accepts a changed unit if the limits or tables of the series differ from the `old` ones. They are meant for it.
@@ -292,6 +337,15 @@ impl WatchedSeries {
     }
 
     pub fn correct_times(&mut self, correction: &TimeCorrection) {
+        // A will has the gateway's time, even if the readings had their own.
+        if let Some(lost) = self.lost.as_mut().filter(|lost| !lost.shows_own_time()) {
+            lost.shown_ms = correction.corrected_ms(lost.shown_ms);
+        }
+        if !self.lost.unwrap_or(self.heard).shows_own_time() {
+            for warning in self.warnings.values_mut() {
+                correction.apply_to(warning);
+            }
+        }
         if self.heard.shows_own_time() {
             return;
         }
@@ -311,6 +365,57 @@ impl WatchedSeries {
         for condition in self.conditions.into_values() {
             condition.close(unix_ms, CloseReason::DeviceRemoved, scope);
         }
+        for warning in self.warnings.into_values() {
+            scope.totals.warnings.push(closed(warning, CloseReason::DeviceRemoved, unix_ms));
+        }
+    }
+
+    /// Returns the elapsed time from which the value is overdue by its learned pace.
+    pub fn overdue_ms(&self) -> Option<i64> {
+        let after_ms = self.pace.overdue_after_ms().filter(|_| self.silent_after_ms().is_none())?;
+        Some(self.heard.elapsed_ms + after_ms)
+    }
+
+    /// Returns the `silent_after` that a table gives to the series.
+    pub fn silent_after_ms(&self) -> Option<i64> {
+        self.tables.0.iter().rev().find_map(|table| table.silent_after_ms)
+    }
+
+    /// Returns the reading since which the series has had no value, such as its first null.
+    pub fn loss(&self, rules: &RuleSet, definition: &Definition<'_>) -> Option<Moment> {
+        match &self.last {
+            None => self.lost,
+            Some(last) if self.is_value(last.value(definition), rules) => None,
+            // A new table can turn the last value into a marker.
+            Some(last) => Some(self.lost.unwrap_or(last.at)),
+        }
+    }
+
+    /// Returns `false` for a null, a marker, and a word in place of a number.
+    pub fn is_value(&self, value: Value, rules: &RuleSet) -> bool {
+        value.number().is_some() || (value == Value::State && !self.expects_number(rules))
+    }
+
+    /// Returns for how long `rule` waits for a reading once its precondition holds. No timer is exact, hence the tenth.
+    fn wait_ms(&self, rule: &Rule) -> i64 {
+        let gap_ms = self.pace.expected_gap_ms().unwrap_or(0);
+        let gap_ms = if self.pace.overdue_after_ms().is_some() { gap_ms } else { gap_ms.min(UNPACED_GAP_MS_MAX) };
+        rule.duration_ms().max(gap_ms + gap_ms / 10)
+    }
+
+    fn wait_end_ms(&self, rule: &Rule) -> Option<i64> {
+        let gate = gate_of(&self.gates, rule);
+        if gate.is_waiting { gate.open_for_ms(self.wait_ms(rule)) } else { None }
+    }
+
+    /// Lets the held value count, because no reading has come since the precondition began to hold.
+    fn end_wait(&mut self, rule: &Rule, scope: &mut Scope<'_>) {
+        let Some(gate) = self.gates.get_mut(&rule.name) else { return };
+        gate.is_waiting = false;
+        let gate = *gate;
+        let Some(last) = &self.last else { return };
+        let definition = definition(&self.tables, scope);
+        Step { rule, definition, gate, conditions: &mut self.conditions, scope }.judge_held_value(last);
     }
 
     fn expects_number(&self, rules: &RuleSet) -> bool {
@@ -331,7 +436,7 @@ impl WatchedSeries {
                 let last = self.last.as_ref()?;
                 let gate = gate_of(&self.gates, rule);
                 let is_bad = last.judge(rule, &definition(&self.tables, scope)) == Verdict::Violated;
-                (is_bad && !gate.is_closed()).then(|| gate.counted_from(last).elapsed_ms + rule.duration_ms() - held_ms)
+                (is_bad && gate.is_judging()).then(|| gate.counted_from(last).elapsed_ms + rule.duration_ms() - held_ms)
             }
             _ => None,
         }
@@ -339,7 +444,7 @@ impl WatchedSeries {
 }
 
 impl Condition {
-    fn is_open(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         !matches!(self.stage, Stage::Pending { .. })
     }
 
@@ -385,13 +490,20 @@ impl Condition {
     }
 }
 
+impl Totals {
+    /// Makes sure that the warnings are reviewed at `elapsed_ms` or earlier.
+    pub fn review_by(&mut self, elapsed_ms: i64) {
+        self.review_ms = self.review_ms.min(elapsed_ms);
+    }
+}
+
 impl Scope<'_> {
     pub fn report(&mut self, limit: Limit) {
         self.totals.limit = Some((limit, self.device.to_owned()));
     }
 
     /// Makes room for a condition, and returns `false` if there is none.
-    fn reserve(&mut self) -> bool {
+    pub fn reserve(&mut self) -> bool {
         if !CONDITIONS.has_room(self.totals.conditions, self.ledger.conditions) {
             self.report(Limit::Conditions);
             return false;
@@ -401,213 +513,15 @@ impl Scope<'_> {
         true
     }
 
-    fn release(&mut self) {
+    pub fn release(&mut self) {
         self.totals.conditions -= 1;
         self.ledger.conditions -= 1;
     }
 
-    fn finish(&mut self, episode: Episode, state: EpisodeState, until_ms: i64) {
+    pub fn finish(&mut self, episode: Episode, state: EpisodeState, until_ms: i64) {
         let until = Some(Timestamp::from_unix_ms(until_ms));
         self.totals.transitions.push(Episode { state, until, ..episode });
         self.release();
-    }
-}
-
-/// The work of one rule on one series.
-struct Step<'s, 'c> {
-    rule: &'s Rule,
-    definition: Definition<'s>,
-    gate: Gate,
-    conditions: &'s mut BTreeMap<String, Condition>,
-    scope: &'s mut Scope<'c>,
-}
-
-impl Step<'_, '_> {
-    /// Adds the time from the `previous` reading `until` a moment to a pending condition. Time without a value, or behind
-    /// a closed gate, neither counts nor resets it.
-    fn count_held_time(&mut self, previous: Option<&Sample>, until: &Moment) {
-        if self.gate.is_closed() {
-            return;
-        }
-        let Some(Condition { stage: Stage::Pending { held_ms }, .. }) = self.conditions.get_mut(&self.rule.name) else {
-            return;
-        };
-        if let Some(previous) = previous.filter(|bad| bad.judge(self.rule, &self.definition) == Verdict::Violated) {
-            *held_ms += until.since_ms(self.gate.counted_from(previous));
-        }
-        if *held_ms >= self.rule.duration_ms() {
-            self.fire();
-        }
-    }
-
-    fn judge_value(&mut self, sample: &Sample) {
-        let is_open = self.conditions.get(&self.rule.name).map(Condition::is_open);
-        match (sample.judge(self.rule, &self.definition), is_open) {
-            _ if self.gate.is_closed() => {}
-            (Verdict::Violated, _) => self.raise(sample),
-            // A good value from before the pump started says nothing about the pump.
-            _ if self.gate.resumed.is_some() => {}
-            (Verdict::Unknown, _) | (_, None) => {}
-            (Verdict::Marginal | Verdict::Normal, Some(false)) => {
-                self.conditions.remove(&self.rule.name);
-                self.scope.release();
-            }
-            (Verdict::Marginal, Some(true)) => {
-                let observation = Observation::Value(ObservedValue { is_marginal: true, ..self.observe_value(sample) });
-                if let Some(condition) = self.conditions.get_mut(&self.rule.name) {
-                    condition.episode.observation = observation;
-                    condition.witness = Some(sample.clone());
-                }
-            }
-            (Verdict::Normal, Some(true)) => self.end(&sample.at, Observation::Value(self.observe_value(sample))),
-        }
-    }
-
-    /// Records a bad value or an alarm.
-    fn raise(&mut self, sample: &Sample) {
-        let observation = self.observe_violation(sample);
-        let cause = *self.gate.counted_from(sample);
-        if !self.conditions.contains_key(&self.rule.name) && !self.begin(&cause, observation.clone()) {
-            return;
-        }
-        let unit = self.unit(sample).map(str::to_owned);
-        let number = sample.value(&self.definition).number();
-        let rule = self.rule;
-        let Some(condition) = self.conditions.get_mut(&rule.name) else { return };
-        let episode = &mut condition.episode;
-        episode.observation = observation;
-        if sample.missed_unit(rule).is_none() {
-            if episode.unit.is_some() && episode.unit != unit {
-                episode.worst = None;
-            }
-            episode.unit = unit;
-            if let Some(number) = number.filter(|number| is_worse(rule, *number, episode.worst.as_ref())) {
-                episode.worst = Number::from_f64(if rule.when == When::Alarm { round_score(number) } else { number });
-            }
-        }
-        condition.witness = (rule.when == When::Value).then(|| sample.clone());
-        match condition.stage {
-            Stage::Pending { held_ms } if rule.when == When::Alarm || held_ms >= rule.duration_ms() => self.fire(),
-            Stage::Ending { .. } => condition.stage = Stage::Firing,
-            Stage::Pending { .. } | Stage::Firing => {}
-        }
-    }
-
-    fn end_silence(&mut self, sample: &Sample) {
-        if self.conditions.contains_key(&self.rule.name) {
-            let observation = if self.scope.series.is_empty() {
-                Observation::SignOfLife
-            } else {
-                Observation::Value(self.observe_value(sample))
-            };
-            self.end(&sample.at, observation);
-        }
-    }
-
-    /// Acts on a deadline that has passed.
-    fn expire(&mut self, heard: &Moment) {
-        let for_ms = self.rule.duration_ms();
-        match self.conditions.get(&self.rule.name).map(|condition| condition.stage.clone()) {
-            Some(Stage::Pending { .. }) => self.fire(),
-            Some(Stage::Firing) => self.end(heard, Observation::NoAlarm { for_ms }),
-            Some(Stage::Ending { until_ms, observation }) => self.finish_if_allowed(until_ms, observation),
-            None => {
-                if self.begin(heard, Observation::Silence { for_ms }) {
-                    self.fire();
-                }
-            }
-        }
-    }
-
-    /// Adds a pending condition whose cause is the reading at `cause`. Returns `false` if there is no room.
-    fn begin(&mut self, cause: &Moment, observation: Observation) -> bool {
-        if !self.scope.reserve() {
-            return false;
-        }
-        let Scope { salt, device, series, .. } = *self.scope;
-        let identity = format!("{salt} {} {} {} {device:?} {series:?}", cause.event, cause.index, self.rule.name);
-        let episode = Episode {
-            id: episode_id(&identity),
-            rule: self.rule.name.clone(),
-            is_local: false,
-            is_switch: false,
-            is_late: false,
-            severity: self.rule.severity,
-            device: device.to_owned(),
-            series: series.to_owned(),
-            state: EpisodeState::Firing,
-            close_reason: None,
-            since: Timestamp::from_unix_ms(cause.shown_ms),
-            until: None,
-            observation,
-            worst: None,
-            unit: None,
-        };
-        let condition =
-            Condition { when: self.rule.when, stage: Stage::Pending { held_ms: 0 }, episode, witness: None };
-        self.conditions.insert(self.rule.name.clone(), condition);
-        true
-    }
-
-    fn fire(&mut self) {
-        if let Some(condition) = self.conditions.get_mut(&self.rule.name) {
-            condition.stage = Stage::Firing;
-            self.scope.totals.transitions.push(condition.episode.clone());
-        }
-    }
-
-    /// Records that the condition was seen to end. One that is ending already keeps its earlier time.
-    fn end(&mut self, at: &Moment, observation: Observation) {
-        let Some(Condition { stage: Stage::Firing, episode, .. }) = self.conditions.get(&self.rule.name) else {
-            return;
-        };
-        // A clock may have been set back in between. A time of the gateway's stays, because it can still be corrected.
-        let until_ms = if at.shows_own_time() { at.shown_ms.max(episode.since.unix_ms()) } else { at.shown_ms };
-        self.finish_if_allowed(until_ms, observation);
-    }
-
-    fn finish_if_allowed(&mut self, until_ms: i64, observation: Observation) {
-        let Some(mut condition) = self.conditions.remove(&self.rule.name) else { return };
-        if self.scope.ledger.allowance.take(self.scope.now_ms) {
-            self.scope.finish(Episode { observation, ..condition.episode }, EpisodeState::Resolved, until_ms);
-        } else {
-            self.scope.report(Limit::Flapping);
-            condition.stage = Stage::Ending { until_ms, observation };
-            self.conditions.insert(self.rule.name.clone(), condition);
-        }
-    }
-
-    fn observe_value(&self, sample: &Sample) -> ObservedValue {
-        let is_boolean = matches!(sample.text.as_str(), "true" | "false");
-        match sample.value(&self.definition) {
-            Value::Number(number) if !is_boolean => {
-                let unit = self.unit(sample).map(str::to_owned);
-                ObservedValue { value: quantity(number, None), unit, ..ObservedValue::default() }
-            }
-            _ => ObservedValue { value: sample.text.clone(), ..ObservedValue::default() },
-        }
-    }
-
-    fn observe_violation(&self, sample: &Sample) -> Observation {
-        if self.rule.when == When::Alarm {
-            let score = sample.number.map_or_else(|| sample.text.clone(), |score| quantity(round_score(score), None));
-            return Observation::Alarm { score, unusual: Vec::new() };
-        }
-        if let Some(former) = sample.missed_unit(self.rule) {
-            return Observation::UnitChanged { from: former.to_owned(), to: sample.unit.clone().unwrap_or_default() };
-        }
-        let mut observed = self.observe_value(sample);
-        if let Some(number) = sample.value(&self.definition).number() {
-            observed.above = self.rule.above.filter(|limit| number > *limit).and_then(Number::from_f64);
-            observed.below = self.rule.below.filter(|limit| number < *limit).and_then(Number::from_f64);
-        }
-        let unknown = self.rule.precondition.as_ref().filter(|_| self.gate.standing == Standing::Unknown);
-        observed.unknown_series = unknown.map(Precondition::describe_series);
-        Observation::Value(observed)
-    }
-
-    fn unit<'u>(&'u self, sample: &'u Sample) -> Option<&'u str> {
-        self.definition.unit.or(sample.unit.as_deref()).filter(|unit| !unit.is_empty())
     }
 }
 
@@ -625,45 +539,17 @@ fn normal_range<'r>(rules: impl Iterator<Item = &'r Rule>) -> Option<RangeInclus
     Some(lowest..=highest)
 }
 
-/// Returns the episode that the bad `sample` alone begins in `scope`.
-pub(super) fn episode_of(
-    sample: &Sample,
-    rule: &Rule,
-    definition: Definition<'_>,
-    standing: Standing,
-    scope: &mut Scope<'_>,
-) -> Option<Episode> {
-    let mut conditions = BTreeMap::new();
-    let gate = Gate { standing, resumed: None };
-    Step { rule, definition, gate, conditions: &mut conditions, scope }.raise(sample);
-    conditions.into_values().next().map(|condition| condition.episode)
-}
-
 pub(super) fn definition<'t>(tables: &'t SeriesTables, scope: &Scope<'_>) -> Definition<'t> {
     tables.definition(SeriesKey { gateway: "", device: scope.device, series: scope.series })
 }
 
-fn gate_of(gates: &BTreeMap<String, Gate>, rule: &Rule) -> Gate {
+pub(super) fn gate_of(gates: &BTreeMap<String, Gate>, rule: &Rule) -> Gate {
     match rule.precondition {
         Some(_) => gates.get(&rule.name).copied().unwrap_or(Gate::CLOSED),
         None => Gate::OPEN,
     }
 }
 
-fn episode_id(identity: &str) -> String {
+pub(super) fn episode_id(identity: &str) -> String {
     to_hex(&blake3::hash(identity.as_bytes()).as_bytes()[..ID_BYTES])
-}
-
-/// A number that only equals a state is never the worst.
-fn is_worse(rule: &Rule, number: f64, worst: Option<&Number>) -> bool {
-    let worst = worst.and_then(Number::as_f64);
-    if rule.when == When::Alarm {
-        return worst.is_none_or(|worst| number > worst);
-    }
-    excess(rule, number) > worst.map_or(0.0, |worst| excess(rule, worst))
-}
-
-/// Rounds to four significant digits, for people. The alarm's event keeps the exact score.
-fn round_score(score: f64) -> f64 {
-    format!("{score:.3e}").parse().unwrap_or(score)
 }

@@ -11,6 +11,8 @@ use crate::five_years::world::World;
 const WARM: &str = "warm";
 const OFFLINE: &str = "gateway-offline";
 const UNHEALTHY: &str = "unhealthy";
+/// The freezers send nothing while time is skipped, so their rule rightly warns that it cannot judge them.
+const UNJUDGED_LABEL: &str = "tidegate_unjudged";
 /// A report from just before a fault may still end an alert within this time.
 const IN_FLIGHT_MS_MAX: i64 = 2 * MINUTE_MS;
 
@@ -33,7 +35,8 @@ struct Notification {
 
 impl OpenAlerts {
     fn read(world: &World) -> Result<Self, String> {
-        Ok(Self(world.get::<AlertsView>("/v1/alerts")?.items.into_iter().map(|open| open.alert).collect()))
+        let alerts = world.get::<AlertsView>("/v1/alerts")?.items.into_iter().map(|open| open.alert);
+        Ok(Self(alerts.filter(|alert| !alert.labels.contains_key(UNJUDGED_LABEL)).collect()))
     }
 
     pub fn find(&self, rule: &str, machine: usize) -> Option<&Alert> {
@@ -193,7 +196,8 @@ fn read_notifications(world: &World) -> Vec<Notification> {
     let mut notifications = Vec::new();
     for (message, body) in world.receiver.bodies().iter().enumerate() {
         let body: Value = serde_json::from_str(body).unwrap();
-        for alert in body["alerts"].as_array().unwrap() {
+        for alert in body["alerts"].as_array().unwrap().iter().filter(|alert| alert["labels"][UNJUDGED_LABEL].is_null())
+        {
             let label = |name: &str| alert["labels"][name].as_str().unwrap_or_default().to_owned();
             let time_ms = |name: &str| Timestamp::parse(alert[name].as_str().unwrap()).unwrap().unix_ms();
             notifications.push(Notification {

@@ -9,13 +9,14 @@ use std::mem::discriminant;
 
 use super::record::{Cause, EpisodeSource, Record};
 use super::table::GatewayTable;
+use super::unjudged::{UNJUDGED_LABEL, gather, is_routed_to};
 use super::{Engine, Gateways, Now, SavedState};
 use tidegate_api::alerts::{Alert, Facts, Key, State};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_config::receivers::Receiver;
 use tidegate_control::views::problems::GatewayCondition;
 use tidegate_fleet::problem::ProblemCode;
-use tidegate_readings::rules::{CloseReason, Episode, EpisodeState, Rule};
+use tidegate_readings::rules::{CloseReason, Episode, EpisodeState, Rule, Severity};
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 /// Time for which a new alert waits for others to be sent with, and for its own end.
@@ -131,6 +132,10 @@ impl Engine {
         if episode.is_late {
             alert.labels.insert(Alert::LATE_LABEL.to_owned(), "true".to_owned());
         }
+        if episode.is_unjudged {
+            alert.labels.insert(UNJUDGED_LABEL.to_owned(), "true".to_owned());
+            alert.severity = alert.severity.min(Severity::Warning);
+        }
         let receivers = &self.saved.destinations;
         let table = self.saved.tables.entry(key.gateway.clone()).or_default();
         if table.of_device(&key.device).iter().any(|record| stands_for(&record.alert, &alert, receivers)) {
@@ -147,6 +152,9 @@ impl Engine {
             missing_since_ms: None,
         };
         self.fire(alert, Cause::Episode(source), wait_ms, now);
+        if let Some(table) = self.saved.tables.get_mut(&key.gateway) {
+            gather(table, *id, episode, now);
+        }
         true
     }
 
@@ -195,6 +203,7 @@ impl Engine {
             state == State::Unwatched && episode.close_reason == Some(CloseReason::RuleChanged);
         add_worst(record, episode);
         let ended = record.alert.clone();
+        gather(table, *id, episode, now);
         self.note_change(ended);
     }
 
@@ -275,15 +284,16 @@ pub(super) fn stands_for(fleet: &Alert, siren: &Alert, receivers: &[Receiver]) -
         return false;
     };
     let is_live = |alert: &Alert| alert.state == State::Firing && !alert.is_late();
-    let has_same_finding =
-        wide.series == local.series && discriminant(&wide.observation) == discriminant(&local.observation);
+    let has_same_finding = wide.series == local.series
+        && wide.is_unjudged == local.is_unjudged
+        && discriminant(&wide.observation) == discriminant(&local.observation);
     local.is_switch
         && !wide.is_local
         && has_same_finding
         && is_live(fleet)
         && is_live(siren)
         && fleet.severity >= siren.severity
-        && receivers.iter().all(|receiver| fleet.is_routed_to(receiver) || !siren.is_routed_to(receiver))
+        && receivers.iter().all(|receiver| is_routed_to(fleet, receiver) || !is_routed_to(siren, receiver))
 }
 
 /// Returns why an episode that the gateway's status does not list is gone, or `None` if that proves nothing.

@@ -21,6 +21,7 @@ pub use self::findings::{Check, Findings};
 pub use self::notices::{Notice, is_for_people};
 use self::record::{Cause, Record};
 use self::table::GatewayTable;
+pub use self::unjudged::is_unjudged;
 pub use self::wording::Courses;
 use self::wording::Wording;
 use crate::destination::{destinations_of, receiver_name};
@@ -43,6 +44,7 @@ mod saving;
 mod table;
 #[cfg(test)]
 mod tests;
+mod unjudged;
 mod values;
 mod wording;
 

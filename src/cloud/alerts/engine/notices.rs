@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 
 use super::record::{Delivery, Record, SentState};
 use super::table::GatewayTable;
+use super::unjudged::{is_explained, is_unjudged, latest_outage_ms};
 use super::wording::Wording;
 use super::{Engine, Now};
 use crate::audience::Audience;
@@ -97,14 +98,12 @@ impl Engine {
     /// gateways that `has_turn` accepts.
     pub fn due(&self, receiver: &Receiver, limit: usize, has_turn: impl Fn(&str) -> bool, now: Now) -> Vec<Notice> {
         let mut ranked: Vec<(Rank, Vec<&Record>)> = Vec::new();
-        for (_, table) in self.saved.tables.iter().filter(|(gateway, _)| has_turn(gateway)) {
-            let mut due = self.due_of_gateway(table, receiver, now);
-            let is_flood = due.len() > FLOOD && is_for_people(receiver.format);
-            let unlisted = due.split_off(if is_flood { LISTED_OF_FLOOD } else { due.len() });
-            ranked.extend(due.into_iter().map(|(rank, record)| (rank, vec![record])));
-            if let Some((rank, _)) = unlisted.first() {
-                ranked.push((*rank, unlisted.iter().map(|(_, record)| *record).collect()));
-            }
+        for (gateway, table) in self.saved.tables.iter().filter(|(gateway, _)| has_turn(gateway)) {
+            let due = self.due_of_gateway(gateway, table, receiver, now);
+            let (warnings, alerts) = due.into_iter().partition(|(_, record)| is_unjudged(&record.alert));
+            // The warnings of a site must fit into one message, and push no alert out of it.
+            ranked.extend(shorten_flood(alerts, FLOOD, receiver));
+            ranked.extend(shorten_flood(warnings, LISTED_OF_FLOOD, receiver));
         }
         ranked.sort_unstable_by_key(|(rank, _)| *rank);
         ranked.iter().take(limit).filter_map(|(_, records)| Notice::of(records, &receiver.name, self, now)).collect()
@@ -112,8 +111,13 @@ impl Engine {
 
     /// Counts the alerts whose news `receiver` has not accepted yet.
     pub fn count_waiting(&self, receiver: &Receiver) -> usize {
-        let is_waiting = |record: &&Record| !is_repeat(record, receiver) && self.due_ms(record, receiver).is_some();
-        self.records().filter(is_waiting).count()
+        let mut count = 0;
+        for (gateway, table) in &self.saved.tables {
+            let outage_ms = latest_outage_ms(self, gateway, table, receiver, self.saved.elapsed_ms);
+            let is_news = |record: &&Record| !is_repeat(record, receiver) && !is_explained(record, outage_ms, receiver);
+            count += table.records().filter(is_news).filter(|record| self.due_ms(record, receiver).is_some()).count();
+        }
+        count
     }
 
     pub fn count_dropped(&self, receiver: &str) -> u64 {
@@ -132,6 +136,7 @@ impl Engine {
                 } else if *state != State::Firing
                     && !notice.alert.is_late()
                     && record.is_known_to_fire(receiver)
+                    && is_unjudged(&record.alert) == is_unjudged(&notice.alert)
                     && record.alert.key == notice.alert.key
                 {
                     // The receiver cannot tell the two apart, so it now believes that this one has ended too.
@@ -170,16 +175,23 @@ impl Engine {
         Some(due_ms)
     }
 
-    fn due_of_gateway<'t>(&self, table: &'t GatewayTable, receiver: &Receiver, now: Now) -> Vec<(Rank, &'t Record)> {
+    fn due_of_gateway<'t>(
+        &self,
+        gateway: &str,
+        table: &'t GatewayTable,
+        receiver: &Receiver,
+        now: Now,
+    ) -> Vec<(Rank, &'t Record)> {
         let sent = table.records().filter_map(|record| record.last_sent(&receiver.name));
         let served_ms = sent.map(|last| last.elapsed_ms).max().unwrap_or(i64::MIN);
         let has_come = |due_ms: Option<i64>| due_ms.is_some_and(|due_ms| due_ms <= now.elapsed_ms);
+        let outage_ms = latest_outage_ms(self, gateway, table, receiver, now.elapsed_ms);
         let mut due = Vec::new();
         for records in table.devices.values() {
             let start = due.len();
             // The first test is cheap, and the second one asks every silence.
             for record in records.iter().filter(|record| has_come(record.due_ms(receiver))) {
-                if has_come(self.due_ms(record, receiver)) {
+                if has_come(self.due_ms(record, receiver)) && !is_explained(record, outage_ms, receiver) {
                     let rank = Rank {
                         rejections: rejections(record, &receiver.name),
                         is_repeat: is_repeat(record, receiver),
@@ -201,6 +213,21 @@ impl Engine {
 /// Returns whether people read the messages of this format, and no program.
 pub fn is_for_people(format: NotifyFormat) -> bool {
     matches!(format, NotifyFormat::Text | NotifyFormat::Chat | NotifyFormat::Email)
+}
+
+/// Returns the records that each notification stands for. For people, one counts the rest of over `flood` records.
+fn shorten_flood<'r>(
+    mut due: Vec<(Rank, &'r Record)>,
+    flood: usize,
+    receiver: &Receiver,
+) -> Vec<(Rank, Vec<&'r Record>)> {
+    let is_flood = due.len() > flood && is_for_people(receiver.format);
+    let unlisted = due.split_off(if is_flood { LISTED_OF_FLOOD } else { due.len() });
+    let mut ranked: Vec<_> = due.into_iter().map(|(rank, record)| (rank, vec![record])).collect();
+    if let Some((rank, _)) = unlisted.first() {
+        ranked.push((*rank, unlisted.iter().map(|(_, record)| *record).collect()));
+    }
+    ranked
 }
 
 fn assign_turns(due: &mut [(Rank, &Record)]) {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::Now;
+use super::unjudged::{is_routed_to, is_unjudged};
 use tidegate_api::alerts::{Alert, State};
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_readings::rules::When;
@@ -94,6 +95,7 @@ impl Record {
         *state == State::Resolved
             && !self.alert.is_late()
             && !next.is_late()
+            && is_unjudged(&self.alert) == is_unjudged(next)
             && *key == next.key
             && *severity == next.severity
             && until_ms.is_some_and(|until_ms| (next.since_ms - until_ms).abs() <= FLAP_WINDOW_MS)
@@ -142,7 +144,12 @@ impl Record {
     pub fn due_ms(&self, receiver: &Receiver) -> Option<i64> {
         let last = self.last_sent(&receiver.name);
         let is_end_of_known_alert = !self.is_firing() && self.is_known_to_fire(&receiver.name);
-        if !is_end_of_known_alert && !self.alert.is_routed_to(receiver) {
+        if !is_end_of_known_alert && !is_routed_to(&self.alert, receiver) {
+            return None;
+        }
+        let is_warning = is_unjudged(&self.alert);
+        if is_warning && !self.is_firing() && !is_end_of_known_alert {
+            // The series has a value again, so nobody has anything to do.
             return None;
         }
         let due_ms = match (self.alert.state, last) {
@@ -155,6 +162,7 @@ impl Record {
             (_, Some(last)) if last.episodes == 1 => self.changed_ms,
             (_, Some(last)) => last.elapsed_ms + FLAP_WINDOW_MS,
         };
+        let due_ms = if is_warning { due_ms.max(self.ripe_ms) } else { due_ms };
         Some(due_ms.max(self.deliveries.get(&receiver.name).map_or(0, |delivery| delivery.retry_ms)))
     }
 

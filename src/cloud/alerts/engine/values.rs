@@ -24,6 +24,9 @@ impl ValueUpdate<'_> {
 
     /// Returns whether the newest reading is bad in the same way.
     pub fn is_confirmed(&self) -> bool {
+        if self.has_precondition() {
+            return self.has_same_value();
+        }
         let newest = self.course.newest.number.filter(|_| self.course.extremes.is_some());
         match (newest, self.observed.upper_limit(), self.observed.lower_limit()) {
             (Some(number), Some(limit), _) => number > limit,
@@ -62,13 +65,18 @@ impl ValueUpdate<'_> {
         }
     }
 
+    /// History also has the readings of a standstill, which such a rule does not judge.
+    fn has_precondition(&self) -> bool {
+        self.observed.precondition.is_some()
+    }
+
     fn has_same_value(&self) -> bool {
         self.newest_value() == Some(self.observed.quantity())
     }
 
     /// Returns the extreme on the side of the limit, unless that is both the first and the newest value.
     fn worst(&self) -> Option<String> {
-        let [lowest, highest] = self.course.extremes?;
+        let [lowest, highest] = self.course.extremes.filter(|_| !self.has_precondition())?;
         let first = self.observed.number()?;
         let worst = match (&self.observed.above, &self.observed.below) {
             (Some(_), _) => highest.max(first),
@@ -108,6 +116,14 @@ mod tests {
         assert_eq!(updated(Some(2.0)), "is 2, below 5 (3 min ago); the worst so far is 1");
         assert_eq!(updated(Some(5.5)), "is 5.5 (3 min ago); it fired at 4, below 5, and reached 1");
         assert_eq!(updated(None), "has no value (3 min ago); it fired at 4, below 5, and reached 1");
+    }
+
+    #[test]
+    fn zero_of_a_standstill_is_neither_bad_nor_the_worst() {
+        let precondition = Some("running is true".to_owned());
+        let observed = ObservedValue { value: "1".into(), below: Some(2.into()), precondition, ..Default::default() };
+        let update = ValueUpdate { observed: &observed, course: &course(Some(0.0), [0.0, 1.0]) };
+        assert_eq!(update.describe(180_000), "is 0 (3 min ago); it fired at 1, below 2 while running is true");
     }
 
     #[test]

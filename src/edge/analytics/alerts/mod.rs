@@ -43,7 +43,7 @@ use tidegate_fleet::alerts::{AlertStatus, LocalRules};
 use tidegate_fleet::parts::Stamp;
 use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_identity::Authenticator;
-use tidegate_readings::rules::{Episode, ModelLapse, RuleSet, ScoringModel, WordedEpisode};
+use tidegate_readings::rules::{Episode, ModelFlaw, RuleSet, ScoringModel, WordedEpisode};
 use tidegate_readings::series::SeriesTables;
 use tidegate_storage::outbox::Outbox;
 
@@ -55,8 +55,8 @@ const LIMIT_SHOWN_FOR: Duration = Duration::from_secs(3600);
 const REMOVALS_MAX: usize = 64;
 /// Maximum number of open, and of ended, episodes in the gateway's status.
 const LISTED_MAX: usize = 100;
-/// Maximum number of a watcher's lapses that are problems of their own. A heartbeat must have room for other problems.
-const LAPSES_LISTED_MAX: usize = 3;
+/// Maximum number of the flaws of models that are problems of their own. A heartbeat must have room for other problems.
+const FLAWS_LISTED_MAX: usize = 3;
 
 /// The gateway's alerts. Cheap to clone.
 #[derive(Clone)]
@@ -361,33 +361,25 @@ impl WatcherHandle {
         if let Some((detail, _)) = shared.limit.as_ref().filter(|(_, at)| at.elapsed() < LIMIT_SHOWN_FOR) {
             problems.push(Problem::warning(ProblemCode::AlertsLimited, "Alerts have reached a limit", detail));
         }
-        let evaluator = &shared.state.evaluator;
-        let of_rules = evaluator.lapses().into_iter().map(|lapse| {
-            let subject = format!("{} {}", lapse.device, lapse.series);
-            Problem::warning(ProblemCode::AlertsLimited, lapse.summary(), lapse.detail()).about(subject)
-        });
-        problems.extend(shorten_list(of_rules.collect(), "more series", |count| {
-            format!("Devices no longer send {count} more watched series")
-        }));
-        let of_models = ModelLapse::find(evaluator, models).into_iter().map(|lapse| {
-            let subject = format!("{} {}", lapse.model, lapse.device);
-            Problem::warning(ProblemCode::ModelNotScoring, lapse.summary(), lapse.detail()).about(subject)
-        });
-        problems.extend(shorten_list(of_models.collect(), "more devices", |count| {
-            format!("Models no longer watch {count} more devices")
-        }));
+        problems.extend(model_problems(&ModelFlaw::find(&shared.state.evaluator, models)));
         problems
     }
 }
 
-/// Keeps the first lapses, and lets one problem about `subject` count the others.
-fn shorten_list(mut lapses: Vec<Problem>, subject: &str, summarize: fn(usize) -> String) -> Vec<Problem> {
-    let others = lapses.split_off(LAPSES_LISTED_MAX.min(lapses.len()));
-    if let Some(next) = others.first() {
-        let detail = format!("{}: {}", next.summary, next.detail);
-        lapses.push(Problem::warning(next.code.clone(), summarize(others.len()), detail).about(subject));
+/// Gives each of the first flaws a problem, and lets one more count the others.
+fn model_problems(flaws: &[ModelFlaw<'_>]) -> Vec<Problem> {
+    let (listed, others) = flaws.split_at(FLAWS_LISTED_MAX.min(flaws.len()));
+    let mut problems = Vec::new();
+    for flaw in listed {
+        let subject = format!("{} {}", flaw.model, flaw.device);
+        problems.push(Problem::warning(ProblemCode::ModelNotScoring, flaw.summary(), flaw.detail()).about(subject));
     }
-    lapses
+    if let Some(next) = others.first() {
+        let summary = format!("Models no longer watch {} more devices", others.len());
+        let detail = format!("{}: {}", next.summary(), next.detail());
+        problems.push(Problem::warning(ProblemCode::ModelNotScoring, summary, detail).about("more devices"));
+    }
+    problems
 }
 
 impl Wanted {
@@ -416,7 +408,7 @@ fn replace_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
 }
 
 fn sort_by_urgency(episodes: &mut [Episode]) {
-    episodes.sort_by_key(|episode| (Reverse(episode.severity), episode.since));
+    episodes.sort_by_key(|episode| (episode.is_unjudged, Reverse(episode.severity), episode.since));
 }
 
 fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {

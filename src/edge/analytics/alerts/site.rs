@@ -20,6 +20,8 @@ use tidegate_readings::rules::{Episode, WordedEpisode};
 const TOPIC_ROOT: &str = "$SYS/tidegate/alerts";
 /// A late episode must not replace the retained message of a live one.
 const LATE_TOPIC_ROOT: &str = "$SYS/tidegate/alerts/late";
+/// Neither must a warning that a rule cannot judge.
+const UNJUDGED_TOPIC_ROOT: &str = "$SYS/tidegate/alerts/unjudged";
 
 /// The topic and the payloads of one local rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +112,13 @@ impl Site {
     }
 
     fn topic(&self, episode: &Episode) -> String {
-        let root = if episode.is_late { LATE_TOPIC_ROOT } else { TOPIC_ROOT };
+        let root = if episode.is_late {
+            LATE_TOPIC_ROOT
+        } else if episode.is_unjudged {
+            UNJUDGED_TOPIC_ROOT
+        } else {
+            TOPIC_ROOT
+        };
         let mut topic = format!("{root}/{}/{}/{}", self.source.name(), episode.rule, level(&episode.device));
         if !episode.series.is_empty() {
             topic = format!("{topic}/{}", level(&episode.series));

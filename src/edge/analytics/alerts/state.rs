@@ -64,8 +64,9 @@ impl State {
         true
     }
 
+    /// Returns the episodes that fire, and then the warnings.
     pub fn open_episodes(&self) -> impl Iterator<Item = Episode> {
-        self.evaluator.open_episodes().map(|episode| self.marked(episode.clone()))
+        self.evaluator.open_episodes().chain(self.evaluator.open_warnings()).map(|episode| self.marked(episode.clone()))
     }
 
     /// Adds what the evaluator does not know about the episode's rule.

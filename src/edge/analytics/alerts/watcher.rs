@@ -27,7 +27,7 @@ use tidegate_common::event::pattern::matches;
 use tidegate_common::event::record::{self, TimeOrigin};
 use tidegate_common::sys::{machine, random};
 use tidegate_config::EPISODES_LANE;
-use tidegate_readings::rules::{Arrival, Evaluator, RuleSet};
+use tidegate_readings::rules::{Arrival, Episode, Evaluator, RuleSet};
 use tidegate_readings::series::with_view;
 use tidegate_storage::outbox::{Acceptance, FollowedEvent, OutboxFollower, Positions};
 
@@ -349,7 +349,8 @@ impl Watcher {
         let mut shared = lock(&self.shared);
         let State { evaluator, timeline, .. } = &mut shared.state;
         let now_ms = timeline.in_this_boot(self.context.parts.clock.running_ms(), evaluator.now_ms());
-        let left_ms = u64::try_from(evaluator.wake_ms()? - now_ms).unwrap_or(0);
+        let wake_ms = evaluator.wake_ms().into_iter().chain(evaluator.review_ms()).min()?;
+        let left_ms = u64::try_from(wake_ms - now_ms).unwrap_or(0);
         Some(Instant::now() + Duration::from_millis(left_ms))
     }
 
@@ -485,7 +486,12 @@ impl Watcher {
         let mut shared = lock(&self.shared);
         let mut limit = shared.state.evaluator.take_limit().map(|(_, text)| text);
         let state = &mut shared.state;
-        for episode in state.evaluator.take_transitions() {
+        let warnings = state.evaluator.take_warnings();
+        if warnings.iter().any(Episode::is_open) {
+            // The server holds a warning back if it knows by then that a hub or a bridge is down.
+            self.context.status_changed.notify_one();
+        }
+        for episode in warnings.into_iter().chain(state.evaluator.take_transitions()) {
             let episode = state.marked(episode);
             self.site.announce(&episode);
             if !episode.is_open() {

@@ -16,6 +16,8 @@ use tidegate_readings::rules::{Episode, EpisodeState, Observation, ObservedValue
 
 use State::{Firing, Resolved, Unwatched};
 
+mod unjudged;
+
 const START_MS: i64 = 1_800_000_000_000;
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -100,6 +102,7 @@ impl Rig {
             is_local: false,
             is_switch: false,
             is_late: false,
+            is_unjudged: false,
             close_reason: None,
             severity: Severity::Warning,
             device: "d".into(),
