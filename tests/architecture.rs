@@ -58,8 +58,8 @@ const CONTROL: House = House {
 
 const READINGS: House = House {
     folder: "src/readings",
-    rooms: &["series", "steps", "summaries", "rules", "windows"],
-    single_files: &[],
+    rooms: &["pace", "series", "steps", "summaries", "rules", "windows"],
+    single_files: &["pace"],
     has_top_code: false,
 };
 

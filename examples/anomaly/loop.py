@@ -36,7 +36,7 @@ from detector import ALARM_ABOVE, WINDOW
 from notes import Notes, Span, find_span, format_time, parse_time
 
 LEAD_SECONDS = (3600, 86400, 30 * 86400)  # times before a span, which are tried in turn to fill the windows
-NO_VALUE_SECONDS = 3600  # a probe may fail for a moment; a gateway also waits this long before it reports a lapse
+NO_VALUE_SECONDS = 3600  # a probe may fail for a moment
 EPILOG = """A time is an age such as 30d, a date, or "2026-12-22 08:00" in this machine's zone.
 Options after -- go to `tidegate model rollout`, such as -- --waves 10%,100% --soak 1h.
 

@@ -85,9 +85,11 @@ fn goes_on(release: &mut Release) {
     let push = "config set log.level=debug --gateway north --waves 100% --soak 0s --wait --sign";
     release.succeed(&[push.split(' ').collect(), vec![key.to_str().unwrap()]].concat());
     let running = release.succeed(&["config", "show", "--gateway", "north"]);
-    assert!(running.contains(r#"level = "debug""#) && running.contains("max_batch = 5000"), "{running}");
+    for (key, value) in [("log.level", r#""debug""#), ("http.max_batch", "5000")] {
+        assert!(running.lines().any(|line| line.starts_with(key) && line.ends_with(value)), "{running}");
+    }
 
-    release.succeed(&["audit"]);
+    release.wait_for_success(&["audit"]);
     release.wait("/v1/gateways", |gateways| !gateways.contains("too-old") && !gateways.contains("rules-blocked"));
     let unreadable: Vec<_> = release.files().into_keys().filter(|path| path.contains(".quarantined-")).collect();
     assert!(unreadable.is_empty(), "{unreadable:?}");

@@ -143,6 +143,16 @@ impl Release {
         said
     }
 
+    pub fn wait_for_success(&self, args: &[&str]) {
+        let begun = Instant::now();
+        while let (code, said) = self.run(args)
+            && code != 0
+        {
+            assert!(begun.elapsed() < PATIENCE, "tidegate {args:?}:\n{said}\n{}", self.server.log_tail());
+            std::thread::sleep(pause_since(begun));
+        }
+    }
+
     /// Returns the server's answer regardless of its status, or the client's error.
     pub fn get(&self, path: &str) -> String {
         // The certificate is valid only by the fleet's clock.

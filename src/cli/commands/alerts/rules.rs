@@ -33,7 +33,7 @@ of gateways that have not joined, and of other producers, raise no alerts on the
   tidegate alerts set freezer-warm --series temp --above -15 --for 10min --dry-run
   tidegate alerts set freezer-warm --series temp --above -15 --for 10min --group stores
   tidegate alerts set dry-run --series pressure --below 2 --for 30s --while running=true
-  tidegate alerts set probe-dead --when silent --series temp --label kind=freezer
+  tidegate alerts set door-silent --when silent --series open --for 3d
   tidegate alerts set gateway-offline --for 30min
   tidegate alerts set audit-gap --enabled false
 

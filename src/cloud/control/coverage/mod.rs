@@ -14,7 +14,7 @@ use tidegate_api::gateways::Names;
 use tidegate_common::sys::text::escape;
 use tidegate_config::labels;
 use tidegate_config::receivers::Receiver;
-use tidegate_readings::rules::{Rule, RuleSet, When, has_labels};
+use tidegate_readings::rules::{Precondition, Rule, RuleSet, When, has_labels};
 use tidegate_readings::series::{ALARM_PREFIX, Definition, SCORE_PREFIX, SeriesKey, Value};
 
 mod fit;
@@ -169,10 +169,10 @@ impl KnownDevice {
 }
 
 impl RuleCoverage {
-    /// `limit` is the precondition as a rule, and `last` is the value of its series unless the device is silent.
+    /// `last` is the value of the precondition's series, unless the device is silent.
     fn note_precondition(
         &mut self,
-        limit: &Rule,
+        precondition: &Precondition,
         subject: Subject,
         last: Option<&KnownSeries>,
         definition: &Definition<'_>,
@@ -181,7 +181,8 @@ impl RuleCoverage {
             None => {
                 self.unknown_preconditions.insert(subject);
             }
-            Some(last) if Fit::of(limit, last, definition) != Fit::Plausible => {
+            Some(last) if precondition.compare_switch(&last.text).is_some() => {}
+            Some(last) if Fit::of(&precondition.as_rule(), last, definition) != Fit::Plausible => {
                 self.odd_precondition.get_or_insert_with(|| Misfit { subject, text: last.text.clone() });
             }
             Some(_) => {}
@@ -325,8 +326,7 @@ impl Survey<'_> {
                     let is_silent = |seen_ms: &i64| self.inputs.read_ms - seen_ms > definition.silent_after_ms;
                     let last = last.filter(|_| !seen_ms.get(device).is_some_and(is_silent));
                     let subject = Subject { device: device.to_owned(), series: series.to_owned(), ..subject.clone() };
-                    let limit = precondition.as_rule();
-                    covered.note_precondition(&limit, subject, last, &definition);
+                    covered.note_precondition(precondition, subject, last, &definition);
                 }
                 self.add_watch(index, subject);
             }

@@ -234,6 +234,8 @@ impl Totals {
                 self.count(gateway, episode, until.unix_ms());
             }
         }
+        // A trial counts no warnings, and they must not pile up.
+        evaluator.take_warnings();
         if let Some((_, limit)) = evaluator.take_limit() {
             self.limit = Some(format!("{gateway}: {limit}"));
         }
