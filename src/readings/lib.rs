@@ -8,9 +8,12 @@
 //! 4. [`rules`] applies alert rules to them.
 //! 5. [`windows`] computes the inputs of models from the recent ones.
 //!
+//! [`pace`] decides for steps and rules alike when a value is overdue.
+//!
 //! Architecture invariant: a reading depends only on its event and on the `[[series]]` tables, never on the time at
 //! which somebody asks for it.
 
+pub mod pace;
 pub mod rules;
 pub mod series;
 pub mod steps;
