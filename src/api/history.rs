@@ -169,9 +169,14 @@ pub struct SeriesView {
     /// Width of a step, in milliseconds. The first and the last step end with the range, and a local day can differ.
     /// With `step=1mo`, it is 31 days, and each step is a calendar month.
     pub step_ms: i64,
-    /// The start, minimum, mean, maximum and count of each step that has numbers. The mean is weighted by time. The
-    /// count is 0 where an earlier number only holds.
+    /// The start, minimum, mean, maximum and count of each step that has numbers. The extremes are readings of the
+    /// step, and the mean is weighted by time. The count is 0 where an earlier number only holds, which then fills all
+    /// three.
     pub points: Vec<(i64, f64, f64, f64, i64)>,
+    /// The starts of the steps that rest on the number from before them: it has most of their time, or pulls their mean
+    /// beyond their extremes.
+    #[serde(default)]
+    pub carried: Vec<i64>,
     /// For a counter, the start and the increase of each of those steps, and of the steps in gaps between numbers.
     pub increases: Vec<(i64, f64)>,
     /// For a boolean, the start of each of those steps, and the time for which it was true, in milliseconds.

@@ -112,6 +112,32 @@ fn record_keeps_the_acknowledgment_of_an_ended_alarm() {
     assert_eq!(downloaded["Alarms"][1], sheets["Alarms"][1]);
 }
 
+#[test]
+#[ignore = "needs Python"]
+fn record_takes_no_extreme_from_the_month_before() {
+    let mut plant = Plant::start();
+    let first = local(Timestamp::now().as_millisecond()).date().first_of_month().checked_sub(1.month()).unwrap();
+    let start_s = TimeZone::get(ZONE).unwrap().to_timestamp(first.into()).unwrap().as_second();
+    let cold = (1..25).map(|hour| (hour * HOUR_S + 1800, -19));
+    let air = [(-22 * HOUR_S, 21)].into_iter().chain(cold);
+    plant.post("freezer", air.map(|(at_s, value)| json!({ "n": "t", "v": value, "t": start_s + at_s })).collect());
+    plant.wait_chart("freezer", "t", "-19");
+
+    let month = format!("--from {first} --to {}", first.last_of_month());
+    let sheets = export(&plant, &month);
+    let total = sheets["Summary"].as_array().unwrap().iter().find(|row| row[2] == "t").unwrap();
+    assert_eq!([&total[4], &total[6]], [-19.0, -19.0]);
+    let row = |sheet: &str, hour: usize| json!(sheets[sheet][hour + 1].as_array().unwrap()[2..]);
+    assert_eq!(row("Values", 1), json!(["mean includes an older value: freezer / t", 1.0]));
+    assert_eq!(row("Maximum", 1)[1], -19.0);
+    assert_eq!(row("Values", 2), json!([null, -19.0]));
+
+    let csv = plant.ok(&format!("export --step 1h --time-zone {ZONE} {month}"));
+    let rows = csv.lines().skip(1).map(|line| line.split_once(",t,").unwrap().1);
+    let expected = [",21.0,,0,,,false,false,false,true", "-19.0,1.0,-19.0,1,,,false,false,false,true"];
+    assert_eq!(Vec::from_iter(rows.take(2)), expected);
+}
+
 /// The fridge's probe is dead from its first hour to its twenty-first.
 fn post_a_day(plant: &mut Plant, start_s: i64) {
     plant.post("fridge", json!([{ "n": "lid", "vs": "shut", "t": start_s }]));

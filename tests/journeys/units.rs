@@ -20,8 +20,8 @@ fn change_of_unit_relabels_no_past_value_and_is_notified() {
     plant.wait_chart("fridge", "t", "39");
 
     let mut steps = columns(&plant.ok("export --device fridge --step 1d --time-zone UTC"), &["min", "max", "unit"]);
-    // Around midnight, a value holds on two days.
-    steps.dedup();
+    // Around midnight, a value also holds on a day without a reading, which has no extremes.
+    steps.retain(|step| !step.starts_with(' '));
     assert_eq!(steps, ["39.0 39.0 °F", "4.0 4.0 °C"]);
     phone.wait_line("t has changed its unit from °C to °F");
 }

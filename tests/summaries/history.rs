@@ -75,8 +75,8 @@ fn steps_from_summaries_equal_those_of_a_gateway_that_delivers_raw() {
         center.run(&format!("export --gateway {gateway} --from {from} --to {to} --step 1h --series kwh {options}"), 0)
     };
     let [summed, direct] = ["summed", "direct"].map(|gateway| export(gateway, "--format csv"));
-    assert_eq!(summed.matches(",false,false,true\n").count(), 2, "{summed}");
-    assert_eq!(summed.replace(",summed,", ",direct,").replace(",true\n", ",false\n"), direct);
+    assert_eq!(summed.matches(",false,false,true,false\n").count(), 2, "{summed}");
+    assert_eq!(summed.replace(",summed,", ",direct,").replace(",true,false\n", ",false,false\n"), direct);
 
     center.run(&format!("gateways fetch summed --from {from} --to {middle} --yes"), 0);
     let minutes = format!("from={from}&to={middle}&step=1min");

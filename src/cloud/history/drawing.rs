@@ -418,7 +418,11 @@ fn add_steps(view: &mut SeriesView, Steps { steps, changes }: Steps) {
         view.readings += step.readings;
         if let Some(numbers) = step.numbers {
             view.points.push((step.start_ms, numbers.min, numbers.mean, numbers.max, numbers.count));
-            if matches!(view.text.as_str(), "true" | "false") && [numbers.min, numbers.max].iter().all(is_bit) {
+            if numbers.is_carried {
+                view.carried.push(step.start_ms);
+            }
+            let has_only_bits = [numbers.min, numbers.max].iter().all(is_bit) && (0.0..=1.0).contains(&numbers.mean);
+            if matches!(view.text.as_str(), "true" | "false") && has_only_bits {
                 view.true_ms.push((step.start_ms, (numbers.mean * numbers.held_ms as f64).round() as i64));
             }
         }

@@ -320,17 +320,13 @@ function liveStart(span) {
 
 /**
  * Returns the query for the bars of counters: hours from a day on, local days from a week, and months from half a year.
+ * The first and the last bar end with the range, so that their sum is the total of exactly that time.
  * @param {Chart} chart
  */
 function counterSteps({ series, from_ms: from, to_ms: to }) {
   if (to - from < DAY || !series.some((one) => one.is_counter)) return null;
-  if (to - from >= 180 * DAY) {
-    const first = new Date(new Date(from).getFullYear(), new Date(from).getMonth());
-    return { from: iso(first.getTime()), step: "1mo", time_zone: timeZone };
-  }
-  const isDaily = to - from >= 7 * DAY;
-  const start = isDaily ? new Date(from).setHours(0, 0, 0, 0) : new Date(from).setMinutes(0, 0, 0);
-  return { from: iso(start), step: isDaily ? "1d" : "1h", time_zone: timeZone };
+  const step = to - from >= 180 * DAY ? "1mo" : to - from >= 7 * DAY ? "1d" : "1h";
+  return { from: iso(from), to: iso(to), step, time_zone: timeZone };
 }
 
 /**

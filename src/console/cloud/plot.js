@@ -70,15 +70,18 @@ export const last = (series, alerts) => (series.has_value ? withUnit(series, las
 export const isQuantity = (series) => !series.states.length && (series.is_counter || !isBoolean(series));
 
 /**
- * Formats the lowest and the highest number in the chart's time. Returns null if there is none.
+ * Formats the lowest and the highest reading in the chart's time. Returns null if no number arrived or held.
  * @param {Series} series
  */
 export function extremes(series) {
-  if (!series.points.length) return null;
-  const low = Math.min(...series.points.map(([, min]) => min));
-  const high = Math.max(...series.points.map(([, , , max]) => max));
-  return [low, high].map((value) =>
-    isBoolean(series) ? String(value === 1) : withUnit(series, rounded(value, series)),
+  const measured = series.points.filter(([, , , , readings]) => readings > 0);
+  const points = measured.length ? measured : series.points;
+  if (!points.length) return null;
+  const low = Math.min(...points.map(([, min]) => min));
+  const high = Math.max(...points.map(([, , , max]) => max));
+  const remark = measured.length ? "" : " (no new reading)";
+  return [low, high].map(
+    (value) => (isBoolean(series) ? String(value === 1) : withUnit(series, rounded(value, series))) + remark,
   );
 }
 
@@ -119,7 +122,7 @@ function gridOf(all, height) {
   if (!isCounter && isBoolean(all[0])) return [0, 1].map((value) => [value, String(value === 1)]);
   const numbers = isCounter
     ? [0, ...all.flatMap(({ increases }) => increases.map(([, increase]) => increase))]
-    : all.flatMap(({ points }) => points.flatMap(([, min, , max]) => [min, max]));
+    : all.flatMap(({ points }) => points.flatMap(([, min, mean, max]) => [min, mean, max]));
   const [min, max] = [Math.min(...numbers), Math.max(...numbers)];
   /** @param {number} limit */
   const isNear = (limit) =>
@@ -161,7 +164,8 @@ export function trend({ points }) {
   if (points.length < 2) return null;
   const means = points.map(([, , mean]) => mean);
   const [low, high] = [Math.min(...means), Math.max(...means)];
-  const isOnOff = points.every(([, min, , max]) => [min, max].every((value) => value === 0 || value === 1));
+  const hasOnlyBits = points.every(([, min, , max]) => [min, max].every((value) => value === 0 || value === 1));
+  const isOnOff = hasOnlyBits && low >= 0 && high <= 1;
   /** @type {Scale} */
   const y = isOnOff ? scale(0, 1, 2, 14) : low === high ? () => 9 : scale(low, high, 2, 14);
   const from = timeOf(points[0]);
@@ -358,12 +362,15 @@ function words(series, row) {
  * @param {Series} series
  * @param {Point} point
  */
-function summary(series, [, min, mean, max, readings]) {
+function summary(series, [start, min, mean, max, readings]) {
   if (series.is_counter) return `+${withUnit(series, rounded(mean, series))}`;
-  if (isBoolean(series)) return min === max ? String(min === 1) : `true for ${short(100 * mean, 2)}% of the time`;
-  if (min === max) return `${withUnit(series, rounded(max, series))}${readings ? "" : " (no new reading)"}`;
+  const isConstant = min === mean && mean === max;
+  if (isBoolean(series)) return isConstant ? String(min === 1) : `true for ${short(100 * mean, 2)}% of the time`;
+  if (isConstant) return `${withUnit(series, rounded(max, series))}${readings ? "" : " (no new reading)"}`;
   const [lowest, usual, highest] = [min, mean, max].map((value) => rounded(value, series));
-  return `${withUnit(series, usual)} (${lowest} to ${highest}, ${count(readings, "reading")})`;
+  const measured = `${min === max ? lowest : `${lowest} to ${highest}`}, ${count(readings, "reading")}`;
+  const remark = series.carried.includes(start) ? "; the mean includes an older value" : "";
+  return `${withUnit(series, usual)} (${measured}${remark})`;
 }
 
 /** @param {Series} series */

@@ -38,12 +38,17 @@ pub struct Step {
 pub struct StepNumbers {
     /// The numbers that arrived. It is 0 if an earlier one only held.
     pub count: i64,
+    /// The extremes are those of the numbers that arrived. Without any, both are the number that held.
     pub min: f64,
-    /// Weighted by time. If no number held for any time, it is the last one.
+    /// Weighted by time, so it includes the number from before the step. If no number held for any time, it is the last
+    /// one.
     pub mean: f64,
     pub max: f64,
     /// The time for which a number held, in milliseconds.
     pub held_ms: i64,
+    /// Whether the step rests on the number from before it: that has most of the time, or pulls the mean beyond the
+    /// extremes.
+    pub is_carried: bool,
 }
 
 impl Bounds {
@@ -150,6 +155,10 @@ struct Total {
     readings: i64,
     /// Only the count, the extremes, the last number and the integral are kept up to date.
     numbers: Option<Numbers>,
+    /// The lowest and the highest number that arrived. The extremes of `numbers` include the one from before the step.
+    arrived: Option<[f64; 2]>,
+    /// The time for which the number from before the step held.
+    carried_ms: i64,
     increase: Option<f64>,
     changes: Vec<StateChange>,
     has_uncertain_time: bool,
@@ -168,6 +177,8 @@ impl Sum<'_> {
         total.has_uncertain_time |= summary.has_uncertain_time;
         total.is_approximate |= summary.is_approximate;
         if let Some(numbers) = summary.numbers {
+            let [min, max] = total.arrived.unwrap_or([numbers.min, numbers.max]);
+            total.arrived = Some([min.min(numbers.min), max.max(numbers.max)]);
             total.add(numbers);
         }
         if self.has_states {
@@ -213,13 +224,12 @@ impl Sum<'_> {
         let Some(number) = summary.held_number() else { return };
         for index in self.bounds.nearest_step(from_ms)..=self.bounds.nearest_step(to_ms - 1) {
             let held_ms = to_ms.min(self.bounds.0[index + 1]) - from_ms.max(self.bounds.0[index]);
-            self.totals[index].is_approximate |= summary.is_approximate;
-            self.totals[index].add(Numbers {
-                count: 0,
-                held_ms,
-                integral: number * held_ms as f64,
-                ..Numbers::of(number)
-            });
+            let total = &mut self.totals[index];
+            total.is_approximate |= summary.is_approximate;
+            if summary.last_ms < self.bounds.0[index] {
+                total.carried_ms += held_ms;
+            }
+            total.add(Numbers { count: 0, held_ms, integral: number * held_ms as f64, ..Numbers::of(number) });
         }
     }
 
@@ -250,14 +260,16 @@ impl Total {
             let mean = if numbers.held_ms > 0 { numbers.integral / numbers.held_ms as f64 } else { numbers.last };
             // The integral is rounded and can overflow, which could put the mean outside the extremes.
             let mean = mean.max(numbers.min).min(numbers.max);
+            let [min, max] = self.arrived.unwrap_or([numbers.min, numbers.max]);
             // A negative scale swaps the extremes.
-            let [one_end, other_end] = [numbers.min, numbers.max].map(|extreme| definition.scaled(extreme));
+            let [one_end, other_end] = [min, max].map(|extreme| definition.scaled(extreme));
             StepNumbers {
                 count: numbers.count,
                 min: one_end.min(other_end),
                 mean: definition.scaled(mean),
                 max: one_end.max(other_end),
                 held_ms: numbers.held_ms,
+                is_carried: 2 * self.carried_ms > numbers.held_ms || !(min..=max).contains(&mean),
             }
         });
         let increase = self.increase.or((definition.is_counter && numbers.is_some()).then_some(0.0));

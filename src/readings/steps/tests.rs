@@ -41,6 +41,16 @@ fn mean_is_weighted_by_time() {
 }
 
 #[test]
+fn extremes_are_readings_of_their_step_and_an_older_value_is_marked() {
+    let readings = [(-600, "21"), (70, "-19"), (80, "-20"), (125, "-18"), (150, "-21"), (220, "-21")];
+    let steps = hourly(&readings, &[], 4, Definition::default());
+    assert_eq!(each(&steps, |step| step.min), [21.0, -20.0, -21.0, -21.0].map(Some));
+    assert_eq!(each(&steps, |step| step.max), [21.0, -19.0, -18.0, -21.0].map(Some));
+    assert_eq!(each(&steps, |step| step.mean)[1], Some(-13.0));
+    assert_eq!(each(&steps, |step| step.is_carried.into()), [1.0, 1.0, 0.0, 1.0].map(Some));
+}
+
+#[test]
 fn value_ends_when_the_device_has_none() {
     let steps = hourly(&[(0, "10"), (15, "null"), (45, "20"), (60, "null")], &[], 3, Definition::default());
     assert_eq!(each(&steps, |step| step.mean), [Some(15.0), None, None]);

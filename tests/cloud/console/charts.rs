@@ -92,6 +92,20 @@ fn charts_show_held_values_markers_counters_and_labels() {
     browser.illustrate("console-device-doubts");
 }
 
+#[test]
+#[ignore = "needs Chromium"]
+fn total_of_a_meter_covers_exactly_the_chosen_time() {
+    let site = start_site();
+    // No time zone has its midnight, or even a full hour, at ten past.
+    let from_ms = (now_ms() / HOUR_MS - 10 * 24) * HOUR_MS + 10 * MINUTE_MS;
+    let count = |hour: i64| ("meter", from_ms + hour * HOUR_MS, json!({ "energy": (500 + hour) * 1000 }).to_string());
+    site.gateways[0].post_readings((-30..9 * 24).map(count));
+    site.apply_series(DESCRIPTIONS, "", 0);
+    let browser = Browser::start(REBOUND);
+    browser.open(&format!("{}/#/devices/meter?from={from_ms}&to={}", site.clouds[0].url(), from_ms + 192 * HOUR_MS));
+    browser.wait("#charts h3", |text| text.contains("increase per 1 d") && text.ends_with("\n+192 kWh"));
+}
+
 fn post_eight_days(site: &Site) {
     let now_ms = now_ms();
     let mut readings = Vec::new();

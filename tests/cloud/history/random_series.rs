@@ -220,16 +220,17 @@ fn expected_step(numbers: &[HeldNumber], step: Range<i64>) -> Option<[f64; 5]> {
     let has_arrived = |held: &&HeldNumber| step.contains(&held.held_ms.start);
     let weight =
         |held: &HeldNumber| (held.held_ms.end.min(step.end) - held.held_ms.start.max(step.start)).max(0) as f64;
-    let present = || numbers.iter().filter(|held| has_arrived(held) || weight(held) > 0.0).map(|held| held.number);
-    let last = present().next_back()?;
+    let last = numbers.iter().rfind(|held| has_arrived(held) || weight(held) > 0.0)?.number;
+    let count = numbers.iter().filter(has_arrived).count();
+    let arrived = || numbers.iter().filter(has_arrived).map(|held| held.number);
     let total_weight: f64 = numbers.iter().map(weight).sum();
     let weighted_sum: f64 = numbers.iter().map(|held| held.number * weight(held)).sum();
     Some([
         step.start as f64,
-        present().fold(last, f64::min),
+        arrived().fold(last, f64::min),
         if total_weight > 0.0 { weighted_sum / total_weight } else { last },
-        present().fold(last, f64::max),
-        numbers.iter().filter(has_arrived).count() as f64,
+        arrived().fold(last, f64::max),
+        count as f64,
     ])
 }
 

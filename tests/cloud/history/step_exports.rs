@@ -50,7 +50,7 @@ fn meter_with_resets_gives_the_energy_of_each_local_day() {
     assert_eq!(energy(&csv), days);
     assert!(csv.starts_with("start,gateway,device,series,min,mean,max,count,increase,unit,approximate,uncertain_time"));
     assert!(
-        csv.contains("\n2025-10-26T00:00:00+02:00,press-7,meter,current-0,0.1,0.1,0.1,25,,,false,false,false\n"),
+        csv.contains("\n2025-10-26T00:00:00+02:00,press-7,meter,current-0,0.1,0.1,0.1,25,,,false,false,false,false\n"),
         "{csv}"
     );
     let sunday = "--time-zone Europe/Berlin --from 2025-10-26 --to 2025-10-26";

@@ -21,6 +21,8 @@ const STALE_MS: i64 = 27 * HOUR_MS;
 struct Day {
     min: f64,
     max: f64,
+    /// The lowest and the highest of those that have arrived.
+    arrived: Option<(f64, f64)>,
     /// The number of those that have arrived.
     count: i64,
     held_ms: i64,
@@ -76,7 +78,7 @@ fn check_series(chart: &Chart, readings: &[&Reading], now_ms: i64) -> Verdict {
         // Today's mean changes with every moment.
         let is_mean_right =
             start_ms == day_of(now_ms) || (mean - day.weighted_sum / day.held_ms as f64).abs() < tolerance;
-        let is_right = (min, max, count) == (day.min, day.max, day.count) && is_mean_right;
+        let is_right = (min, max) == day.arrived.unwrap_or((day.min, day.max)) && count == day.count && is_mean_right;
         require(is_right, || format!("has {point:?} for {day:?}"))?;
     }
     require(days.is_empty(), || format!("lacks {days:?}"))
@@ -90,12 +92,17 @@ fn compute_days(readings: &[&Reading], now_ms: i64) -> BTreeMap<i64, Day> {
         let next_ms = readings.get(index + 1).map_or(now_ms, |next| next.time_ms);
         let end_ms = next_ms.min(reading.time_ms + HOLD_MS);
         for start_ms in (day_of(reading.time_ms)..end_ms).step_by(DAY_MS as usize) {
-            let empty = Day { min: value, max: value, count: 0, held_ms: 0, weighted_sum: 0.0, error_ms: 0 };
+            let empty =
+                Day { min: value, max: value, arrived: None, count: 0, held_ms: 0, weighted_sum: 0.0, error_ms: 0 };
             let day = days.entry(start_ms).or_insert(empty);
             let held_ms = end_ms.min(start_ms + DAY_MS) - reading.time_ms.max(start_ms);
             day.min = day.min.min(value);
             day.max = day.max.max(value);
-            day.count += i64::from(start_ms <= reading.time_ms);
+            if start_ms <= reading.time_ms {
+                let (min, max) = day.arrived.unwrap_or((value, value));
+                day.arrived = Some((min.min(value), max.max(value)));
+                day.count += 1;
+            }
             day.error_ms += 2 * reading.error_ms_max();
             day.held_ms += held_ms;
             day.weighted_sum += value * held_ms as f64;

@@ -22,7 +22,7 @@ use tidegate_cloud::record::{
 };
 use tidegate_common::event::Timestamp;
 
-const COLUMNS: [&str; 13] = [
+const COLUMNS: [&str; 14] = [
     "start",
     "gateway",
     "device",
@@ -36,6 +36,7 @@ const COLUMNS: [&str; 13] = [
     "approximate",
     "uncertain_time",
     "summarized",
+    "carried",
 ];
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
@@ -178,6 +179,7 @@ fn csv_row(
         step.is_approximate.to_string(),
         step.has_uncertain_time.to_string(),
         step.is_summarized.to_string(),
+        step.is_carried.to_string(),
     ])
 }
 

@@ -211,7 +211,8 @@ impl<'r> Lists<'r> {
             format!(
                 "The sheet Values has one step per {step}, with the mean, a meter's increase, the hours true, or the states."
             ),
-            "Gray cells had no reading, and red cells had an alarm.".to_owned(),
+            "Gray cells had no reading, and red cells had an alarm. In a mean, each reading counts until the next one."
+                .to_owned(),
         ];
         if self.scope.devices != "*" || self.scope.series != "*" {
             lines.push(format!("Only the devices {} and the series {}.", self.scope.devices, self.scope.series));
@@ -273,7 +274,7 @@ impl<'r> Lists<'r> {
             let Column { gateway, device, series, unit, .. } = column;
             let site = self.names.name_of(gateway);
             let id = format!("{gateway} / {device} / {series}");
-            let mean = total.mean.zip(total.min.zip(total.max)).map(|(mean, (min, max))| round_mean(mean, min, max));
+            let mean = total.mean.map(|mean| round_mean(mean, total.min.unwrap_or(mean), total.max.unwrap_or(mean)));
             let fields = [
                 Field::Text(&site),
                 Field::Text(self.device_name(gateway, device)),

@@ -26,7 +26,7 @@ pub struct StepReader<'r, S> {
 /// One step of one series. Its numbers are rounded.
 pub struct Step {
     pub start_ms: i64,
-    /// A step in a gap between a counter's readings has only an increase.
+    /// A step without a reading has no extremes. In a gap between a counter's readings, it has only an increase.
     pub min: Option<f64>,
     pub mean: Option<f64>,
     pub max: Option<f64>,
@@ -35,6 +35,7 @@ pub struct Step {
     pub is_approximate: bool,
     pub has_uncertain_time: bool,
     pub is_summarized: bool,
+    pub is_carried: bool,
 }
 
 impl<'r, S: Source> StepReader<'r, S> {
@@ -136,16 +137,18 @@ pub fn steps_of(series: &SeriesView) -> Vec<Step> {
     for (index, &start_ms) in starts_ms.iter().enumerate() {
         let point = points.next_if(|(point_ms, ..)| *point_ms == start_ms);
         size = point.map_or(size, |(_, min, _, max, _)| min.abs().max(max.abs()));
+        let measured = point.filter(|(.., count)| *count > 0);
         steps.push(Step {
             start_ms,
-            min: point.map(|(_, min, ..)| round(min, min)),
+            min: measured.map(|(_, min, ..)| round(min, min)),
             mean: point.map(|(_, _, mean, ..)| round(mean, size)),
-            max: point.map(|(.., max, _)| round(max, max)),
+            max: measured.map(|(.., max, _)| round(max, max)),
             count: point.map_or(0, |(.., count)| count),
             increase: series.increases.get(index).map(|(_, increase)| round(*increase, size)),
             is_approximate: series.approximate.binary_search(&start_ms).is_ok(),
             has_uncertain_time: series.uncertain.binary_search(&start_ms).is_ok(),
             is_summarized: is_summarized(series, start_ms, starts_ms.get(index + 1).copied()),
+            is_carried: series.carried.binary_search(&start_ms).is_ok(),
         });
     }
     steps

@@ -1,6 +1,6 @@
 //! Decides what a record says about each step of each series.
 //!
-//! A chart lets a value hold for a day. A record is evidence, so a step shows a number only if one was measured in it.
+//! A chart lets a value hold until it is overdue. A record is evidence, so a step shows a number only if one was measured in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -18,6 +18,7 @@ const READING_PLACES_MIN: usize = 3;
 const MEAN_PLACES_MIN: usize = 2;
 const HOUR_MS: f64 = 3_600_000.0;
 const REPEATED: &str = "no reading, last value repeated";
+const CARRIED: &str = "mean includes an older value";
 
 pub struct Record<'r> {
     spreadsheet: Spreadsheet<'r>,
@@ -162,8 +163,7 @@ impl<'r> Record<'r> {
         self.spreadsheet.add(Sheet::Values, column, &cell(entry.value))?;
         let Some(step) = entry.numbers else { return Ok(()) };
         self.approximate_steps += usize::from(step.is_approximate);
-        // A counter has risen in a gap, so its last number is wrong there.
-        if let Some((min, max)) = step.min.zip(step.max).filter(|_| step.count > 0 || !column.is_counter) {
+        if let Some((min, max)) = step.min.zip(step.max) {
             self.spreadsheet.add(Sheet::Minimum, column, &cell(Value::Real(round_reading(min))))?;
             self.spreadsheet.add(Sheet::Maximum, column, &cell(Value::Real(round_reading(max))))?;
         }
@@ -207,8 +207,8 @@ fn silent_steps_ms(all: &[SeriesView], steps_ms: &[Range<i64>], known_ms: i64) -
 fn entries_of<'s>(series: &SeriesView, steps_ms: &'s [Range<i64>]) -> Vec<(&'s Range<i64>, Entry)> {
     let mut numbers: BTreeMap<i64, Step> = steps_of(series).into_iter().map(|step| (step.start_ms, step)).collect();
     let mut entries = Vec::new();
-    // The number that has only held through the previous step.
-    let mut stale = None;
+    // A mean lies between two readings all the time. That needs a remark only if the record lacks the older one.
+    let mut follows_number = false;
     // The latest time that the series' last reading can have.
     let mut read_ms = steps_ms.first().map_or(series.at_ms, |first_ms| first_ms.start.min(series.at_ms));
     for step_ms in steps_ms {
@@ -216,11 +216,14 @@ fn entries_of<'s>(series: &SeriesView, steps_ms: &'s [Range<i64>]) -> Vec<(&'s R
         if step.as_ref().is_some_and(|step| step.count > 0) {
             read_ms = step_ms.end;
         }
-        let held = step.as_ref().filter(|step| !is_known(series, step, read_ms)).and_then(|step| step.mean);
+        let step = step.filter(|step| is_known(series, step, read_ms));
+        let has_number = step.is_some();
         let states = states_in(series, step_ms);
-        let mut entry = match step.filter(|step| is_known(series, step, read_ms)) {
+        let mut entry = match step {
             Some(step) if is_boolean(series) => Some(entry_of_boolean(series, step)),
-            Some(step) => Some(entry_of_numbers(step, stale, &states)),
+            Some(step) => {
+                Some(entry_of_numbers(Step { is_carried: step.is_carried && !follows_number, ..step }, &states))
+            }
             None => (!states.is_empty()).then(|| entry_of_text(states)),
         };
         for (starts_ms, remark) in [(&series.approximate, "approximate"), (&series.uncertain, "time uncertain")] {
@@ -229,7 +232,7 @@ fn entries_of<'s>(series: &SeriesView, steps_ms: &'s [Range<i64>]) -> Vec<(&'s R
             }
         }
         entries.extend(entry.map(|entry| (step_ms, entry)));
-        stale = held;
+        follows_number = has_number;
     }
     entries
 }
@@ -269,8 +272,9 @@ fn entry_of_text(text: String) -> Entry {
     Entry { value: Value::Text(text), numbers: None, remarks: Vec::new() }
 }
 
-fn entry_of_numbers(step: Step, stale: Option<f64>, states: &str) -> Entry {
-    let [min, mean, max] = [step.min, step.mean, step.max].map(Option::unwrap_or_default);
+fn entry_of_numbers(step: Step, states: &str) -> Entry {
+    let mean = step.mean.unwrap_or_default();
+    let [min, max] = [step.min, step.max].map(|extreme| extreme.unwrap_or(mean));
     let mut remarks = Vec::new();
     if step.is_summarized {
         remarks.push("from summaries".to_owned());
@@ -279,8 +283,8 @@ fn entry_of_numbers(step: Step, stale: Option<f64>, states: &str) -> Entry {
     } else if step.count == 0 {
         remarks.push(REPEATED.to_owned());
     }
-    if min < max && stale.is_some_and(|stale| (min..=max).contains(&stale)) {
-        remarks.push("may include the value from before the gap".to_owned());
+    if step.is_carried && step.increase.is_none() && (min < mean || mean < max) {
+        remarks.push(CARRIED.to_owned());
     }
     if !states.is_empty() {
         remarks.push(format!("also {states:?}"));
@@ -300,14 +304,13 @@ pub fn round_reading(number: f64) -> f64 {
     round_to_places(number, places_for(number, READING_DIGITS).max(READING_PLACES_MIN))
 }
 
-/// Keeps two decimals, or more if the extremes differ only after those.
+/// Keeps two decimals, or more if the extremes differ only after those. Rounding moves no mean beyond the extremes.
 pub fn round_mean(mean: f64, min: f64, max: f64) -> f64 {
-    if min == max {
-        return round_reading(min);
-    }
     // The factor keeps a difference such as 4.11 - 4.1 from falling just below 0.01.
-    let places = places_for((max - min) * 1.001, 1).max(places_for(min.abs().max(max.abs()), 2));
-    round_to_places(mean, places.max(MEAN_PLACES_MIN)).max(round_reading(min)).min(round_reading(max))
+    let places = places_for((max - min) * 1.001, 1).max(places_for(min.abs().max(max.abs()), 2)).max(MEAN_PLACES_MIN);
+    let rounded = round_to_places(mean, places);
+    let is_beyond_extremes = rounded != round_to_places(mean.max(min).min(max), places);
+    if is_beyond_extremes { rounded } else { rounded.max(round_reading(min)).min(round_reading(max)) }
 }
 
 pub fn round_increase(increase: f64) -> f64 {
@@ -324,6 +327,8 @@ mod tests {
         assert_eq!(round_mean(0.000_123_456, 0.0001, 0.0002), 0.000_12);
         assert_eq!(round_mean(52.520_04, 52.52, 52.520_09), 52.520_04);
         assert_eq!(round_mean(1.234, 1.234, 1.234), 1.234);
+        assert_eq!(round_mean(1.233_99, 1.234, 1.234), 1.234);
+        assert_eq!(round_mean(333.333, 2000.0, 2000.0), 333.33);
         assert_eq!(round_mean(0.0, f64::MIN, f64::MAX), 0.0);
         assert_eq!(round_reading(f64::from(4.1_f32)), 4.1);
         assert_eq!(round_increase(0.001_668_33), 0.001_67);
@@ -332,15 +337,16 @@ mod tests {
     #[test]
     fn record_repeats_a_number_only_if_a_table_lets_it_hold() {
         let remarks = |silent_after_ms| {
-            let points = vec![(0, 4.1, 4.1, 4.1, 1), (10, 4.1, 4.1, 4.1, 0), (20, 4.1, 6.0, 9.0, 1)];
-            let series = SeriesView { points, silent_after_ms, step_ms: 10, ..SeriesView::default() };
+            let points = vec![(0, 4.1, 4.1, 4.1, 1), (10, 4.1, 4.1, 4.1, 0), (20, 9.0, 6.0, 9.0, 1)];
+            let series =
+                SeriesView { points, carried: vec![10, 20], silent_after_ms, step_ms: 10, ..SeriesView::default() };
             let steps_ms = [0..10, 10..20, 20..30];
             let entries = entries_of(&series, &steps_ms);
             Vec::from_iter(
                 entries.iter().map(|(step_ms, entry)| format!("{} {}", step_ms.start, entry.remarks.concat())),
             )
         };
-        assert_eq!(remarks(SILENT_AFTER_MS_DEFAULT), ["0 ", "20 may include the value from before the gap"]);
+        assert_eq!(remarks(SILENT_AFTER_MS_DEFAULT), ["0 ", "20 mean includes an older value"]);
         assert_eq!(remarks(0), remarks(SILENT_AFTER_MS_DEFAULT));
         assert_eq!(remarks(7_200_000), ["0 ", "10 no reading, last value repeated", "20 "]);
     }
