@@ -121,7 +121,7 @@ pub struct DeviceView {
     /// The labels that operators have given it. The label `name` is the name that people see.
     pub labels: Labels,
     pub state: DeviceState,
-    /// Whether its readings are overdue, it was declared dead, or its gateway is offline. False once it is removed.
+    /// Whether it is silent, it was declared dead, or its gateway is offline. False once it is removed.
     pub is_stale: bool,
     pub is_gateway_offline: bool,
     /// Its alerts that fire, the most severe first. A list of devices has up to three of each.
@@ -162,7 +162,11 @@ pub struct SeriesView {
     pub number: Option<f64>,
     /// False if the last reading says that there is no value.
     pub has_value: bool,
-    /// The time without a reading of the device after which a value no longer holds, in milliseconds.
+    /// Whether the last value is not known to hold now: it is overdue, its device is silent or removed, or its gateway
+    /// is offline.
+    #[serde(default)]
+    pub is_stale: bool,
+    /// The pause of the device after which a value ends, in milliseconds. Unless a table sets it, a pace replaces it.
     pub silent_after_ms: i64,
     /// The number of readings in the range, of any kind.
     pub readings: i64,

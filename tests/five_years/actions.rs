@@ -48,6 +48,9 @@ name = "audit-gap"
 for = "20s"
 "#;
 
+/// Readings come with the steps and not by a timer, so a learned pace would depend on the machine's speed.
+const SERIES: &str = "[[series]]\nseries = \"value\"\nsilent_after = \"25h\"\n";
+
 /// Documents that pass the cloud's checks, but with which a gateway cannot work.
 const BAD_DOCUMENTS: [&str; 3] = [
     "[uplink]\npulsar = [\"pulsar://127.0.0.1:1\"]\n",
@@ -76,6 +79,7 @@ impl Scenario {
         let rules = format!("{RULES}\n[[notify]]\nname = \"phone\"\nurl = {:?}\n", world.receiver.url);
         let fleet = tempfile::tempdir().unwrap();
         fs::write(fleet.path().join("alerts.toml"), rules).unwrap();
+        fs::write(fleet.path().join("series.toml"), SERIES).unwrap();
         world.command(&format!("config apply {} --yes", fleet.path().display()));
         let token = world.command("gateways token create");
         for index in scenario.truth.plant.members() {

@@ -6,7 +6,7 @@ use serde_json::json;
 use tidegate_support::mqtt::Options;
 use tidegate_support::running_time::RunningTime;
 
-use crate::plant::Plant;
+use crate::plant::{Plant, words};
 
 const PRESETS: &str = "[[mapping]]\npreset = 'tasmota'\n[[mapping]]\npreset = 'sparkplug-b'\n";
 /// The qualities 192 and 0x80000204 as varints.
@@ -24,6 +24,30 @@ fn heat(value: u8, quality: &[u8]) -> Vec<u8> {
 fn wait_dead(plant: &mut Plant, device: &str, series: &str) {
     let path = format!("/v1/series?device={device}&name={series}");
     plant.server.wait_until(&path, |chart| chart["series"][0]["has_value"] == false && chart["state"] == "stale");
+}
+
+#[test]
+fn dead_logger_and_lost_field_are_not_shown_as_current() {
+    let mut plant = Plant::start();
+    let now_s = jiff::Timestamp::now().as_second();
+    let start_s = (now_s / 3600 - 20) * 3600;
+    let series = |name: &'static str, value: f64, until_s: i64| {
+        (start_s..until_s).step_by(600).map(move |at_s| json!({ "n": name, "v": value, "t": at_s }))
+    };
+    let lost_s = start_s + 8 * 3600;
+    plant.post("fridge", series("t", 4.0, lost_s).chain(series("rssi", -70.0, now_s)).collect());
+    plant.post("logger", series("t", -19.9, lost_s).collect());
+    plant.wait_chart("logger", "t", "-19.9");
+
+    let list = words(&plant.ok("devices list")).join(" ");
+    assert!(list.contains("logger press-7 stale: readings overdue") && list.contains("t was -19.9 (1"), "{list}");
+    assert!(list.contains("fridge press-7 ok") && list.contains("rssi -70, t was 4 (1"), "{list}");
+    plant.server.wait_until("/v1/sites", |sites| {
+        sites["items"][0]["devices"] == json!({ "total": 2, "stale": 1 }) && sites["items"][0]["state"] != "ok"
+    });
+    // Both values hold for 20 minutes of a ninth hour.
+    let csv = plant.ok("export --series t --step 1h --time-zone UTC");
+    assert_eq!([",fridge,", ",logger,"].map(|device| csv.matches(device).count()), [9, 9], "{csv}");
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! The tables' markers for "no value" apply here. Numbers are not scaled, so that a new scale applies to all the past.
 
 use super::name_map::NameMap;
+use super::upload::Upload;
 use super::windows::{self, SAMPLES_PER_SUMMARY};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
@@ -68,6 +69,8 @@ pub struct SeriesBatch<'t> {
     /// The parts that the gateway's summaries add, in the order of arrival.
     pub summaries: Vec<Summary>,
     pub last: LastValue,
+    /// The last upload among these readings.
+    pub upload: Option<Upload>,
 }
 
 /// The last value of a series, as the device sent it.
@@ -113,6 +116,9 @@ impl<'t> Batch<'t> {
             device.deaths.push(death);
             self.size += SAMPLES_PER_ENTRY;
         }
+        let arrival_ms = event.extensions.tgreceived.unwrap_or(event.time).unix_ms();
+        // An arrival in the future has its time from a wrong clock, and would hide all later uploads.
+        let may_be_upload = !event.is_imported() && arrival_ms <= stored_ms + SKEW_MS_MAX;
         let mut newest_ms = None;
         let omission = series::for_each_reading(&event, &mut |reading| {
             let at_ms = reading.time.unix_ms();
@@ -122,7 +128,11 @@ impl<'t> Batch<'t> {
             }
             self.size += if reading.value == Value::State { SAMPLES_PER_STATE } else { 1 };
             let new_series = || new_series(reading.series);
-            get_or_add(&mut device.series, reading.series, &mut self.size, new_series).add(&reading, self.now_ms);
+            let series = get_or_add(&mut device.series, reading.series, &mut self.size, new_series);
+            series.add(&reading, self.now_ms);
+            if may_be_upload && let Some(added) = Upload::of(at_ms, arrival_ms) {
+                series.upload = Some(series.upload.map_or(added, |known| known.merge(added)));
+            }
         });
         if event.is_imported() {
             // An import shows neither that the device is alive now, nor that its clock is slow.

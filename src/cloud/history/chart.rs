@@ -10,11 +10,12 @@ use super::context::FleetContext;
 use super::database::catalog::{DeviceRow, SeriesRow};
 use super::drawing::Drawing;
 use super::level::{DAY_MS, MINUTE_MS};
+use super::paces::DeadlineFinder;
 use super::query::Selection;
 use super::reread::{self, Request};
 use super::visibility::{PageRequest, series_page};
 use super::windows::Unsummarized;
-use super::{History, HistoryError, device};
+use super::{History, HistoryError, device, freshness};
 use tidegate_api::history::{Chart, Comparison, DeviceView, SeriesView, StepLength};
 use tidegate_readings::steps::TimeSpan;
 
@@ -39,11 +40,10 @@ impl History {
             limit: SERIES_PER_PAGE,
         };
         let now_ms = self.clock.unix_ms();
-        let (page, value_times, window_ms, view) = self.with_database(|database| {
+        let (page, value_times, window_ms) = self.with_database(|database| {
             let catalog = database.catalog();
-            let view = device::view(database, fleet, &device, now_ms)?;
-            let window_ms = device::window_ms(database, device.id)?;
-            Ok((series_page(database, fleet, &device, request)?, catalog.value_times(device.id)?, window_ms, view))
+            let window_ms = freshness::window_ms(database, device.id)?;
+            Ok((series_page(database, fleet, &device, request)?, catalog.value_times(device.id)?, window_ms))
         })?;
         let range_ms = choose_range(selection, value_times, window_ms, now_ms);
         let zone = selection.time_zone.as_deref().unwrap_or("UTC");
@@ -53,13 +53,10 @@ impl History {
             None => Axis::automatic(&range_ms),
         };
         let series = self.draw(page.rows.iter().map(|series| (&device, series)), &axis, fleet, now_ms)?;
+        let series = series.into_iter().flatten().collect();
+        let view = self.with_database(|database| device::view(database, fleet, &device, series, now_ms))?;
         Ok(Some(Chart {
-            device: DeviceView {
-                total: page.total,
-                hidden: page.hidden,
-                series: series.into_iter().flatten().collect(),
-                ..view
-            },
+            device: DeviceView { total: page.total, hidden: page.hidden, ..view },
             page: SERIES_PER_PAGE,
             from_ms: range_ms.start,
             to_ms: range_ms.end,
@@ -78,7 +75,6 @@ impl History {
         let now_ms = self.clock.unix_ms();
         let before = self.progress();
         let mut found = Vec::new();
-        let mut items = Vec::new();
         let mut value_times = TimeSpan::EMPTY;
         let mut window_ms = None;
         self.with_database(|database| {
@@ -86,8 +82,7 @@ impl History {
                 let Some(device) = database.catalog().device(Some(gateway), name)? else { continue };
                 let Some(series) = database.catalog().series_named(device.id, &selection.name)? else { continue };
                 value_times.include(TimeSpan { min_ms: series.first_ms, max_ms: series.last.at_ms });
-                window_ms = window_ms.max(device::window_ms(database, device.id)?);
-                items.push(device::view(database, fleet, &device, now_ms)?);
+                window_ms = window_ms.max(freshness::window_ms(database, device.id)?);
                 found.push((device, series));
             }
             Ok(())
@@ -95,9 +90,10 @@ impl History {
         let range_ms = choose_range(selection, (!found.is_empty()).then_some(value_times), window_ms, now_ms);
         let axis = Axis::for_comparison(&range_ms);
         let drawn = self.draw(found.iter().map(|(device, series)| (device, series)), &axis, fleet, now_ms)?;
-        for (view, series) in items.iter_mut().zip(drawn) {
-            view.total = 1;
-            view.series.extend(series);
+        let mut items = Vec::new();
+        for ((device, _), series) in found.iter().zip(drawn) {
+            let view = self.with_database(|database| device::view(database, fleet, device, series, now_ms))?;
+            items.push(DeviceView { total: 1, ..view });
         }
         let progress = self.progress_since(before);
         Ok(Comparison { items, from_ms: range_ms.start, to_ms: range_ms.end, has_all_episodes: false, progress })
@@ -129,11 +125,13 @@ impl History {
         }
         self.add_stored_readings(widened);
 
+        let mut finder = DeadlineFinder::default();
         let mut drawn = Vec::new();
         for (mut drawing, (device, series)) in drawings.into_iter().zip(wanted) {
             let limits = fleet.limits(device.key(&series.name));
             drawing.widen_steps();
-            let mut views = drawing.finish(now_ms);
+            let deadlines = self.with_database(|database| drawing.deadlines(database, &mut finder, now_ms))?;
+            let mut views = drawing.finish(&deadlines, now_ms);
             views[0].limits = limits;
             drawn.push(views);
         }

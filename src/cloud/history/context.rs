@@ -80,6 +80,11 @@ impl FleetContext {
 }
 
 impl GatewayContext {
+    /// Returns whether newer readings may exist that the server does not get.
+    pub fn is_out_of_reach(&self) -> bool {
+        self.is_offline || self.has_failed
+    }
+
     pub fn is_firing(&self, device: &str, series: &str) -> bool {
         self.firing.get(&*escape(device)).is_some_and(|firing| firing.contains(&*escape(series)))
     }

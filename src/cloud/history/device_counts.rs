@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::{History, HistoryError, device};
+use super::freshness::Freshness;
+use super::{History, HistoryError};
 use tidegate_api::sites::DeviceCounts;
 
 const KEPT_PER_DEVICE: Duration = Duration::from_millis(20);
@@ -44,7 +45,7 @@ fn count_all(history: &History) -> Result<CountsByGateway, HistoryError> {
     let now_ms = history.clock.unix_ms();
     history.with_database(|database| {
         let database = &*database;
-        let tables = database.tables();
+        let freshness = Freshness::new(database, now_ms);
         let mut all = CountsByGateway::new();
         database.catalog().for_each_device(None, None, |outline| {
             if outline.may_be_removed && database.deaths(outline.id).is_removed(outline.reading_ms, now_ms)? {
@@ -52,7 +53,7 @@ fn count_all(history: &History) -> Result<CountsByGateway, HistoryError> {
             }
             let counts = all.entry(outline.gateway.to_owned()).or_default();
             counts.total += 1;
-            counts.stale += u32::from(device::is_overdue(database, &tables, outline, now_ms)?);
+            counts.stale += u32::from(freshness.is_overdue(outline)?);
             Ok(())
         })?;
         Ok(all)

@@ -13,13 +13,14 @@ use std::ops::{Range, RangeInclusive};
 use super::axis::{self, Axis};
 use super::database::Database;
 use super::database::blocks::{Blocks, Side};
-use super::database::catalog::{DeviceRow, SeriesRow};
+use super::database::catalog::{DeviceRow, SeriesOutline, SeriesRow};
 use super::level::{DAY_MS, Level};
+use super::paces::{DeadlineFinder, HeldValues};
 use super::reread::{Found, Request};
 use super::windows;
 use tidegate_api::history::SeriesView;
-use tidegate_readings::series::{Definition, SeriesKey, SeriesTables, Value};
-use tidegate_readings::steps::{self, Activity, Deaths, MIXED_UNITS, Steps, Summary, TimeSpan, UnitPeriods};
+use tidegate_readings::series::{Definition, SeriesTables, Value};
+use tidegate_readings::steps::{self, Activity, Deadlines, Deaths, MIXED_UNITS, Steps, Summary, TimeSpan, UnitPeriods};
 use tidegate_readings::summaries::Window;
 
 /// The hours with numbers on each side of a range that can decide whether a counter's reading in it is a stray.
@@ -28,7 +29,7 @@ const DECIDING_HOURS: usize = 4;
 const COUNTER_PIECES_MAX: usize = 60_000;
 
 pub struct Drawing<'d> {
-    key: SeriesKey<'d>,
+    device: &'d DeviceRow,
     series: &'d SeriesRow,
     definition: Definition<'d>,
     axis: Axis,
@@ -69,8 +70,7 @@ impl<'d> Drawing<'d> {
         tables: &'d SeriesTables,
         axis: Axis,
     ) -> rusqlite::Result<Self> {
-        let key = device.key(&series.name);
-        let definition = tables.definition(key);
+        let definition = tables.definition(device.key(&series.name));
         let range_ms = axis.bounds.range_ms();
         let hours = database.blocks(series.id, Level::HOURS);
         let slots = Level::HOURS.slots_in(&range_ms);
@@ -86,7 +86,7 @@ impl<'d> Drawing<'d> {
         let mut drawing = Self {
             deaths,
             deaths_known_from_ms,
-            key,
+            device,
             series,
             definition,
             axis,
@@ -115,7 +115,7 @@ impl<'d> Drawing<'d> {
                 ranges_ms.push(range_ms);
             }
         }
-        Request { key: self.key, definition: self.definition, ranges_ms }
+        Request { key: self.device.key(&self.series.name), definition: self.definition, ranges_ms }
     }
 
     /// Replaces the pieces in `range_ms` with the stored readings there, unless some have been deleted.
@@ -176,14 +176,37 @@ impl<'d> Drawing<'d> {
         Some(Axis::every(&range_ms, steps_ms.find(fits)?))
     }
 
+    /// Returns the times at which the values of the pieces stop holding. No piece may be replaced afterward.
+    pub fn deadlines(
+        &self,
+        database: &Database,
+        finder: &mut DeadlineFinder,
+        now_ms: i64,
+    ) -> rusqlite::Result<Deadlines> {
+        let range_ms = self.axis.bounds.range_ms();
+        let summaries = self.pieces.iter().map(|piece| &piece.summary);
+        let ends_ms = summaries.clone().skip(1).map(|next| next.first_ms).chain([now_ms]);
+        let gaps_ms = summaries.zip(ends_ms).map(|(summary, end_ms)| summary.last_ms..end_ms.min(range_ms.end));
+        let SeriesRow { id, first_ms, ref last, .. } = *self.series;
+        let values = HeldValues {
+            device: self.device,
+            series: SeriesOutline { id, first_ms, last_ms: last.at_ms },
+            definition: &self.definition,
+            activity: &self.activity,
+            gaps_ms: gaps_ms.filter(|gap_ms| gap_ms.end > range_ms.start).collect(),
+            shown_from_ms: range_ms.start,
+        };
+        finder.find(database, values)
+    }
+
     /// Returns the series in its present unit, and then once for each earlier period of a unit that the range has.
-    pub fn finish(mut self, now_ms: i64) -> Vec<SeriesView> {
+    pub fn finish(mut self, deadlines: &Deadlines, now_ms: i64) -> Vec<SeriesView> {
         self.end_values_at_deaths(now_ms);
         let periods = self.units.periods();
         if periods.len() <= 1 {
-            return vec![self.view_of(&self.pieces, now_ms)];
+            return vec![self.view_of(&self.pieces, deadlines, now_ms)];
         }
-        let mut present = self.view_of(&[], now_ms);
+        let mut present = self.view_of(&[], deadlines, now_ms);
         let mut views = Vec::new();
         for pieces in self.pieces.chunk_by(|one, next| self.period_of(one) == self.period_of(next)) {
             let last_ms = pieces[pieces.len() - 1].summary.last_ms;
@@ -192,7 +215,7 @@ impl<'d> Drawing<'d> {
             let next_period = periods.get(self.units.position(last_ms) + 1).map(|next| next.first_ms);
             let until_ms = next_piece.or(next_period);
             let unit = self.period_of(&pieces[0]).map_or(MIXED_UNITS, |index| periods[index].unit.as_str());
-            let mut view = self.view_of(pieces, until_ms.map_or(now_ms, |until_ms| until_ms.min(now_ms)));
+            let mut view = self.view_of(pieces, deadlines, until_ms.map_or(now_ms, |until_ms| until_ms.min(now_ms)));
             self.mark_changes_of_unit(&mut view, unit);
             if until_ms.is_none() && self.series.unit.as_deref().is_none_or(|stated| stated == unit) {
                 present = view;
@@ -246,9 +269,9 @@ impl<'d> Drawing<'d> {
     }
 
     /// Sums up `pieces`. Their last value holds until `now_ms` at most.
-    fn view_of(&self, pieces: &[Piece], now_ms: i64) -> SeriesView {
+    fn view_of(&self, pieces: &[Piece], deadlines: &Deadlines, now_ms: i64) -> SeriesView {
         let summaries = pieces.iter().map(|piece| &piece.summary);
-        let steps = steps::sum_up(summaries, &self.axis.bounds, &self.definition, &self.activity, now_ms);
+        let steps = steps::sum_up(summaries, &self.axis.bounds, &self.definition, deadlines, now_ms);
         let mut view = SeriesView { step_ms: self.axis.step_ms, ..last_value(self.series, &self.definition) };
         add_steps(&mut view, steps);
         view.summarized = self.summarized_spans();

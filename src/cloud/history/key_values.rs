@@ -7,6 +7,7 @@ use rusqlite::Result;
 use super::context::FleetContext;
 use super::database::Database;
 use super::database::catalog::DeviceRow;
+use super::freshness::Freshness;
 use super::visibility::tables_of;
 use super::{History, HistoryError, device, drawing};
 use tidegate_api::history::{DeviceState, DeviceView};
@@ -76,7 +77,7 @@ pub fn choose(
             let key = row.key(&series.name);
             let mut view = drawing::last_value(&series, &tables.definition(key));
             view.limits = fleet.limits(key);
-            values.push(DeviceView { total: 1, series: vec![view], ..device::view(database, fleet, row, now_ms)? });
+            values.push(DeviceView { total: 1, ..device::view(database, fleet, row, vec![view], now_ms)? });
         }
         Ok(values)
     })
@@ -88,10 +89,10 @@ fn first_devices(
     fleet: &FleetContext,
     now_ms: i64,
 ) -> Result<Vec<(DeviceRow, DeviceState)>> {
-    let tables = database.tables();
+    let freshness = Freshness::new(database, now_ms);
     let mut all = Vec::new();
     database.catalog().for_each_device(Some(gateway), None, |outline| {
-        let state = device::condition(database, &tables, fleet.gateway(gateway), outline, now_ms)?.state;
+        let state = device::condition(&freshness, fleet.gateway(gateway), outline)?.state;
         if state != DeviceState::Removed {
             all.push((state, fleet.device_labels(gateway, outline.name).get("name"), outline.name.to_owned()));
         }

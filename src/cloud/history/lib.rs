@@ -43,11 +43,13 @@ mod drawing;
 mod erasure;
 mod events;
 pub mod follower;
+mod freshness;
 pub mod key_values;
 pub mod known_devices;
 mod level;
 pub mod listing;
 mod name_map;
+mod paces;
 pub mod query;
 mod repair;
 mod reread;
@@ -55,6 +57,7 @@ mod room;
 pub mod safekeeping;
 #[cfg(test)]
 mod tests;
+mod upload;
 mod visibility;
 mod windows;
 

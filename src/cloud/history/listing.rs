@@ -11,7 +11,9 @@ use super::context::FleetContext;
 use super::database::Database;
 use super::database::catalog::{DeviceOutline, DeviceRow, SeriesRow};
 use super::drawing::{self, Drawing};
+use super::freshness::Freshness;
 use super::level::{DAY_MS, Level};
+use super::paces::DeadlineFinder;
 use super::visibility::{PageRequest, series_page};
 use super::{History, HistoryError, device};
 use tidegate_api::history::{AwaitedDevice, DevicePage, DeviceState, DeviceView, SkewedDevice, StateCounts};
@@ -84,7 +86,7 @@ enum Rank {
 struct Search<'s> {
     query: &'s DeviceQuery,
     fleet: &'s FleetContext,
-    database: &'s Database,
+    freshness: Freshness<'s>,
     tables: &'s SeriesTables,
     /// The query's `name` in lower case.
     text: String,
@@ -153,7 +155,8 @@ impl<'s> Search<'s> {
                 awaited.entry(name).or_default().push(owner);
             }
         }
-        Self { query, fleet, database, tables, text, now_ms, counts, total: 0, best: Vec::new(), awaited }
+        let freshness = Freshness::new(database, now_ms);
+        Self { query, fleet, freshness, tables, text, now_ms, counts, total: 0, best: Vec::new(), awaited }
     }
 
     /// Notes that a device has sent. The devices behind a hub have the hub's name in front of theirs.
@@ -182,8 +185,7 @@ impl<'s> Search<'s> {
         {
             return Ok(());
         }
-        let device::Condition { state, is_stale } =
-            device::condition(self.database, self.tables, gateway, outline, self.now_ms)?;
+        let device::Condition { state, is_stale, .. } = device::condition(&self.freshness, gateway, outline)?;
         self.counts.add(state, is_stale);
         if self.query.state.is_some_and(|wanted| wanted != state && !(wanted == DeviceState::Stale && is_stale)) {
             return Ok(());
@@ -321,8 +323,9 @@ impl ListedDevice {
             if with_trend == Some(series.name.as_str()) {
                 let to_ms = Level::HOURS.range_ms(Level::HOURS.slot_at(series.last.at_ms)).end;
                 let axis = Axis::every(&(to_ms - DAY_MS..to_ms), Level::HOURS.step_ms);
-                let by_unit = Drawing::load(database, &self.row, series, &tables, axis)?.finish(now_ms);
-                views.extend(by_unit.into_iter().take(1));
+                let drawing = Drawing::load(database, &self.row, series, &tables, axis)?;
+                let deadlines = drawing.deadlines(database, &mut DeadlineFinder::default(), now_ms)?;
+                views.extend(drawing.finish(&deadlines, now_ms).into_iter().take(1));
             } else {
                 views.push(drawing::last_value(series, &tables.definition(self.row.key(&series.name))));
             }
@@ -333,8 +336,7 @@ impl ListedDevice {
         Ok(DeviceView {
             total: self.total,
             hidden: self.hidden,
-            series: views,
-            ..device::view(database, fleet, &self.row, now_ms)?
+            ..device::view(database, fleet, &self.row, views, now_ms)?
         })
     }
 }

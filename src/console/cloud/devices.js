@@ -77,21 +77,15 @@ export const historyNotes = ({ problem, clock_jump, behind_bytes: behind, quaran
 export const clockError = (offset) => `${duration(Math.abs(offset) / 1000)} ${offset > 0 ? "ahead" : "behind"}`;
 
 /**
- * Returns whether the last value of a series may no longer hold.
- * @type {(series: Series, device: Api["Device"] | Chart) => boolean}
- */
-export const isOld = (series, device) =>
-  device.is_stale ||
-  device.state === "removed" ||
-  serverNow - Math.min(device.seen_ms, device.reading_ms) > series.silent_after_ms;
-
-/**
+ * Renders a last value. One that may no longer hold has "was" and its age.
  * @param {Series} series
  * @param {Api["Device"] | Chart} device
  */
 export function lastValue(series, device) {
-  const hasEnded = isOld(series, device);
-  return h("b", { class: hasEnded && "old" }, hasEnded && series.has_value && "was ", last(series, device.alerts));
+  const text = last(series, device.alerts);
+  if (!series.has_value) return h("b", { class: "old" }, text);
+  if (!series.is_stale) return h("b", {}, text);
+  return h("b", { class: "old" }, `was ${text} `, h("small", {}, ago(series.at_ms)));
 }
 
 /** @param {Api["OpenAlert"]} alert */
@@ -342,9 +336,9 @@ function heading(series, chart, range) {
   const step = series.step_ms === 31 * DAY ? "month" : duration(series.step_ms / 1000);
   if (series.is_counter) remarks.push(`increase per ${step}`);
   if (series.unit_until_ms !== null) remarks.push([`in ${series.unit} until `, ago(series.unit_until_ms)]);
-  else if (isPast && !isOld(series, chart)) remarks.push(`now ${last(series, chart.alerts)}`);
+  else if (isPast && !series.is_stale) remarks.push(`now ${last(series, chart.alerts)}`);
   else if (isPast) remarks.push([`last ${last(series, chart.alerts)}, `, ago(series.at_ms)]);
-  else if (series.is_counter || serverNow - series.at_ms > 2 * MINUTE)
+  else if (!(series.is_stale && series.has_value) && (series.is_counter || serverNow - series.at_ms > 2 * MINUTE))
     remarks.push(["last reading ", ago(series.at_ms)]);
   const small = h(
     "small",

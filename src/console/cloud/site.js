@@ -5,7 +5,7 @@ import { $, ago, ask, count, duration, find, groups, h, hint, number, serverNow,
 import { again, nameOf, notes, onAction } from "./actions.js";
 import { DAY, HOUR, MINUTE } from "./chart.js";
 import { COLORS } from "./compare.js";
-import { isOld, params, timeRange } from "./devices.js";
+import { params, timeRange } from "./devices.js";
 import { isBoolean, isQuantity, lastNumber, marksKey, outline, plotStacked } from "./plot.js";
 
 /** The number of charts with numbers on the time axis, and of those with states. */
@@ -133,12 +133,11 @@ export function alertLine(alert, href, summary) {
 function reading(value) {
   const [series] = value.series;
   if (!series.has_value) return h("b", { class: "old" }, "no value");
-  const hasEnded = isOld(series, value);
   const text = isBoolean(series) ? (series.number ? "on" : "off") : lastNumber(series, value.alerts);
   return h(
     "b",
-    { class: hasEnded && "old", title: series.text },
-    hasEnded && h("small", {}, "was "),
+    { class: series.is_stale && "old", title: series.text },
+    series.is_stale && h("small", {}, "was "),
     text,
     series.unit && h("small", {}, ` ${series.unit}`),
   );
@@ -154,7 +153,9 @@ export function briefValues(values) {
   const item = (value) => {
     const title = `${deviceName(value)} · ${seriesName(value)}`;
     const name = names === values.length ? seriesName(value) : title;
-    return h("li", { class: value.alerts[0]?.severity }, h("span", { title }, name), reading(value));
+    const [series] = value.series;
+    const age = series.is_stale && series.has_value && h("span", {}, ago(series.at_ms));
+    return h("li", { class: value.alerts[0]?.severity }, h("span", { title }, name), reading(value), age);
   };
   return values.length > 0 && h("ul", { class: "readings" }, values.map(item));
 }
@@ -166,11 +167,12 @@ export function briefValues(values) {
 function tile(value, day) {
   const [alert] = value.alerts;
   const course = day?.series.get(keyOf(value));
-  const trouble = alert ? state(MARKS[alert.severity], alert.rule) : value.is_stale && state("off", "stale");
+  const isStale = value.is_stale || value.series[0].is_stale;
+  const trouble = alert ? state(MARKS[alert.severity], alert.rule) : isStale && state("off", "stale");
   return h(
     "a",
     {
-      class: `tile ${alert?.severity ?? (value.is_stale ? "stale" : "")}`,
+      class: `tile ${alert?.severity ?? (isStale ? "stale" : "")}`,
       href: linkOf(value),
       "data-key": keyOf(value),
     },

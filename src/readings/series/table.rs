@@ -108,6 +108,8 @@ pub struct Definition<'t> {
     pub no_value: &'t [Marker],
     pub is_counter: bool,
     pub silent_after_ms: i64,
+    /// Whether a table sets `silent_after`, which turns the series' pace off.
+    pub has_silent_after: bool,
     pub is_hidden: bool,
 }
 
@@ -124,6 +126,7 @@ impl SeriesTables {
                 no_value: table.no_value.as_deref().unwrap_or(definition.no_value),
                 is_counter: table.counter.unwrap_or(definition.is_counter),
                 silent_after_ms: table.silent_after_ms.unwrap_or(definition.silent_after_ms).max(SILENT_AFTER_MS_MIN),
+                has_silent_after: table.silent_after_ms.is_some() || definition.has_silent_after,
                 is_hidden: table.hidden.unwrap_or(definition.is_hidden),
             };
         }
@@ -241,6 +244,7 @@ impl Default for Definition<'_> {
             no_value: &[],
             is_counter: false,
             silent_after_ms,
+            has_silent_after: false,
             is_hidden: false,
         }
     }

@@ -1,5 +1,7 @@
 //! Records when a device sent readings, to tell when it counts as silent. `[pure]`
 
+use std::ops::Range;
+
 use crate::series::SILENT_AFTER_MS_MIN;
 
 /// The earliest and the latest of some times, in Unix milliseconds.
@@ -9,7 +11,7 @@ pub struct TimeSpan {
     pub max_ms: i64,
 }
 
-/// The times of all readings of one device, as sorted spans. A pause that cannot count as silence is within a span.
+/// The times of all readings of one device, as sorted spans. A pause of up to an hour is within a span.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Activity(Vec<TimeSpan>);
 
@@ -51,16 +53,10 @@ impl Activity {
         &self.0
     }
 
-    /// Returns the times, in order, at which the device had sent nothing for `silent_after_ms`.
-    pub(super) fn silences_ms(&self, silent_after_ms: i64) -> Vec<i64> {
-        let mut silences = Vec::new();
-        for (index, span) in self.0.iter().enumerate() {
-            let silent_ms = span.max_ms.saturating_add(silent_after_ms);
-            if self.0.get(index + 1).is_none_or(|next| next.min_ms > silent_ms) {
-                silences.push(silent_ms);
-            }
-        }
-        silences
+    /// Returns the times between the spans, in order. The last one never ends.
+    pub fn pauses_ms(&self) -> impl Iterator<Item = Range<i64>> {
+        let ends_ms = self.0.iter().skip(1).map(|next| next.min_ms).chain([i64::MAX]);
+        self.0.iter().zip(ends_ms).map(|(span, end_ms)| span.max_ms..end_ms)
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use super::activity::Activity;
 use super::counter::{self, Rise};
+use super::deadlines::Deadlines;
 use super::summary::{Numbers, StateChange, Summary, set_state};
 use crate::series::Definition;
 
@@ -103,18 +103,16 @@ impl Bounds {
 ///
 /// `summaries` are in order, do not overlap, and are not scaled. They include the last one before the range, and for a
 /// counter the [`counter::COMPARED_HOURS`] on both sides.
-/// `activity` is that of the whole device. The last value holds until `now_ms` at most.
+/// The last value holds until `now_ms` at most.
 pub fn sum_up<'s>(
     summaries: impl Iterator<Item = &'s Summary> + Clone,
     bounds: &Bounds,
     definition: &Definition<'_>,
-    activity: &Activity,
+    deadlines: &Deadlines,
     now_ms: i64,
 ) -> Steps {
     let mut sum = Sum {
         bounds,
-        silences_ms: activity.silences_ms(definition.silent_after_ms),
-        silent_after_ms: definition.silent_after_ms,
         totals: vec![Total::default(); bounds.step_count()],
         has_states: summaries.clone().any(|summary| !summary.changes.is_empty()),
     };
@@ -127,9 +125,9 @@ pub fn sum_up<'s>(
     let mut summaries = summaries.peekable();
     while let Some(summary) = summaries.next() {
         sum.add(summary);
-        match summaries.peek() {
-            Some(next) => sum.hold(summary, next.first_ms),
-            None => sum.hold(summary, now_ms),
+        let until_ms = summaries.peek().map_or(now_ms, |next| next.first_ms).min(bounds.range_ms().end);
+        for held_ms in deadlines.held_ms(summary.last_ms, until_ms) {
+            sum.hold(summary, &held_ms, until_ms);
         }
     }
     let steps = sum.totals.iter().zip(&bounds.0).map(|(total, start_ms)| total.to_step(*start_ms, definition));
@@ -143,8 +141,6 @@ pub fn sum_up<'s>(
 /// The steps while they are being filled.
 struct Sum<'b> {
     bounds: &'b Bounds,
-    silences_ms: Vec<i64>,
-    silent_after_ms: i64,
     totals: Vec<Total>,
     /// Whether any summary has a state. Most series have none.
     has_states: bool,
@@ -206,19 +202,17 @@ impl Sum<'_> {
         }
     }
 
-    /// Lets the last value of `summary` hold until `until_ms`, or until the device is silent.
-    fn hold(&mut self, summary: &Summary, until_ms: i64) {
-        let silent_ms = self.next_silence_ms(summary.last_ms);
-        let range_ms = self.bounds.range_ms();
-        let from_ms = summary.last_ms.max(range_ms.start);
-        let to_ms = until_ms.min(silent_ms).min(range_ms.end);
+    /// Lets the last value of `summary` hold in `time_ms`. An end before `until_ms` leaves a gap.
+    fn hold(&mut self, summary: &Summary, time_ms: &Range<i64>, until_ms: i64) {
+        let from_ms = time_ms.start.max(self.bounds.range_ms().start);
+        let to_ms = time_ms.end;
         if from_ms >= to_ms {
             return;
         }
         if let Some(state) = summary.held_state() {
             set_state(&mut self.totals[self.bounds.nearest_step(from_ms)].changes, from_ms, Some(state));
-            if silent_ms < until_ms.min(range_ms.end) {
-                set_state(&mut self.totals[self.bounds.nearest_step(silent_ms)].changes, silent_ms, None);
+            if to_ms < until_ms {
+                set_state(&mut self.totals[self.bounds.nearest_step(to_ms)].changes, to_ms, None);
             }
         }
         let Some(number) = summary.held_number() else { return };
@@ -231,13 +225,6 @@ impl Sum<'_> {
             }
             total.add(Numbers { count: 0, held_ms, integral: number * held_ms as f64, ..Numbers::of(number) });
         }
-    }
-
-    /// Returns when the device first counts as silent after a reading at `reading_ms`.
-    fn next_silence_ms(&self, reading_ms: i64) -> i64 {
-        let earliest_ms = reading_ms.saturating_add(self.silent_after_ms);
-        let index = self.silences_ms.partition_point(|silent_ms| *silent_ms < earliest_ms);
-        self.silences_ms.get(index).copied().unwrap_or(earliest_ms)
     }
 }
 

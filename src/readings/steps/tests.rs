@@ -22,7 +22,8 @@ fn hourly(readings: &[(i64, &str)], other_minutes: &[i64], hours: i64, definitio
     let activity = minutes.map(|minute| TimeSpan::at(minute * MINUTE)).collect();
     let summaries = summarize(&samples, |at_ms| at_ms.div_euclid(HOUR));
     let bounds = Bounds::every(0..hours * HOUR, HOUR);
-    sum_up(summaries.iter().map(|(_, summary)| summary), &bounds, &definition, &activity, i64::MAX)
+    let deadlines = Deadlines::without_pace(&activity, &definition);
+    sum_up(summaries.iter().map(|(_, summary)| summary), &bounds, &definition, &deadlines, i64::MAX)
 }
 
 fn each(steps: &Steps, field: impl Fn(StepNumbers) -> f64) -> Vec<Option<f64>> {
@@ -65,6 +66,25 @@ fn value_ends_when_the_whole_device_is_silent() {
 }
 
 #[test]
+fn device_is_silent_once_its_series_with_a_pace_are_overdue() {
+    assert_eq!(device_silent_ms(0, &[]), 25 * HOUR);
+    assert_eq!(device_silent_ms(0, &[HOUR, 3 * HOUR]), 3 * HOUR);
+    assert_eq!(device_silent_ms(0, &[-HOUR]), 25 * HOUR, "a lost field does not speak for its device");
+    assert_eq!(device_silent_ms(0, &[72 * HOUR]), 72 * HOUR);
+    assert_eq!(device_silent_ms(0, &[HOUR, 72 * HOUR]), 25 * HOUR);
+}
+
+#[test]
+fn burst_within_an_hour_gives_no_pace() {
+    let overdue_after_ms = |gap_ms: i64| {
+        let samples = Vec::from_iter((0..20).map(|turn| Sample { at_ms: turn * gap_ms, ..sample((0, "21.5")) }));
+        let hours = Vec::from_iter(summarize(&samples, |_| 0).into_iter().map(|(_, hour)| hour));
+        paces_at(&hours, &[HOUR])[0].overdue_after_ms()
+    };
+    assert_eq!([2000, MINUTE].map(overdue_after_ms), [None, Some(30 * MINUTE)]);
+}
+
+#[test]
 fn counter_rises_while_it_has_no_value() {
     let readings = [(-10, "100"), (10, "110"), (30, "2"), (40, "null"), (150, "50"), (160, "52")];
     let steps = hourly(&readings, &[], 3, Definition { scale: 0.5, is_counter: true, ..Definition::default() });
@@ -98,7 +118,8 @@ proptest! {
         let [fine, medium, coarse] = [MINUTE, 15 * MINUTE, HOUR].map(|length_ms| {
             let summaries = summarize(&samples, |at_ms| at_ms / length_ms);
             let summaries = summaries.iter().map(|(_, summary)| summary);
-            sum_up(summaries, &Bounds::every(0..3 * HOUR, HOUR), &Definition::default(), &Activity::default(), i64::MAX)
+            let deadlines = Deadlines::without_pace(&Activity::default(), &Definition::default());
+            sum_up(summaries, &Bounds::every(0..3 * HOUR, HOUR), &Definition::default(), &deadlines, i64::MAX)
         });
         prop_assert_eq!(&fine, &medium);
         prop_assert_eq!(&fine, &coarse);

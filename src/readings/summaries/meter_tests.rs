@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::{DeviceSummary, Summarizer, Window};
 use crate::series::{Definition, EventView, Extensions, SeriesTables, with_view};
-use crate::steps::{Activity, Bounds, Sample, Summary, sum_up, summarize, summarize_counter};
+use crate::steps::{Activity, Bounds, Deadlines, Sample, Summary, sum_up, summarize, summarize_counter};
 use tidegate_common::event::{Timestamp, record};
 use tidegate_common::testing::{seeds, size};
 
@@ -183,7 +183,8 @@ fn sample(at_ms: i64, count: f64) -> Sample {
 fn increases(summaries: &[(i64, Summary)], days: &Bounds) -> Vec<(f64, bool)> {
     let counter = Definition { is_counter: true, ..Definition::default() };
     let summaries = summaries.iter().map(|(_, summary)| summary);
-    let steps = sum_up(summaries, days, &counter, &Activity::default(), i64::MAX).steps;
+    let steps =
+        sum_up(summaries, days, &counter, &Deadlines::without_pace(&Activity::default(), &counter), i64::MAX).steps;
     steps.iter().map(|step| (step.increase.unwrap_or(0.0), step.is_approximate)).collect()
 }
 

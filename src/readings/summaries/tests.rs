@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::series::{Definition, Extensions, Marker, SeriesTable, SeriesTables, for_each_reading, with_view};
-use crate::steps::{Activity, Bounds, Sample, TimeSpan, sum_up, summarize};
+use crate::steps::{Activity, Bounds, Deadlines, Sample, TimeSpan, sum_up, summarize};
 use tidegate_common::event::{Timestamp, record};
 
 const START_MS: i64 = 1_800_000_000_000;
@@ -168,7 +168,8 @@ proptest! {
 
         let bounds = Bounds::every(START_MS..START_MS + 360_000, 120_000);
         let activity: Activity = samples.iter().map(|sample| TimeSpan::at(sample.at_ms)).collect();
-        let [expected, actual] = [direct, received].map(|all| sum_up(all.iter(), &bounds, &definition, &activity, i64::MAX));
+        let deadlines = Deadlines::without_pace(&activity, &definition);
+        let [expected, actual] = [direct, received].map(|all| sum_up(all.iter(), &bounds, &definition, &deadlines, i64::MAX));
         prop_assert_eq!(&expected.changes, &actual.changes);
         for (expected, mut actual) in expected.steps.into_iter().zip(actual.steps) {
             if let Some((right, found)) = expected.numbers.zip(actual.numbers.as_mut()) {

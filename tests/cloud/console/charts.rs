@@ -38,7 +38,7 @@ const PRETEND_DOUBTS: &str = "
         const series = chart.series.find((one) => one.name === 't');
         series.approximate = series.points.slice(20, 60).map(([start]) => start);
         series.uncertain = [series.points[100][0]];
-        chart.seen_ms -= 26 * 3600e3;
+        chart.series.find((one) => one.name === 'door').is_stale = true;
         chart.clock_offset_ms = -3600e3;
         chart.clock_jump = 'the clock has jumped';
         return new Response(JSON.stringify(chart), answer);

@@ -90,7 +90,7 @@ fn check_list(browser: &Browser) {
     wait_first(browser, 63, &["Fish", "mended"]);
     browser.click("[data-state=stale]");
     wait_first(browser, 1, &["unplugged"]);
-    browser.wait("#devices tbody tr", |row| row.contains("readings overdue") && row.contains("was -25 °C"));
+    browser.wait("#devices tbody tr", |row| row.contains("readings overdue") && row.contains("was -25 °C 1 d 6 h ago"));
     browser.click("[data-state='']");
     browser.click("#group [value=depots]");
     wait_first(browser, 61, &["box-00"]);

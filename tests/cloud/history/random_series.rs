@@ -1,6 +1,7 @@
 //! Compares the steps of 1,000 random series with a computation from their exported readings.
 //!
-//! That computation shares no code with Tidegate. It looks at every reading for every step.
+//! That computation shares no code with Tidegate. It looks at every reading for every step. Tables turn the paces off,
+//! which `src/cloud/history/tests/random_devices.rs` covers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,6 +25,10 @@ const FIRST_TABLES: &str = r#"
 [[series]]
 series = "s*"
 counter = true
+
+[[series]]
+device = "lasting-*"
+silent_after = "25h"
 
 [[series]]
 device = "brief-*"

@@ -123,5 +123,10 @@ fn last_value(series: &SeriesView, device: &DeviceView) -> String {
         Some(number) if !is_boolean => rounded_quantity(number, series.unit.as_deref(), &limits(series, device)),
         _ => series.text.clone(),
     };
-    format!("{} {value}", series.label.as_ref().unwrap_or(&series.name))
+    let name = series.label.as_ref().unwrap_or(&series.name);
+    if series.is_stale && series.has_value {
+        format!("{name} was {value} ({})", ago(Some(&Timestamp::from_unix_ms(series.at_ms).to_string())))
+    } else {
+        format!("{name} {value}")
+    }
 }

@@ -149,6 +149,9 @@ impl<'d> Blocks<'d> {
         mut buckets: &[(i64, Summary)],
         mut combine: impl FnMut(i64, Summary, &Summary) -> Summary,
     ) -> Result<i64> {
+        if self.level.id == Level::HOURS.id {
+            self.recent.database.known_paces.outdate(self.recent.series_id);
+        }
         let mut added_bytes = 0;
         while let Some((first_slot, _)) = buckets.first() {
             let number = self.level.block_of(*first_slot);

@@ -54,6 +54,15 @@ pub struct SeriesRow {
     pub last: LastValue,
 }
 
+/// As much of a series as it takes to read its pace.
+#[derive(Clone, Copy)]
+pub struct SeriesOutline {
+    pub id: i64,
+    /// The times of its earliest reading and of its last value.
+    pub first_ms: i64,
+    pub last_ms: i64,
+}
+
 /// The names that identify a series.
 pub struct SeriesNames {
     gateway: String,
@@ -156,10 +165,12 @@ impl Catalog<'_> {
         select_all(self.sql, "select name from series where device = ?", [device_id], |row| row.get(0))
     }
 
-    /// Returns the IDs of the series of a device that have the newest values.
-    pub fn newest_series(&self, device_id: i64, limit: i64) -> Result<Vec<i64>> {
-        let query = "select id from series where device = ? order by at_ms desc limit ?";
-        select_all(self.sql, query, [device_id, limit], |row| row.get(0))
+    /// Returns the series of a device that have the newest values, with their names.
+    pub fn newest_series(&self, device_id: i64, limit: i64) -> Result<Vec<(String, SeriesOutline)>> {
+        let query = "select name, id, first_ms, at_ms from series where device = ? order by at_ms desc, name limit ?";
+        select_all(self.sql, query, [device_id, limit], |row| {
+            Ok((row.get(0)?, SeriesOutline { id: row.get(1)?, first_ms: row.get(2)?, last_ms: row.get(3)? }))
+        })
     }
 
     /// Returns the IDs and names of the series that follow the one with `id`.

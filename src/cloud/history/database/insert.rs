@@ -141,6 +141,9 @@ impl Database {
             return Ok(());
         };
 
+        if let Some(upload) = series.upload {
+            self.add_upload(series_id, upload)?;
+        }
         let minutes_from_ms = self.kept_from_ms(Level::MINUTES, share.halvings, now.retention_ms);
         for (level, buckets) in level::summarize(Readings { samples: &samples, summaries: &summaries }, minutes_from_ms)
         {

@@ -14,6 +14,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension as _, Params, Result, Row};
 
 use self::activity::DeviceActivity;
+use self::arrivals::{ArrivalState, Arrivals};
 use self::blocks::Blocks;
 use self::bookmarks::Bookmarks;
 use self::catalog::Catalog;
@@ -21,6 +22,7 @@ use self::checksum::UnsavedSum;
 use self::closing::{Closer, WaitingBlocks};
 use self::deaths::DeviceDeaths;
 use self::file::FILE;
+use self::known_paces::KnownPaces;
 use self::period_file::PeriodFile;
 use self::periods::{DamagedFiles, FileKey, Readers};
 use self::quota::Quota;
@@ -37,6 +39,7 @@ use tidegate_common::sys::retention_clock::RetentionClock;
 use tidegate_readings::series::SeriesTables;
 
 pub mod activity;
+mod arrivals;
 mod block_format;
 pub mod blocks;
 pub mod bookmarks;
@@ -47,6 +50,7 @@ mod deaths;
 pub mod erasure;
 pub mod file;
 mod insert;
+pub mod known_paces;
 pub mod period_file;
 pub mod periods;
 mod quota;
@@ -221,6 +225,8 @@ pub struct Database {
     /// Whether the changed blocks have reached their limit since the last commit.
     has_filled_memory: Cell<bool>,
     cache: RefCell<BlockCache>,
+    known_paces: KnownPaces,
+    arrival_state: ArrivalState,
     waiting: RefCell<BTreeMap<FileKey, WaitingBlocks>>,
     /// The files for which the disk had no room, with the running time of their next attempt.
     postponed: BTreeMap<FileKey, i64>,
@@ -262,6 +268,7 @@ impl Database {
         let committed_changes = sql.total_changes();
         let quota = load_quota(&sql)?;
         let tables = Arc::new(tables::load(&sql)?);
+        let arrival_state = ArrivalState::load(&sql)?;
         let waiting = RefCell::new(closing::find_waiting(&sql)?);
         let file_bytes = sql.query_row("select coalesce(sum(bytes), 0) from files", [], |row| row.get(0))?;
         let peak_bytes: Option<i64> = select_one(&sql, "select peak_bytes from room", [], |row| row.get(0))?;
@@ -280,6 +287,8 @@ impl Database {
             needs_commit: Cell::new(false),
             has_filled_memory: Cell::new(false),
             cache: RefCell::default(),
+            known_paces: KnownPaces::default(),
+            arrival_state,
             waiting,
             postponed: BTreeMap::new(),
             readers: RefCell::default(),
@@ -379,6 +388,14 @@ impl Database {
 
     pub fn activity(&self, device_id: i64) -> DeviceActivity<'_> {
         DeviceActivity { sql: &self.sql, device_id }
+    }
+
+    pub fn arrivals(&self) -> Arrivals<'_> {
+        Arrivals { sql: &self.sql, state: &self.arrival_state }
+    }
+
+    pub fn known_paces(&self) -> &KnownPaces {
+        &self.known_paces
     }
 
     fn series_rows(&self) -> SeriesRows<'_> {

@@ -251,6 +251,8 @@ impl Database {
             self.shares().count(gateway, level, -freed_bytes)?;
         }
         self.repairs().remove(id)?;
+        self.known_paces.remove(id);
+        self.delete_upload(id)?;
         let name: String =
             self.sql.query_row("delete from series where id = ? returning name", [id], |row| row.get(0))?;
         self.release_entries(gateway, name.len())

@@ -32,7 +32,7 @@ fn order_and_filters_cover_all_pages() {
 }
 
 #[test]
-fn device_is_stale_when_silent_or_when_a_steady_one_pauses() {
+fn device_is_stale_by_its_pace_or_its_table() {
     let rig = Rig::new(Settings::default());
     let reading = |device, ago| event("g", device, rig.start - ago, json!({ "t": 1 }));
     rig.store((0..60).rev().map(|step| reading("steady", 2 * HOUR + step * 30 * MINUTE)));

@@ -25,6 +25,7 @@ mod damage;
 mod deaths;
 mod format;
 mod lists;
+mod overdue;
 mod periods;
 mod room;
 mod summaries;

@@ -98,6 +98,8 @@ fn assert_same_steps(rig: &Rig, step_ms: i64) {
         found[2] = right[2].clone();
     }
     summed["summarized"] = json!([]);
+    // A reading is not missed before its summary is due.
+    summed["is_stale"] = direct["is_stale"].clone();
     assert_eq!(summed, direct);
 }
 
@@ -206,7 +208,7 @@ fn new_marker_makes_summaries_approximate_until_a_fetch() {
 #[test]
 fn device_is_not_stale_while_its_next_summary_is_due() {
     let rig = Rig::new(Settings::default());
-    rig.store(Gateway::new(&rig, HOUR).receive((-52..0).map(|half| (half * HOUR / 2, json!(1)))));
+    rig.store(Gateway::new(&rig, HOUR).receive((-12..0).map(|turn| (turn * 10 * MINUTE, json!(5)))));
     let stale =
         || rig.devices("g")["items"].as_array().unwrap().iter().map(|it| it["is_stale"].clone()).collect::<Value>();
     rig.run_for(HOUR);

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::series::Marker;
-use crate::steps::{Activity, Bounds, sum_up};
+use crate::steps::{Activity, Bounds, Deadlines, sum_up};
 
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -22,7 +22,9 @@ fn every(interval_ms: i64, counts: &[f64]) -> Vec<Sample> {
 fn increases(summaries: &[(i64, Summary)], bounds: &Bounds, no_value: &[Marker]) -> Vec<(f64, bool)> {
     let definition = Definition { is_counter: true, no_value, ..Definition::default() };
     let summaries = summaries.iter().map(|(_, summary)| summary);
-    let steps = sum_up(summaries, bounds, &definition, &Activity::default(), i64::MAX).steps;
+    let steps =
+        sum_up(summaries, bounds, &definition, &Deadlines::without_pace(&Activity::default(), &definition), i64::MAX)
+            .steps;
     steps.iter().map(|step| (step.increase.unwrap_or(0.0), step.is_approximate)).collect()
 }
 

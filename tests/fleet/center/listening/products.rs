@@ -168,7 +168,7 @@ fn logger_that_posts_samples_needs_only_its_token() {
     let send = || assert_eq!(post_event(&url, "logger", Some(&token), body), Some(202));
     let said = site.listen_for("", &["stored as logger"], send);
     assert!(said.contains("nothing to propose"), "{said}");
-    site.wait_listed("readings.temp 9");
+    site.wait_listed("readings.temp was 9 (");
     site.wait_listed("warning: watch");
 }
 
