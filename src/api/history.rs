@@ -128,7 +128,8 @@ pub struct DeviceView {
     pub alerts: Vec<OpenAlert>,
     /// When its last event was stored, in Unix milliseconds.
     pub seen_ms: i64,
-    /// The time of its newest reading, or `seen_ms` if that is earlier or there is none.
+    /// The time of its newest reading, or `seen_ms` if that is earlier or there is none. Imported readings count only
+    /// if it has no others.
     pub reading_ms: i64,
     /// The last event's time minus its arrival, if they are more than a minute apart.
     pub clock_offset_ms: Option<i64>,

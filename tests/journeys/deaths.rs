@@ -61,6 +61,30 @@ async fn plug_has_no_power_after_its_will() {
 }
 
 #[tokio::test]
+async fn import_revives_no_dead_device() {
+    let mut plant = Plant::with(PRESETS);
+    let mut plug = plant.gateway.client(Options::v311("plug").will("tele/plug/LWT", "Offline")).await;
+    plug.publish_and_wait("tele/plug/SENSOR", json!({ "Power": 2000 }).to_string()).await;
+    drop(plug);
+    wait_dead(&mut plant, "plug", "Power");
+    let now_s = jiff::Timestamp::now().as_second();
+    crate::imports::import(&plant, format!("time,Power\n{},900\n", now_s + 2), "--device plug");
+    plant.wait_chart("plug", "Power", "900");
+    let list = words(&plant.ok("devices list")).join(" ");
+    assert!(list.contains("plug press-7 stale") && list.contains("Power was 900"), "{list}");
+}
+
+#[tokio::test]
+async fn empty_message_ends_the_value_of_its_topic() {
+    let mut plant = Plant::start();
+    let mut meter = plant.gateway.client(Options::v311("meter")).await;
+    meter.publish_and_wait("devices/meter/power", "900").await;
+    plant.wait_chart("meter", "power", "900");
+    meter.publish_and_wait("devices/meter/power", "").await;
+    plant.wait_output("devices list", "power has no value");
+}
+
+#[tokio::test]
 async fn sparkplug_device_has_no_values_after_its_death() {
     let mut plant = Plant::with(PRESETS);
     let mut node = plant.gateway.client(Options::v311("line")).await;

@@ -51,6 +51,9 @@ pub struct DeviceBatch<'t> {
     pub clock_offset_ms: Option<i64>,
     /// The part of a recent event that gave no readings.
     pub omission: Option<Omission>,
+    /// The times of the newest imported reading, and of the newest other one.
+    pub imported_ms: Option<i64>,
+    pub live_ms: Option<i64>,
     pub activity: Activity,
     pub deaths: Vec<Death>,
     pub series: NameMap<SeriesBatch<'t>>,
@@ -134,6 +137,8 @@ impl<'t> Batch<'t> {
                 series.upload = Some(series.upload.map_or(added, |known| known.merge(added)));
             }
         });
+        let of_origin = if event.is_imported() { &mut device.imported_ms } else { &mut device.live_ms };
+        *of_origin = newest_ms.map(|newest_ms| newest_ms.min(stored_ms + SKEW_MS_MAX)).max(*of_origin);
         if event.is_imported() {
             // An import shows neither that the device is alive now, nor that its clock is slow.
             device.seen_ms = device.seen_ms.max(time.unix_ms().min(stored_ms));
@@ -185,6 +190,7 @@ impl<'t> DeviceBatch<'t> {
         let mut size = 0;
         for (name, series) in summary.series.iter().filter(|(_, series)| series.added > 0) {
             self.activity.add(TimeSpan { min_ms: series.samples.first_ms, max_ms: series.samples.last_ms });
+            self.live_ms = self.live_ms.max(Some(series.samples.last_ms));
             size += SAMPLES_PER_SUMMARY;
             let batch = get_or_add(&mut self.series, name, &mut size, || new_series(name));
             batch.add_summary(series, summary.window, now_ms);

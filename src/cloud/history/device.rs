@@ -30,8 +30,9 @@ pub fn view(
     now_ms: i64,
 ) -> Result<DeviceView> {
     let last_span = database.activity(row.id).last()?;
-    let reading_ms = last_span.map_or(row.seen_ms, |span| span.max_ms.min(row.seen_ms));
-    let is_dead = database.deaths(row.id).is_dead()?;
+    let live_ms = database.arrivals().live_ms(row.id);
+    let reading_ms = last_span.map(|span| span.max_ms).into_iter().chain(live_ms).fold(row.seen_ms, i64::min);
+    let is_dead = database.deaths(row.id).is_dead(live_ms)?;
     let outline = DeviceOutline {
         id: row.id,
         name: &row.name,
@@ -47,7 +48,8 @@ pub fn view(
     // A death has already taken the values that it ends. Its notice holds, and so do the other devices of a node.
     let is_only_dead = is_dead && !gateway.is_out_of_reach();
     for view in &mut series {
-        view.is_stale = is_removed || (is_stale && !is_only_dead);
+        let is_imported = live_ms.is_some_and(|live_ms| view.at_ms > live_ms);
+        view.is_stale = is_removed || (is_stale && (is_imported || !is_only_dead));
         if !view.is_stale
             && view.has_value
             && let Some(saved) = database.catalog().series_named(row.id, &view.name)?

@@ -56,7 +56,9 @@ fn read_known_devices(history: &History, devices: &mut Vec<KnownDevice>) -> Resu
 
 fn with_series(history: &History, row: DeviceRow) -> Result<KnownDevice, HistoryError> {
     let DeviceRow { id, gateway, name, seen_ms, .. } = row;
-    let rows = history.with_database(|database| database.catalog().series_as_sent(id))?;
+    let (rows, live_ms) = history
+        .with_database(|database| Ok((database.catalog().series_as_sent(id)?, database.arrivals().live_ms(id))))?;
+    let seen_ms = live_ms.unwrap_or(seen_ms);
     Ok(KnownDevice { gateway, name, seen_ms, series: rows.into_iter().map(to_known).collect() })
 }
 

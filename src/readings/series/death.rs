@@ -29,7 +29,7 @@ pub const END: &str = "tgend";
 pub enum End {
     /// The event is an MQTT will (MQTT 5.0 §3.1.2.5), so its device is dead, whatever the payload says.
     Will,
-    /// The event has cleared a retained message (MQTT 5.0 §3.3.1.3). It is a null in the series of its topic.
+    /// The event is an empty MQTT message, which may clear a retained one (MQTT 5.0 §3.3.1.3). It is a null in the series of its topic.
     Emptied,
     /// A new mapping stores the device's topics under another name, so the device is removed.
     Replaced,

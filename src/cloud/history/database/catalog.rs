@@ -2,6 +2,7 @@
 
 use rusqlite::{Connection, Result, Row, params};
 
+use super::arrivals::Arrivals;
 use super::deaths::DeviceDeaths;
 use super::retention::CROWDED_MS;
 use super::{select_all, select_one};
@@ -15,6 +16,7 @@ const NAMED_MAX: i64 = 10;
 /// Read access to the tables `gateways`, `devices` and `series`.
 pub struct Catalog<'d> {
     pub(super) sql: &'d Connection,
+    pub(super) arrivals: Arrivals<'d>,
 }
 
 pub struct DeviceRow {
@@ -36,6 +38,7 @@ pub struct DeviceOutline<'r> {
     pub name: &'r str,
     pub gateway: &'r str,
     /// The time of its newest reading, or when its last event was stored if that is earlier or there is no reading.
+    /// Imported readings count only if it has no others.
     pub reading_ms: i64,
     /// The last value of the series that was asked for.
     pub last: Option<LastValue>,
@@ -103,12 +106,13 @@ impl Catalog<'_> {
             if has_deaths && let Some((series, last)) = series.zip(last.as_mut()) {
                 self.deaths(id).apply_to(series, last)?;
             }
-            let is_dead = has_deaths && self.deaths(id).is_dead()?;
+            let live_ms = self.arrivals.live_ms(id);
+            let is_dead = has_deaths && self.deaths(id).is_dead(live_ms)?;
             visit(&DeviceOutline {
                 id,
                 name,
                 gateway,
-                reading_ms: row.get(3)?,
+                reading_ms: row.get::<_, i64>(3)?.min(live_ms.unwrap_or(i64::MAX)),
                 last,
                 is_dead,
                 may_be_removed: has_deaths,

@@ -68,8 +68,8 @@ impl DeviceDeaths<'_> {
     }
 
     /// Returns whether the device has had no reading since its last death. A Sparkplug node also counts as dead while
-    /// one of the devices of its present session is.
-    pub fn is_dead(&self) -> Result<bool> {
+    /// one of the devices of its present session is. Readings after `live_ms` were imported, and do not count.
+    pub fn is_dead(&self, live_ms: Option<i64>) -> Result<bool> {
         let recent = format!(
             "select at_ms, prefix, notice from deaths where device = ?1 and at_ms <= {SEEN_MS} + {SKEW_MS_MAX}
              and prefix not like '%.' order by at_ms desc limit {RECENT_MAX}"
@@ -83,8 +83,8 @@ impl DeviceDeaths<'_> {
             if checked.contains(&prefix) {
                 continue;
             }
-            let is_revived =
-                self.sql.prepare_cached(revival)?.exists(params![self.device_id, prefix, at_ms, UNIT_SERIES])?;
+            let is_revived = live_ms.is_none_or(|live_ms| live_ms > at_ms)
+                && self.sql.prepare_cached(revival)?.exists(params![self.device_id, prefix, at_ms, UNIT_SERIES])?;
             if !is_revived || prefix.is_empty() {
                 return Ok(!is_revived);
             }

@@ -101,6 +101,7 @@ impl Database {
         for death in device.deaths.iter().filter(|death| death.at_ms >= kept_from_ms) {
             gateway.share.count(Level::HOURS, self.deaths(device_id).add(death)?);
         }
+        self.arrival_writer().note_imports(device_id, device)?;
         for (series_name, series) in device.series.iter() {
             self.add_series(&mut gateway.share, device_id, series_name, series, now)?;
         }
@@ -142,7 +143,7 @@ impl Database {
         };
 
         if let Some(upload) = series.upload {
-            self.add_upload(series_id, upload)?;
+            self.arrival_writer().add_upload(series_id, upload)?;
         }
         let minutes_from_ms = self.kept_from_ms(Level::MINUTES, share.halvings, now.retention_ms);
         for (level, buckets) in level::summarize(Readings { samples: &samples, summaries: &summaries }, minutes_from_ms)

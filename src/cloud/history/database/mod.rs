@@ -14,7 +14,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension as _, Params, Result, Row};
 
 use self::activity::DeviceActivity;
-use self::arrivals::{ArrivalState, Arrivals};
+use self::arrivals::{ArrivalState, ArrivalWriter, Arrivals};
 use self::blocks::Blocks;
 use self::bookmarks::Bookmarks;
 use self::catalog::Catalog;
@@ -379,7 +379,7 @@ impl Database {
     }
 
     pub fn catalog(&self) -> Catalog<'_> {
-        Catalog { sql: &self.sql }
+        Catalog { sql: &self.sql, arrivals: self.arrivals() }
     }
 
     pub fn blocks(&self, series_id: i64, level: Level) -> Blocks<'_> {
@@ -392,6 +392,10 @@ impl Database {
 
     pub fn arrivals(&self) -> Arrivals<'_> {
         Arrivals { sql: &self.sql, state: &self.arrival_state }
+    }
+
+    fn arrival_writer(&mut self) -> ArrivalWriter<'_> {
+        ArrivalWriter { database: self }
     }
 
     pub fn known_paces(&self) -> &KnownPaces {
@@ -410,6 +414,10 @@ impl Database {
     pub fn note_removal(&mut self, gateway: &str, pattern: &str, at_ms: i64) -> Result<()> {
         for device_id in self.catalog().devices_matching(gateway, pattern)? {
             self.shares().count(gateway, Level::HOURS, self.deaths(device_id).add_removal(at_ms)?)?;
+            // A device that only has imports must not come back with the next one either.
+            if self.arrivals().live_ms(device_id).is_none() {
+                self.arrival_writer().delete_import(device_id)?;
+            }
             self.needs_commit.set(true);
         }
         Ok(())

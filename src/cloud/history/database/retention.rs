@@ -252,7 +252,7 @@ impl Database {
         }
         self.repairs().remove(id)?;
         self.known_paces.remove(id);
-        self.delete_upload(id)?;
+        self.arrival_writer().delete_upload(id)?;
         let name: String =
             self.sql.query_row("delete from series where id = ? returning name", [id], |row| row.get(0))?;
         self.release_entries(gateway, name.len())
@@ -261,6 +261,7 @@ impl Database {
     /// The device must have no series.
     pub(super) fn delete_device(&mut self, id: i64, gateway: &str) -> Result<()> {
         self.delete_activity(id, gateway)?;
+        self.arrival_writer().delete_import(id)?;
         self.shares().count(gateway, Level::HOURS, -self.deaths(id).delete(&(i64::MIN..i64::MAX))?)?;
         let name: String =
             self.sql.query_row("delete from devices where id = ? returning name", [id], |row| row.get(0))?;

@@ -3,6 +3,8 @@
 use super::*;
 use crate::device_counts::DeviceCounter;
 use crate::key_values::{self, SiteRules};
+use tidegate_api::history::DeviceView;
+use tidegate_common::formats::Sample;
 
 /// Returns an event of the device `d` for every ten minutes in `range`, which is relative to the start.
 fn every_ten_minutes(rig: &Rig, range: Range<i64>, data: &Value) -> Vec<Value> {
@@ -15,6 +17,11 @@ fn uploaded(rig: &Rig, mut events: Vec<Value>, offset_ms: i64) -> Vec<Value> {
         event["extensions"] = json!({ "tgreceived": Timestamp::from_unix_ms(rig.start + offset_ms) });
     }
     events
+}
+
+fn imported(mut event: Value) -> Value {
+    event["extensions"] = json!({ "tgimported": "true" });
+    event
 }
 
 /// Returns the state of the device, and the names of its stale series.
@@ -142,4 +149,59 @@ fn silent_after_turns_the_pace_off() {
     rig.store(every_ten_minutes(&rig, -20 * HOUR..-12 * HOUR, &json!({ "t": 4 })));
     assert_eq!(state(&rig), json!(["ok", []]));
     assert_eq!(last_step_ms(&rig, &rig.series("d", -HOUR..0)[0]), -MINUTE);
+}
+
+#[test]
+fn import_revives_no_device_in_any_order() {
+    for order in [[0, 1], [1, 0]] {
+        let rig = Rig::new(Settings::default());
+        let data = json!({ "t": 4 });
+        let mut live = every_ten_minutes(&rig, -9 * HOUR..-HOUR, &data);
+        live.extend(["dead", "removed"].map(|device| event("g", device, rig.start - 5 * MINUTE, data.clone())));
+        live.push(event("g", "dead", rig.start - 4 * MINUTE, json!({ "status": "offline" })));
+        let rows = ["d", "dead", "file", "removed"].map(|device| imported(event("g", device, rig.start, data.clone())));
+        let rounds = [live, rows.to_vec()];
+        for index in order {
+            rig.store(rounds[index].clone());
+        }
+        let states = || {
+            let query = DeviceQuery { includes_removed: true, ..DeviceQuery::default() };
+            let page = rig.history.devices(&query, &FleetContext::default()).unwrap();
+            let state = |view: &DeviceView| format!("{:?} {}", view.state, view.series[0].is_stale);
+            (Vec::from_iter(page.items.iter().map(state)), page.states.stale)
+        };
+        rig.history.note_removal("g", "removed", rig.start - 3 * MINUTE).unwrap();
+        assert_eq!(states(), (["Stale true", "Stale true", "Ok false", "Removed true"].map(String::from).into(), 2));
+
+        rig.store([event("g", "dead", rig.start - MINUTE, data)]);
+        assert_eq!(states().0[1], "Ok false");
+        assert_eq!(rig.history.progress().quarantined, [""; 0], "the checksum covers the imports");
+    }
+}
+
+#[test]
+fn sample_gains_the_tables_of_uploads_and_imports_and_stays_intact() {
+    // 2026-12-23T05:00:00Z, an hour after the sample's last reading.
+    let rig = Rig::starting_at(1_798_002_000_000, Settings::default());
+    let connect = || rusqlite::Connection::open(rig.dir.path().join("history.db")).unwrap();
+    connect().execute_batch(&Sample::named("history.sql").text()).unwrap();
+    let reading = |ago_ms: i64| event("press-7", "pump-3", rig.start - ago_ms, json!({ "bar": 3 }));
+    // The sample's bookmark has read two files.
+    rig.write_file([]);
+    rig.write_file([]);
+    rig.store(uploaded(&rig, vec![reading(30 * MINUTE)], 0).into_iter().chain([imported(reading(MINUTE))]));
+    assert_eq!(rig.history.progress().quarantined, [""; 0]);
+    assert_eq!(arrived(&rig.series("pump-3", -3 * HOUR..0)[0]).len(), 4);
+
+    rig.history.close_database();
+    let row = |query: &str| connect().query_row(query, [], |row| row.get::<_, String>(0)).unwrap();
+    assert_eq!(row("select concat(user_version) from pragma_user_version"), "8");
+    assert_eq!(
+        row("select concat_ws(' ', series, first_ms, last_ms, delay_ms) from uploads"),
+        "1 1798002000000 1798002000000 1800000"
+    );
+    assert_eq!(
+        row("select concat_ws(' ', device, imported_ms, live_ms) from imports"),
+        "1 1798001940000 1798000200000"
+    );
 }

@@ -114,18 +114,19 @@ impl MessageOrigin {
         traffic::Sender { protocol, device: self.device.clone(), client: self.client.clone() }
     }
 
-    /// Adds the attributes that say how `message` has arrived: as a replay, as a will, or to clear its topic.
+    /// Adds the attributes that say how `message` has arrived: as a replay, as a will, or without a payload.
     fn mark_arrival(&self, event: &mut Event, message: &AppMessage, format: Payload) {
         if self.age == Age::Replay {
             retained::mark(event);
         }
-        // A bridge gets no retain flag with a live message.
-        let may_be_retained = message.retain || matches!(self.subject_rule, SubjectRule::Trust);
+        // A CloudEvent without data says all in its attributes.
+        let is_cloud_event =
+            || message.properties.iter().flat_map(|all| &all.user).any(|(name, _)| name == "specversion");
         match self.subject_rule {
             // Sparkplug has its own rules for both.
             _ if format == Payload::SparkplugB => {}
             SubjectRule::Will(_) => mark_end(event, End::Will),
-            _ if message.payload.is_empty() && may_be_retained => mark_end(event, End::Emptied),
+            _ if message.payload.is_empty() && (message.retain || !is_cloud_event()) => mark_end(event, End::Emptied),
             _ => {}
         }
     }
