@@ -45,6 +45,16 @@ fn steps_of_a_month_follow_the_local_calendar() {
     plant.fails("export --device meter --step month", "1mo for a month");
 }
 
+#[test]
+fn steps_right_after_an_import_have_all_its_rows() {
+    let plant = Plant::start();
+    let start_s = (jiff::Timestamp::now().as_second() / 86_400 - 30) * 86_400;
+    let rows: String = (0..1440).map(|minute| format!("{},{minute}\n", start_s + minute * 60)).collect();
+    crate::imports::import(&plant, format!("time,level\n{rows}"), "--device tank");
+    let csv = plant.ok("export --device tank --step 1d --time-zone UTC");
+    assert_eq!(columns(&csv, &["max", "count"]), ["1439.0 1440"]);
+}
+
 /// Returns the columns with these `names` of each row, with spaces between them.
 fn columns(csv: &str, names: &[&str]) -> Vec<String> {
     let mut lines = csv.lines();

@@ -48,7 +48,7 @@ Dates and times without a zone are in that of --time-zone, and --to DATE include
 has the names of the series.
 
 Exit codes: 0 success; 1 the export lacks damaged events, or nothing matches and the file is left as it was; 64
-rejected; 75 the server is unreachable, or the export broke off.";
+rejected; 75 the server is unreachable, its history stays behind, or the export broke off.";
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(group(clap::ArgGroup::new("computed").args(["step", "inputs"])))]

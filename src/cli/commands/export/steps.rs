@@ -41,7 +41,7 @@ const COLUMNS: [&str; 14] = [
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
 const STEP_MS_MAX: i64 = 366 * DAY_MS;
-/// Time for which an export waits for a history that has just started, or has come back from the backup.
+/// Time for which an export waits for a history that is behind, as after an import or a start.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// An export without rows ends with this error, which keeps an earlier file.
@@ -183,14 +183,23 @@ fn csv_row(
     ])
 }
 
-/// Waits until history has caught up once.
+/// Waits until history has all events that are stored by now.
 fn wait_for_history(cloud: &CloudClient) -> Result<(), CliError> {
     let started = Instant::now();
-    while cloud.get::<DevicePage>(Operation::ListDevices)?.progress.complete_ms.is_none() {
+    let complete_ms = || -> Result<Option<i64>, CliError> {
+        Ok(cloud.get::<DevicePage>(Operation::ListDevices)?.progress.complete_ms)
+    };
+    // The two machines' clocks may differ, so this counts history's rounds. The first may have begun too early.
+    let mut rounds = 0;
+    let mut last_ms = complete_ms()?;
+    while rounds < 2 {
         if started.elapsed() > CATCH_UP_TIMEOUT {
             return Err(CliError::temporary("history is still reading the stored events; try again later"));
         }
         std::thread::sleep(POLL_INTERVAL);
+        let next_ms = complete_ms()?;
+        rounds += usize::from(next_ms.is_some() && next_ms != last_ms);
+        last_ms = next_ms;
     }
     Ok(())
 }

@@ -104,8 +104,9 @@ fn send(shared: &ApiContext, file: Vec<u8>) -> Response {
 
 impl LocalHistory<'_> {
     fn write(&self, scope: &Scope, calendar: &Calendar, range_ms: &Range<i64>) -> Result<Vec<u8>, ApiError> {
+        let behind = || ApiError::unavailable("history is still reading the stored events; try again later");
         if self.history.history.progress().complete_ms.is_none() {
-            return Err(ApiError::unavailable("history is still reading the stored events; try again later"));
+            return Err(behind());
         }
         // Without the fleet's labels, the record would have IDs in the place of names.
         self.shared.control.descriptions.current()?;
@@ -113,6 +114,9 @@ impl LocalHistory<'_> {
         let dir = self.shared.config.history_dir().ok_or(QueryError::NoHistory)?;
         let reader = StepReader::new(self, scope, calendar)?;
         let record = Record::read(&reader, range_ms, Limits { dir, values_max: VALUES_MAX, ..Limits::default() })?;
+        if record.is_empty() && reader.progress.behind_bytes > 0 {
+            return Err(behind());
+        }
         if record.is_empty() {
             return Err(ApiError::not_found("there are no readings in this month; choose another one"));
         }
