@@ -208,6 +208,8 @@ pub struct RuleLimit {
     pub severity: Severity,
     pub above: Option<f64>,
     pub below: Option<f64>,
+    /// The limit applies only while this holds, as in "running is true".
+    pub condition: Option<String>,
 }
 
 /// An episode in a chart. Its times are Unix milliseconds.

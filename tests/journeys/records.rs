@@ -138,6 +138,18 @@ fn record_takes_no_extreme_from_the_month_before() {
     assert_eq!(Vec::from_iter(rows.take(2)), expected);
 }
 
+#[test]
+#[ignore = "needs Python"]
+fn chart_and_record_show_a_limit_with_its_condition() {
+    let mut plant = Plant::start();
+    plant.ok("alerts set dry --series bar --below 2 --while running=true");
+    plant.post("pump", json!({ "running": false, "bar": 0 }));
+    let chart = plant.server.wait_until("/v1/series?device=pump", |chart| chart["series"][0]["limits"][0].is_object());
+    assert_eq!(chart["series"][0]["limits"][0]["condition"], "running is true");
+    let summary = export(&plant, "--from 1h")["Summary"].to_string();
+    assert!(summary.contains("below 2 while running is true"), "{summary}");
+}
+
 /// The fridge's probe is dead from its first hour to its twenty-first.
 fn post_a_day(plant: &mut Plant, start_s: i64) {
     plant.post("fridge", json!([{ "n": "lid", "vs": "shut", "t": start_s }]));

@@ -74,6 +74,7 @@ impl FleetContext {
             severity: rule.severity,
             above: rule.above,
             below: rule.below,
+            condition: rule.precondition.as_ref().map(ToString::to_string),
         };
         self.rules.iter().filter(applies).map(to_limit).collect()
     }

@@ -103,9 +103,9 @@ export const totalIncrease = (series) =>
 function limitsOf(all) {
   const limits = all
     .flatMap((series) => series.limits)
-    .flatMap(({ rule, severity, above, below }) => [
-      { rule, severity, side: "above", value: above },
-      { rule, severity, side: "below", value: below },
+    .flatMap(({ above, below, ...limit }) => [
+      { ...limit, side: "above", value: above },
+      { ...limit, side: "below", value: below },
     ])
     .flatMap(({ value, ...limit }) => (value === null ? [] : [{ ...limit, value }]));
   return [...new Map(limits.map((limit) => [`${limit.rule} ${limit.side}`, limit])).values()];
@@ -267,9 +267,9 @@ function episodes(lines, { x, to, height }) {
  * @param {Series[]} all
  */
 export function marksKey(all) {
-  const limits = limitsOf(all).map(({ rule, severity, side, value }) => [
+  const limits = limitsOf(all).map(({ rule, severity, side, value, condition }) => [
     `limit ${severity}`,
-    `${rule}: ${side} ${withUnit(all[0], short(value))}`,
+    `${rule}: ${side} ${withUnit(all[0], short(value))}${condition ? ` while ${condition}` : ""}`,
   ]);
   const marked = all.flatMap((series) => series.episodes);
   const shaded = SEVERITIES.flatMap((severity) => {

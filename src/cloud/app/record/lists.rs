@@ -388,12 +388,13 @@ fn outcome_of(episode: &EpisodeView) -> &'static str {
     }
 }
 
-/// Shows whether "no alarm" means anything, with a text such as "above 8, below 2".
+/// Shows whether "no alarm" means anything, with a text such as "above 8, below 2 while running is true".
 fn describe_limits(series: &SeriesView) -> String {
     let mut parts = Vec::new();
     for limit in &series.limits {
-        parts.extend(limit.above.map(|number| format!("above {number}")));
-        parts.extend(limit.below.map(|number| format!("below {number}")));
+        let condition = limit.condition.as_ref().map(|condition| format!(" while {condition}")).unwrap_or_default();
+        parts.extend(limit.above.map(|number| format!("above {number}{condition}")));
+        parts.extend(limit.below.map(|number| format!("below {number}{condition}")));
     }
     parts.join(", ")
 }
