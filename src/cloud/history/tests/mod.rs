@@ -27,6 +27,7 @@ mod format;
 mod lists;
 mod overdue;
 mod periods;
+mod random_devices;
 mod room;
 mod summaries;
 mod units;
