@@ -121,14 +121,15 @@ pub struct DeviceView {
     /// The labels that operators have given it. The label `name` is the name that people see.
     pub labels: Labels,
     pub state: DeviceState,
-    /// Whether its readings are overdue, it was declared dead, or its gateway is offline. False once it is removed.
+    /// Whether it is silent, it was declared dead, or its gateway is offline. False once it is removed.
     pub is_stale: bool,
     pub is_gateway_offline: bool,
     /// Its alerts that fire, the most severe first. A list of devices has up to three of each.
     pub alerts: Vec<OpenAlert>,
     /// When its last event was stored, in Unix milliseconds.
     pub seen_ms: i64,
-    /// The time of its newest reading, or `seen_ms` if that is earlier or there is none.
+    /// The time of its newest reading, or `seen_ms` if that is earlier or there is none. Imported readings count only
+    /// if it has no others.
     pub reading_ms: i64,
     /// The last event's time minus its arrival, if they are more than a minute apart.
     pub clock_offset_ms: Option<i64>,
@@ -162,16 +163,25 @@ pub struct SeriesView {
     pub number: Option<f64>,
     /// False if the last reading says that there is no value.
     pub has_value: bool,
-    /// The time without a reading of the device after which a value no longer holds, in milliseconds.
+    /// Whether the last value is not known to hold now: it is overdue, its device is silent or removed, or its gateway
+    /// is offline.
+    #[serde(default)]
+    pub is_stale: bool,
+    /// The pause of the device after which a value ends, in milliseconds. Unless a table sets it, a pace replaces it.
     pub silent_after_ms: i64,
     /// The number of readings in the range, of any kind.
     pub readings: i64,
     /// Width of a step, in milliseconds. The first and the last step end with the range, and a local day can differ.
     /// With `step=1mo`, it is 31 days, and each step is a calendar month.
     pub step_ms: i64,
-    /// The start, minimum, mean, maximum and count of each step that has numbers. The mean is weighted by time. The
-    /// count is 0 where an earlier number only holds.
+    /// The start, minimum, mean, maximum and count of each step that has numbers. The extremes are readings of the
+    /// step, and the mean is weighted by time. The count is 0 where an earlier number only holds, which then fills all
+    /// three.
     pub points: Vec<(i64, f64, f64, f64, i64)>,
+    /// The starts of the steps that rest on the number from before them: it has most of their time, or pulls their mean
+    /// beyond their extremes.
+    #[serde(default)]
+    pub carried: Vec<i64>,
     /// For a counter, the start and the increase of each of those steps, and of the steps in gaps between numbers.
     pub increases: Vec<(i64, f64)>,
     /// For a boolean, the start of each of those steps, and the time for which it was true, in milliseconds.
@@ -198,6 +208,8 @@ pub struct RuleLimit {
     pub severity: Severity,
     pub above: Option<f64>,
     pub below: Option<f64>,
+    /// The limit applies only while this holds, as in "running is true".
+    pub condition: Option<String>,
 }
 
 /// An episode in a chart. Its times are Unix milliseconds.

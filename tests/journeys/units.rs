@@ -20,8 +20,8 @@ fn change_of_unit_relabels_no_past_value_and_is_notified() {
     plant.wait_chart("fridge", "t", "39");
 
     let mut steps = columns(&plant.ok("export --device fridge --step 1d --time-zone UTC"), &["min", "max", "unit"]);
-    // Around midnight, a value holds on two days.
-    steps.dedup();
+    // Around midnight, a value also holds on a day without a reading, which has no extremes.
+    steps.retain(|step| !step.starts_with(' '));
     assert_eq!(steps, ["39.0 39.0 °F", "4.0 4.0 °C"]);
     phone.wait_line("t has changed its unit from °C to °F");
 }
@@ -43,6 +43,16 @@ fn steps_of_a_month_follow_the_local_calendar() {
         ["01-01T00:00:00+01:00 2", "02-01T00:00:00+01:00 1", "03-01T00:00:00+01:00 1", "04-01T00:00:00+02:00 1"];
     assert_eq!(columns(&csv, &["start", "count"]), expected.map(|step| format!("{year}-{step}")));
     plant.fails("export --device meter --step month", "1mo for a month");
+}
+
+#[test]
+fn steps_right_after_an_import_have_all_its_rows() {
+    let plant = Plant::start();
+    let start_s = (jiff::Timestamp::now().as_second() / 86_400 - 30) * 86_400;
+    let rows: String = (0..1440).map(|minute| format!("{},{minute}\n", start_s + minute * 60)).collect();
+    crate::imports::import(&plant, format!("time,level\n{rows}"), "--device tank");
+    let csv = plant.ok("export --device tank --step 1d --time-zone UTC");
+    assert_eq!(columns(&csv, &["max", "count"]), ["1439.0 1440"]);
 }
 
 /// Returns the columns with these `names` of each row, with spaces between them.

@@ -3,6 +3,7 @@
 //! The tables' markers for "no value" apply here. Numbers are not scaled, so that a new scale applies to all the past.
 
 use super::name_map::NameMap;
+use super::upload::Upload;
 use super::windows::{self, SAMPLES_PER_SUMMARY};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
@@ -50,6 +51,9 @@ pub struct DeviceBatch<'t> {
     pub clock_offset_ms: Option<i64>,
     /// The part of a recent event that gave no readings.
     pub omission: Option<Omission>,
+    /// The times of the newest imported reading, and of the newest other one.
+    pub imported_ms: Option<i64>,
+    pub live_ms: Option<i64>,
     pub activity: Activity,
     pub deaths: Vec<Death>,
     pub series: NameMap<SeriesBatch<'t>>,
@@ -68,6 +72,8 @@ pub struct SeriesBatch<'t> {
     /// The parts that the gateway's summaries add, in the order of arrival.
     pub summaries: Vec<Summary>,
     pub last: LastValue,
+    /// The last upload among these readings.
+    pub upload: Option<Upload>,
 }
 
 /// The last value of a series, as the device sent it.
@@ -113,6 +119,9 @@ impl<'t> Batch<'t> {
             device.deaths.push(death);
             self.size += SAMPLES_PER_ENTRY;
         }
+        let arrival_ms = event.extensions.tgreceived.unwrap_or(event.time).unix_ms();
+        // An arrival in the future has its time from a wrong clock, and would hide all later uploads.
+        let may_be_upload = !event.is_imported() && arrival_ms <= stored_ms + SKEW_MS_MAX;
         let mut newest_ms = None;
         let omission = series::for_each_reading(&event, &mut |reading| {
             let at_ms = reading.time.unix_ms();
@@ -122,8 +131,14 @@ impl<'t> Batch<'t> {
             }
             self.size += if reading.value == Value::State { SAMPLES_PER_STATE } else { 1 };
             let new_series = || new_series(reading.series);
-            get_or_add(&mut device.series, reading.series, &mut self.size, new_series).add(&reading, self.now_ms);
+            let series = get_or_add(&mut device.series, reading.series, &mut self.size, new_series);
+            series.add(&reading, self.now_ms);
+            if may_be_upload && let Some(added) = Upload::of(at_ms, arrival_ms) {
+                series.upload = Some(series.upload.map_or(added, |known| known.merge(added)));
+            }
         });
+        let of_origin = if event.is_imported() { &mut device.imported_ms } else { &mut device.live_ms };
+        *of_origin = newest_ms.map(|newest_ms| newest_ms.min(stored_ms + SKEW_MS_MAX)).max(*of_origin);
         if event.is_imported() {
             // An import shows neither that the device is alive now, nor that its clock is slow.
             device.seen_ms = device.seen_ms.max(time.unix_ms().min(stored_ms));
@@ -175,6 +190,7 @@ impl<'t> DeviceBatch<'t> {
         let mut size = 0;
         for (name, series) in summary.series.iter().filter(|(_, series)| series.added > 0) {
             self.activity.add(TimeSpan { min_ms: series.samples.first_ms, max_ms: series.samples.last_ms });
+            self.live_ms = self.live_ms.max(Some(series.samples.last_ms));
             size += SAMPLES_PER_SUMMARY;
             let batch = get_or_add(&mut self.series, name, &mut size, || new_series(name));
             batch.add_summary(series, summary.window, now_ms);

@@ -74,12 +74,18 @@ impl FleetContext {
             severity: rule.severity,
             above: rule.above,
             below: rule.below,
+            condition: rule.precondition.as_ref().map(ToString::to_string),
         };
         self.rules.iter().filter(applies).map(to_limit).collect()
     }
 }
 
 impl GatewayContext {
+    /// Returns whether newer readings may exist that the server does not get.
+    pub fn is_out_of_reach(&self) -> bool {
+        self.is_offline || self.has_failed
+    }
+
     pub fn is_firing(&self, device: &str, series: &str) -> bool {
         self.firing.get(&*escape(device)).is_some_and(|firing| firing.contains(&*escape(series)))
     }

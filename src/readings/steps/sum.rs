@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use super::activity::Activity;
 use super::counter::{self, Rise};
+use super::deadlines::Deadlines;
 use super::summary::{Numbers, StateChange, Summary, set_state};
 use crate::series::Definition;
 
@@ -38,12 +38,17 @@ pub struct Step {
 pub struct StepNumbers {
     /// The numbers that arrived. It is 0 if an earlier one only held.
     pub count: i64,
+    /// The extremes are those of the numbers that arrived. Without any, both are the number that held.
     pub min: f64,
-    /// Weighted by time. If no number held for any time, it is the last one.
+    /// Weighted by time, so it includes the number from before the step. If no number held for any time, it is the last
+    /// one.
     pub mean: f64,
     pub max: f64,
     /// The time for which a number held, in milliseconds.
     pub held_ms: i64,
+    /// Whether the step rests on the number from before it: that has most of the time, or pulls the mean beyond the
+    /// extremes.
+    pub is_carried: bool,
 }
 
 impl Bounds {
@@ -98,18 +103,16 @@ impl Bounds {
 ///
 /// `summaries` are in order, do not overlap, and are not scaled. They include the last one before the range, and for a
 /// counter the [`counter::COMPARED_HOURS`] on both sides.
-/// `activity` is that of the whole device. The last value holds until `now_ms` at most.
+/// The last value holds until `now_ms` at most.
 pub fn sum_up<'s>(
     summaries: impl Iterator<Item = &'s Summary> + Clone,
     bounds: &Bounds,
     definition: &Definition<'_>,
-    activity: &Activity,
+    deadlines: &Deadlines,
     now_ms: i64,
 ) -> Steps {
     let mut sum = Sum {
         bounds,
-        silences_ms: activity.silences_ms(definition.silent_after_ms),
-        silent_after_ms: definition.silent_after_ms,
         totals: vec![Total::default(); bounds.step_count()],
         has_states: summaries.clone().any(|summary| !summary.changes.is_empty()),
     };
@@ -122,9 +125,9 @@ pub fn sum_up<'s>(
     let mut summaries = summaries.peekable();
     while let Some(summary) = summaries.next() {
         sum.add(summary);
-        match summaries.peek() {
-            Some(next) => sum.hold(summary, next.first_ms),
-            None => sum.hold(summary, now_ms),
+        let until_ms = summaries.peek().map_or(now_ms, |next| next.first_ms).min(bounds.range_ms().end);
+        for held_ms in deadlines.held_ms(summary.last_ms, until_ms) {
+            sum.hold(summary, &held_ms, until_ms);
         }
     }
     let steps = sum.totals.iter().zip(&bounds.0).map(|(total, start_ms)| total.to_step(*start_ms, definition));
@@ -138,8 +141,6 @@ pub fn sum_up<'s>(
 /// The steps while they are being filled.
 struct Sum<'b> {
     bounds: &'b Bounds,
-    silences_ms: Vec<i64>,
-    silent_after_ms: i64,
     totals: Vec<Total>,
     /// Whether any summary has a state. Most series have none.
     has_states: bool,
@@ -150,6 +151,10 @@ struct Total {
     readings: i64,
     /// Only the count, the extremes, the last number and the integral are kept up to date.
     numbers: Option<Numbers>,
+    /// The lowest and the highest number that arrived. The extremes of `numbers` include the one from before the step.
+    arrived: Option<[f64; 2]>,
+    /// The time for which the number from before the step held.
+    carried_ms: i64,
     increase: Option<f64>,
     changes: Vec<StateChange>,
     has_uncertain_time: bool,
@@ -168,6 +173,8 @@ impl Sum<'_> {
         total.has_uncertain_time |= summary.has_uncertain_time;
         total.is_approximate |= summary.is_approximate;
         if let Some(numbers) = summary.numbers {
+            let [min, max] = total.arrived.unwrap_or([numbers.min, numbers.max]);
+            total.arrived = Some([min.min(numbers.min), max.max(numbers.max)]);
             total.add(numbers);
         }
         if self.has_states {
@@ -195,39 +202,29 @@ impl Sum<'_> {
         }
     }
 
-    /// Lets the last value of `summary` hold until `until_ms`, or until the device is silent.
-    fn hold(&mut self, summary: &Summary, until_ms: i64) {
-        let silent_ms = self.next_silence_ms(summary.last_ms);
-        let range_ms = self.bounds.range_ms();
-        let from_ms = summary.last_ms.max(range_ms.start);
-        let to_ms = until_ms.min(silent_ms).min(range_ms.end);
+    /// Lets the last value of `summary` hold in `time_ms`. An end before `until_ms` leaves a gap.
+    fn hold(&mut self, summary: &Summary, time_ms: &Range<i64>, until_ms: i64) {
+        let from_ms = time_ms.start.max(self.bounds.range_ms().start);
+        let to_ms = time_ms.end;
         if from_ms >= to_ms {
             return;
         }
         if let Some(state) = summary.held_state() {
             set_state(&mut self.totals[self.bounds.nearest_step(from_ms)].changes, from_ms, Some(state));
-            if silent_ms < until_ms.min(range_ms.end) {
-                set_state(&mut self.totals[self.bounds.nearest_step(silent_ms)].changes, silent_ms, None);
+            if to_ms < until_ms {
+                set_state(&mut self.totals[self.bounds.nearest_step(to_ms)].changes, to_ms, None);
             }
         }
         let Some(number) = summary.held_number() else { return };
         for index in self.bounds.nearest_step(from_ms)..=self.bounds.nearest_step(to_ms - 1) {
             let held_ms = to_ms.min(self.bounds.0[index + 1]) - from_ms.max(self.bounds.0[index]);
-            self.totals[index].is_approximate |= summary.is_approximate;
-            self.totals[index].add(Numbers {
-                count: 0,
-                held_ms,
-                integral: number * held_ms as f64,
-                ..Numbers::of(number)
-            });
+            let total = &mut self.totals[index];
+            total.is_approximate |= summary.is_approximate;
+            if summary.last_ms < self.bounds.0[index] {
+                total.carried_ms += held_ms;
+            }
+            total.add(Numbers { count: 0, held_ms, integral: number * held_ms as f64, ..Numbers::of(number) });
         }
-    }
-
-    /// Returns when the device first counts as silent after a reading at `reading_ms`.
-    fn next_silence_ms(&self, reading_ms: i64) -> i64 {
-        let earliest_ms = reading_ms.saturating_add(self.silent_after_ms);
-        let index = self.silences_ms.partition_point(|silent_ms| *silent_ms < earliest_ms);
-        self.silences_ms.get(index).copied().unwrap_or(earliest_ms)
     }
 }
 
@@ -250,14 +247,16 @@ impl Total {
             let mean = if numbers.held_ms > 0 { numbers.integral / numbers.held_ms as f64 } else { numbers.last };
             // The integral is rounded and can overflow, which could put the mean outside the extremes.
             let mean = mean.max(numbers.min).min(numbers.max);
+            let [min, max] = self.arrived.unwrap_or([numbers.min, numbers.max]);
             // A negative scale swaps the extremes.
-            let [one_end, other_end] = [numbers.min, numbers.max].map(|extreme| definition.scaled(extreme));
+            let [one_end, other_end] = [min, max].map(|extreme| definition.scaled(extreme));
             StepNumbers {
                 count: numbers.count,
                 min: one_end.min(other_end),
                 mean: definition.scaled(mean),
                 max: one_end.max(other_end),
                 held_ms: numbers.held_ms,
+                is_carried: 2 * self.carried_ms > numbers.held_ms || !(min..=max).contains(&mean),
             }
         });
         let increase = self.increase.or((definition.is_counter && numbers.is_some()).then_some(0.0));

@@ -38,7 +38,7 @@ const PRETEND_DOUBTS: &str = "
         const series = chart.series.find((one) => one.name === 't');
         series.approximate = series.points.slice(20, 60).map(([start]) => start);
         series.uncertain = [series.points[100][0]];
-        chart.seen_ms -= 26 * 3600e3;
+        chart.series.find((one) => one.name === 'door').is_stale = true;
         chart.clock_offset_ms = -3600e3;
         chart.clock_jump = 'the clock has jumped';
         return new Response(JSON.stringify(chart), answer);
@@ -90,6 +90,20 @@ fn charts_show_held_values_markers_counters_and_labels() {
     browser.wait("#charts", |text| text.contains("was open"));
     eventually("the marks", || of_chart("Air", ".uncertain", "Math.round(shape.getBBox().width)") == json!([3]));
     browser.illustrate("console-device-doubts");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn total_of_a_meter_covers_exactly_the_chosen_time() {
+    let site = start_site();
+    // No time zone has its midnight, or even a full hour, at ten past.
+    let from_ms = (now_ms() / HOUR_MS - 10 * 24) * HOUR_MS + 10 * MINUTE_MS;
+    let count = |hour: i64| ("meter", from_ms + hour * HOUR_MS, json!({ "energy": (500 + hour) * 1000 }).to_string());
+    site.gateways[0].post_readings((-30..9 * 24).map(count));
+    site.apply_series(DESCRIPTIONS, "", 0);
+    let browser = Browser::start(REBOUND);
+    browser.open(&format!("{}/#/devices/meter?from={from_ms}&to={}", site.clouds[0].url(), from_ms + 192 * HOUR_MS));
+    browser.wait("#charts h3", |text| text.contains("increase per 1 d") && text.ends_with("\n+192 kWh"));
 }
 
 fn post_eight_days(site: &Site) {

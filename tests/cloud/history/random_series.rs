@@ -1,6 +1,7 @@
 //! Compares the steps of 1,000 random series with a computation from their exported readings.
 //!
-//! That computation shares no code with Tidegate. It looks at every reading for every step.
+//! That computation shares no code with Tidegate. It looks at every reading for every step. Tables turn the paces off,
+//! which `src/cloud/history/tests/random_devices.rs` covers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,6 +25,10 @@ const FIRST_TABLES: &str = r#"
 [[series]]
 series = "s*"
 counter = true
+
+[[series]]
+device = "lasting-*"
+silent_after = "25h"
 
 [[series]]
 device = "brief-*"
@@ -220,16 +225,17 @@ fn expected_step(numbers: &[HeldNumber], step: Range<i64>) -> Option<[f64; 5]> {
     let has_arrived = |held: &&HeldNumber| step.contains(&held.held_ms.start);
     let weight =
         |held: &HeldNumber| (held.held_ms.end.min(step.end) - held.held_ms.start.max(step.start)).max(0) as f64;
-    let present = || numbers.iter().filter(|held| has_arrived(held) || weight(held) > 0.0).map(|held| held.number);
-    let last = present().next_back()?;
+    let last = numbers.iter().rfind(|held| has_arrived(held) || weight(held) > 0.0)?.number;
+    let count = numbers.iter().filter(has_arrived).count();
+    let arrived = || numbers.iter().filter(has_arrived).map(|held| held.number);
     let total_weight: f64 = numbers.iter().map(weight).sum();
     let weighted_sum: f64 = numbers.iter().map(|held| held.number * weight(held)).sum();
     Some([
         step.start as f64,
-        present().fold(last, f64::min),
+        arrived().fold(last, f64::min),
         if total_weight > 0.0 { weighted_sum / total_weight } else { last },
-        present().fold(last, f64::max),
-        numbers.iter().filter(has_arrived).count() as f64,
+        arrived().fold(last, f64::max),
+        count as f64,
     ])
 }
 

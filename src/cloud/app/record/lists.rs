@@ -211,7 +211,8 @@ impl<'r> Lists<'r> {
             format!(
                 "The sheet Values has one step per {step}, with the mean, a meter's increase, the hours true, or the states."
             ),
-            "Gray cells had no reading, and red cells had an alarm.".to_owned(),
+            "Gray cells had no reading, and red cells had an alarm. In a mean, each reading counts until the next one."
+                .to_owned(),
         ];
         if self.scope.devices != "*" || self.scope.series != "*" {
             lines.push(format!("Only the devices {} and the series {}.", self.scope.devices, self.scope.series));
@@ -273,7 +274,7 @@ impl<'r> Lists<'r> {
             let Column { gateway, device, series, unit, .. } = column;
             let site = self.names.name_of(gateway);
             let id = format!("{gateway} / {device} / {series}");
-            let mean = total.mean.zip(total.min.zip(total.max)).map(|(mean, (min, max))| round_mean(mean, min, max));
+            let mean = total.mean.map(|mean| round_mean(mean, total.min.unwrap_or(mean), total.max.unwrap_or(mean)));
             let fields = [
                 Field::Text(&site),
                 Field::Text(self.device_name(gateway, device)),
@@ -387,12 +388,13 @@ fn outcome_of(episode: &EpisodeView) -> &'static str {
     }
 }
 
-/// Shows whether "no alarm" means anything, with a text such as "above 8, below 2".
+/// Shows whether "no alarm" means anything, with a text such as "above 8, below 2 while running is true".
 fn describe_limits(series: &SeriesView) -> String {
     let mut parts = Vec::new();
     for limit in &series.limits {
-        parts.extend(limit.above.map(|number| format!("above {number}")));
-        parts.extend(limit.below.map(|number| format!("below {number}")));
+        let condition = limit.condition.as_ref().map(|condition| format!(" while {condition}")).unwrap_or_default();
+        parts.extend(limit.above.map(|number| format!("above {number}{condition}")));
+        parts.extend(limit.below.map(|number| format!("below {number}{condition}")));
     }
     parts.join(", ")
 }
