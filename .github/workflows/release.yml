@@ -1,4 +1,4 @@
-# A tag such as v0.3.0 makes a draft release with the files of scripts/release.sh. A maintainer reads and publishes it,
+# A tag such as v0.4.0 makes a draft release with the files of scripts/release.sh. A maintainer reads and publishes it,
 # which starts publish.yml.
 name: Release
 

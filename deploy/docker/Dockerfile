@@ -1,13 +1,13 @@
 # A minimal, non-root image that contains only the static Tidegate binary. It serves both the edge and the cloud role.
 #
 #   scripts/build.sh aarch64
-#   docker build -f deploy/docker/Dockerfile --platform linux/arm64 --build-arg BINARY=dist/tidegate-aarch64 -t tidegate:0.3.0 .
-#   docker run --rm -v tidegate:/var/lib/tidegate tidegate:0.3.0 keys server --name gateway.example --dir tls
-#   docker run --rm -v tidegate:/var/lib/tidegate tidegate:0.3.0 devices add sensor-1 --file devices.toml
+#   docker build -f deploy/docker/Dockerfile --platform linux/arm64 --build-arg BINARY=dist/tidegate-aarch64 -t tidegate:0.4.0 .
+#   docker run --rm -v tidegate:/var/lib/tidegate tidegate:0.4.0 keys server --name gateway.example --dir tls
+#   docker run --rm -v tidegate:/var/lib/tidegate tidegate:0.4.0 devices add sensor-1 --file devices.toml
 #   docker run -d --name edge --read-only -v tidegate:/var/lib/tidegate -p 8843:8843 \
 #     -e TIDEGATE_GATEWAY_ID=press-7 -e TIDEGATE_HTTP_TLS_LISTEN=0.0.0.0:8843 -e TIDEGATE_MQTT_LISTEN=off \
 #     -e TIDEGATE_TLS_CERTIFICATE_FILE=tls/server.pem -e TIDEGATE_TLS_KEY_FILE=tls/server.key \
-#     -e TIDEGATE_IDENTITY_MODE=required -e TIDEGATE_IDENTITY_DEVICES_FILE=devices.toml tidegate:0.3.0 edge
+#     -e TIDEGATE_IDENTITY_MODE=required -e TIDEGATE_IDENTITY_DEVICES_FILE=devices.toml tidegate:0.4.0 edge
 #   docker cp edge:/var/lib/tidegate/tls/ca.pem .
 #
 # The device needs ca.pem and the token that "devices add" prints. Move tls/ca.key off the gateway (docs/how-to/devices.md).

@@ -17,7 +17,9 @@ fn data_of_another_release_is_refused_and_stays_untouched() {
     for (schema, reason) in [(6, "older than any release"), (99, "was written by a later release")] {
         release.reset();
         let history = rusqlite::Connection::open(release.path("server/data/history/history.db")).unwrap();
-        history.execute_batch(&format!("pragma user_version = {schema}; update checksum set version = {schema}")).unwrap();
+        history
+            .execute_batch(&format!("pragma user_version = {schema}; update checksum set version = {schema}"))
+            .unwrap();
         history.close().unwrap();
         assert_refused(&release, reason);
     }

@@ -161,7 +161,8 @@ impl Release {
         let config = web::config().tls_config(tls).http_status_as_error(false).timeout_global(Some(PATIENCE));
         let token = fs::read_to_string(self.path("server/admin.token")).unwrap();
         let url = format!("https://localhost:{}{path}", self.recording.first_port + API_PORT);
-        let request = ureq::Agent::from(config.build()).get(url).header("authorization", format!("Bearer {}", token.trim()));
+        let request =
+            ureq::Agent::from(config.build()).get(url).header("authorization", format!("Bearer {}", token.trim()));
         let answer = request.call().and_then(|mut response| response.body_mut().read_to_string());
         answer.unwrap_or_else(|error| error.to_string())
     }

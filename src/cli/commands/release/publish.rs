@@ -21,9 +21,9 @@ A processor can have a second file, tidegate-edge-inference, for the gateways th
 
 With --base, gateways that run that earlier program download only a patch.
 
-  tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz --base old/tidegate
-  tidegate release publish 0.3.1 target/dist/tidegate --sign release.key
-  tidegate release rollout 0.3.1 --group plant-7
+  tidegate release publish 0.4.1 tidegate-edge-0.4.1-*.tar.gz --base old/tidegate
+  tidegate release publish 0.4.1 target/dist/tidegate --sign release.key
+  tidegate release rollout 0.4.1 --group plant-7
 
 A published program cannot be replaced. Repeating the command adds the processors and patches that are new.
 

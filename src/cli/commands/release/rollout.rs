@@ -17,11 +17,11 @@ Each gateway downloads the program for its processor, and restarts into it. The 
 minutes (downlink.upgrade_trial), and commits it if the broker has confirmed an event and devices can connect. Otherwise
 the old program runs again, and the rollout stops and shows the reason. Waves work as for \"tidegate config push\".
 
-  tidegate release publish 0.3.1 tidegate-edge-0.3.1-*.tar.gz
-  tidegate release rollout 0.3.1 --gateway press-7 --wait
-  tidegate release rollout 0.3.1 --group plant-7
-  tidegate release rollout 0.3.0 --all --rollback
-  tidegate release rollout 0.3.1 --gateway press-7 --inference on
+  tidegate release publish 0.4.1 tidegate-edge-0.4.1-*.tar.gz
+  tidegate release rollout 0.4.1 --gateway press-7 --wait
+  tidegate release rollout 0.4.1 --group plant-7
+  tidegate release rollout 0.4.0 --all --rollback
+  tidegate release rollout 0.4.1 --gateway press-7 --inference on
 
 If a release has both tidegate-edge and tidegate-edge-inference, each gateway keeps its kind. --inference changes the
 kind, also within one version, and needs the release key.
