@@ -213,7 +213,7 @@ def compare_pages(now, before, device, ranges):
             times_ms[site].append((time.perf_counter() - begun) * 1000)
         if title in paths:
             new, old = (json.loads(answers[site])["series"] for site in (now, before))
-            assert_same([(one["name"], one["points"]) for one in new], [(one["name"], one["points"]) for one in old])
+            assert_same([one["name"] for one in new], [one["name"] for one in old])
             assert new[0]["points"]
         new, old = (statistics.median(times_ms[site]) for site in (now, before))
         rows.append([title, f"{times_ms[now][0]:.1f}", f"{new:.1f}", f"{old:.1f}", f"{new / old:.2f}"])

@@ -69,7 +69,7 @@ export const siteState = (site) => h("span", { class: "pill" }, state(MARKS[site
 export function knowledge(site) {
   const { devices, last_seen_ms: seenMs } = site;
   if (site.standing !== "joined") return STANDINGS[site.standing];
-  if (seenMs === null) return "The gateway has never reported";
+  if (seenMs === null) return "No report of the gateway is known";
   if (!site.is_online) return ["Offline, last report ", ago(seenMs)];
   const stale = `#/devices?${new URLSearchParams({ name: site.gateway, state: "stale" })}`;
   return [

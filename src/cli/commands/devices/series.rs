@@ -87,7 +87,8 @@ struct KeyArgs {
     /// The series counts up, and is reset now and then; =false overrides an earlier table
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     counter: Option<bool>,
-    /// Time without a reading of the device after which a value no longer holds, from 1h [default: 25h]
+    /// Time without a reading of the device after which a value no longer holds, from 1h [default: the series' pace,
+    /// or 25h]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     silent_after: Option<Duration>,
     /// Leave it out of lists and charts while no alert of it fires; =false overrides an earlier table
