@@ -2,6 +2,8 @@
 //!
 //! Rules and receivers are changed through [`crate::descriptions`].
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use tidegate_config::receivers::Receiver;
@@ -132,9 +134,15 @@ pub struct Watched {
     pub count: u64,
     /// Those of other gateways and other producers. They raise no alerts.
     pub unreachable: u64,
+    /// Those about which the rule warns at present, because they have no value.
+    #[serde(default)]
+    pub unjudged: u64,
     /// Whether there may be more.
     pub is_partial: bool,
 }
+
+/// The number of series that cannot be judged, by the rule's name and then by the gateway's ID.
+pub type UnjudgedCounts = BTreeMap<String, BTreeMap<String, u64>>;
 
 /// A number of gateways, and the names of the first ten.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

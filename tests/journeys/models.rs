@@ -122,7 +122,7 @@ fn owner_is_told_of_each_pump_that_the_model_has_stopped_watching() {
     plant.server.wait_until("/v1/alerts", |alerts| alerts["items"].to_string().contains(warning));
     phone.wait_line("Model pump no longer watches pump-3: flow has no value");
     assert_eq!(phone.lines("pump-1"), [""; 0]);
-    plant.wait_output("alerts rules", "cannot fire for pump-2 at press-7, whose readings the model pump");
+    plant.wait_output("alerts rules", "3 series, 1 without a value");
 }
 
 /// The steps are in `first_model.py`, which shares the example's simulated pump.

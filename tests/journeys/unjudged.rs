@@ -69,6 +69,7 @@ fn dead_logger_and_renamed_field_are_told_on_the_first_day() {
         phone.wait_line(&format!("WARNING too-warm: {device} on press-7: t has no value, so the rule cannot judge it"));
     }
     assert_eq!(phone.bodies().len(), 1, "{:?}", phone.bodies());
+    plant.wait_output("alerts rules", "3 series, 2 without a value");
 
     plant.ok("alerts set too-warm --device healthy --yes");
     plant.gateway.wait_status("to miss nothing", |status| status["alerts"]["firing"] == 0);

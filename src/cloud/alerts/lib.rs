@@ -33,6 +33,7 @@ use self::receiver::CONNECTIONS_MAX;
 pub use self::receiver::{SampleResults, send_samples};
 use self::sender::Sender;
 use tidegate_api::alerts::{AckRequest, AckResult, AlertsView, Key, OpenAlert, ReceiverView, Silence};
+use tidegate_api::rules::UnjudgedCounts;
 use tidegate_cloud_migrations as migrations;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::blocking::spawn_blocking;
@@ -219,6 +220,10 @@ impl Alerts {
 
     pub fn firing_keys(&self) -> Vec<Key> {
         self.engine().firing_keys()
+    }
+
+    pub fn unjudged_counts(&self) -> UnjudgedCounts {
+        self.engine().unjudged_counts()
     }
 
     pub fn by_gateway(&self) -> BTreeMap<String, GatewayAlerts> {

@@ -103,7 +103,9 @@ function watches(status) {
   if (!rule.enabled) return state("off", "turned off");
   if (!watched) return state("off", "unknown");
   if (!watched.count && !selectsServer(rule)) return state("warn", "nothing");
-  return h("span", { class: "name" }, watched.is_partial && "at least ", watchedText(status));
+  const text = (watched.is_partial ? "at least " : "") + watchedText(status);
+  if (watched.unjudged) return state("warn", `${text}, ${number(watched.unjudged)} without a value`);
+  return h("span", { class: "name" }, text);
 }
 
 /**

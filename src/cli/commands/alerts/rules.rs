@@ -203,7 +203,10 @@ fn describe_watched(RuleStatus { rule, watched, .. }: &RuleStatus) -> String {
     if !rule.when.is_about_readings() {
         return pluralize(count, "gateway");
     }
-    let text = if rule.selects_series("") { pluralize(count, "device") } else { format!("{count} series") };
+    let mut text = if rule.selects_series("") { pluralize(count, "device") } else { format!("{count} series") };
+    if watched.unjudged > 0 {
+        text = format!("{text}, {} without a value", watched.unjudged);
+    }
     if watched.is_partial { format!("at least {text}") } else { text }
 }
 

@@ -26,6 +26,7 @@ pub use self::wording::Courses;
 use self::wording::Wording;
 use crate::destination::{destinations_of, receiver_name};
 use tidegate_api::alerts::{AckRequest, Alert, Facts, Key, OpenAlert, Silence, State};
+use tidegate_api::rules::UnjudgedCounts;
 use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_config::receivers::Receiver;
 use tidegate_control::state::descriptions::Descriptions;
@@ -258,6 +259,15 @@ impl Engine {
 
     pub fn firing_keys(&self) -> Vec<Key> {
         self.records().filter(|record| record.is_firing()).map(|record| record.alert.key.clone()).collect()
+    }
+
+    pub fn unjudged_counts(&self) -> UnjudgedCounts {
+        let mut counts = UnjudgedCounts::new();
+        for record in self.records().filter(|record| record.is_firing() && is_unjudged(&record.alert)) {
+            let Key { rule, gateway, .. } = &record.alert.key;
+            *counts.entry(rule.clone()).or_default().entry(gateway.clone()).or_default() += 1;
+        }
+        counts
     }
 
     /// Returns up to `limit` of the firing alerts that `request` selects.

@@ -27,7 +27,9 @@ pub async fn handle(shared: &ApiContext, request: &AuthorizedRequest<'_>, body: 
     match request.operation {
         Operation::ListRules => {
             let targets = shared.control.descriptions.rule_targets()?;
-            let list = shared.monitoring.with_coverage(move |inputs| all_rules(&targets, &inputs)).await?;
+            // A process without alerts still lists the rules.
+            let unjudged = shared.monitoring.with_alerts(Alerts::unjudged_counts).await.unwrap_or_default();
+            let list = shared.monitoring.with_coverage(move |inputs| all_rules(&targets, &inputs, &unjudged)).await?;
             Ok(json(StatusCode::OK, &list))
         }
         Operation::GetCoverage => {

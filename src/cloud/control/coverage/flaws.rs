@@ -4,15 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Coverage, CoverageInputs, Misfit, RuleCoverage, Subject};
+use super::{Coverage, CoverageInputs, Misfit, RuleCoverage};
 use tidegate_api::alerts::Silence;
 use tidegate_api::rules::{Flaw, GatewayNames, NO_RECEIVER};
 use tidegate_common::event::pattern::matches;
-use tidegate_common::sys::text::escape;
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_config::syntax::suggest::closest;
 use tidegate_readings::rules::{Rule, When};
-use tidegate_readings::series::ALARM_PREFIX;
 
 /// Maximum number of local rules whose flaws are listed.
 const LOCAL_RULES_MAX: usize = 100;
@@ -169,18 +167,6 @@ impl RuleCoverage {
         Some(format!("cannot fire for {subject} (which says {text:?}){}; {remedy}", and_more(others.len())))
     }
 
-    /// The text follows the rule's name.
-    pub(crate) fn describe_unscored(&self, inputs: &CoverageInputs) -> Option<String> {
-        let (first, others) = self.unscored.split_first()?;
-        let device = Subject { series: String::new(), ..first.clone() }.describe(&inputs.names);
-        Some(format!(
-            "cannot fire for {device}{}, whose readings the model {} has not scored for over an hour; compare the \
-             model's inputs with the device's series",
-            and_more(others.len()),
-            escape(first.series.trim_start_matches(ALARM_PREFIX))
-        ))
-    }
-
     /// Each finding follows the rule's name.
     fn findings(&self, inputs: &CoverageInputs) -> Vec<String> {
         let mut findings = Vec::new();
@@ -193,7 +179,6 @@ impl RuleCoverage {
             ));
         }
         findings.extend(self.describe_misfits(inputs));
-        findings.extend(self.describe_unscored(inputs));
         if let Some(first) = self.unknown_preconditions.first().filter(|_| inputs.unknown.is_none()) {
             findings.push(format!(
                 "applies regardless of its while, because {}{} has no value; check that device, and the names in the rule",

@@ -29,8 +29,6 @@ mod tests;
 const STEPS_MAX: usize = 50_000_000;
 /// Limits its memory.
 const WATCHES_MAX: usize = 400_000;
-/// A model has stopped scoring a device whose newest reading is this much newer than its last score.
-const UNSCORED_MS_MAX: i64 = 3_600_000;
 
 /// All that decides the coverage. Gateways are named by their IDs.
 #[derive(Clone, Debug, Default)]
@@ -98,8 +96,6 @@ pub struct RuleCoverage {
     pub unknown_preconditions: BTreeSet<Subject>,
     /// The first series of its precondition whose value looks unlike the one that it waits for.
     pub odd_precondition: Option<Misfit>,
-    /// For a rule about alarms, the devices that a model has stopped scoring, each with the series of its alarms.
-    pub unscored: Vec<Subject>,
     /// The number of matches at gateways that have not joined.
     pub unreachable: u64,
     /// The receivers of all watches. If an enabled rule has no watch, these are the ones that take its name and severity.
@@ -334,23 +330,20 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Covers the devices that a model has scored. `indexes` has the place in the result of each rule in `set`.
+    /// Covers the devices that a model has scored without an alarm. `indexes` has the place in the result of each rule in
+    /// `set`.
     fn cover_models(&mut self, set: &RuleSet, indexes: &[usize], devices: &[&KnownDevice]) {
         let joined = &self.inputs.gateways;
         for device in devices.iter().filter(|device| joined.contains_key(&device.gateway)) {
             let Some(score) = device.last_score() else { continue };
             let series = score.name.replacen(SCORE_PREFIX, ALARM_PREFIX, 1);
-            let has_alarmed = device.series.iter().any(|known| known.name == series);
-            let has_stopped = device.series.iter().any(|known| known.at_ms - score.at_ms > UNSCORED_MS_MAX);
+            if device.series.iter().any(|known| known.name == series) {
+                continue;
+            }
             let subject = Subject { gateway: device.gateway.clone(), device: device.name.clone(), series };
             let places = set.rules_of(&subject.device, &subject.series);
             for place in places.into_iter().filter(|place| set.rules[*place].when == When::Alarm) {
-                if !has_alarmed {
-                    self.add_watch(indexes[place], subject.clone());
-                }
-                if has_stopped {
-                    self.rules[indexes[place]].unscored.push(subject.clone());
-                }
+                self.add_watch(indexes[place], subject.clone());
             }
         }
     }

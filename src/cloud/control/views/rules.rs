@@ -6,14 +6,16 @@ use crate::coverage::{Coverage, CoverageInputs, RuleCoverage, Subject};
 use crate::state::alert_rules::{Obstacle, RuleTarget, RuleTargets, SelectionSummary};
 use crate::state::descriptions::Descriptions;
 use tidegate_api::alerts::Silence;
-use tidegate_api::rules::{CoverageView, DeviceWatch, DeviceWatches, FleetRules, GatewayNames, RuleStatus, WatchView};
+use tidegate_api::rules::{
+    CoverageView, DeviceWatch, DeviceWatches, FleetRules, GatewayNames, RuleStatus, UnjudgedCounts, WatchView,
+};
 use tidegate_config::fleet_rules::default_rules;
 use tidegate_readings::rules::{Labels, Rule, When};
 
 const LOCAL_RULES_MAX: usize = 1000;
 
 /// Lists the fleet's rules, and then the local ones. Gateways that have the same local rule share one item.
-pub fn all_rules(targets: &RuleTargets, inputs: &CoverageInputs) -> FleetRules {
+pub fn all_rules(targets: &RuleTargets, inputs: &CoverageInputs, unjudged: &UnjudgedCounts) -> FleetRules {
     let coverage = Coverage::of(inputs);
     let mut list = fleet_rules(targets);
     for RuleStatus { rule, condition, .. } in &mut list.items {
@@ -32,7 +34,7 @@ pub fn all_rules(targets: &RuleTargets, inputs: &CoverageInputs) -> FleetRules {
             list.items.iter_mut().find(|status| status.rule.name == covered.rule.name)
         };
         if let Some(status) = status {
-            add_coverage(status, covered, &coverage);
+            add_coverage(status, covered, &coverage, unjudged);
         }
     }
     if local.len() > LOCAL_RULES_MAX {
@@ -107,8 +109,7 @@ pub fn device_watches(
             }
         }
         items.extend(by_receivers.into_values());
-        let findings = covered.describe_misfits(inputs).into_iter().chain(covered.describe_unscored(inputs));
-        warnings.extend(findings.map(|text| format!("the rule {} {text}", rule.name)));
+        warnings.extend(covered.describe_misfits(inputs).map(|text| format!("the rule {} {text}", rule.name)));
     }
     items.sort_by_key(|item| item.is_of_gateway);
     if inputs.gateways.is_empty() {
@@ -123,7 +124,7 @@ fn describe_without_selection(rule: &Rule) -> String {
     Rule { gateway: any(), device: any(), group: None, labels: Labels::new(), ..rule.clone() }.describe()
 }
 
-fn add_coverage(status: &mut RuleStatus, covered: &RuleCoverage, coverage: &Coverage) {
+fn add_coverage(status: &mut RuleStatus, covered: &RuleCoverage, coverage: &Coverage, unjudged: &UnjudgedCounts) {
     // The devices of a model are unknown until its first score.
     let is_fleet_alarm = covered.rule.when == When::Alarm && covered.local_to.is_none();
     if is_fleet_alarm || !covered.watches.is_empty() {
@@ -139,6 +140,12 @@ fn add_coverage(status: &mut RuleStatus, covered: &RuleCoverage, coverage: &Cove
     watched.count += covered.watches.iter().filter(|watch| !watch.subject.gateway.is_empty()).count() as u64;
     watched.unreachable += covered.unreachable;
     watched.is_partial = is_partial;
+    if let Some(by_gateway) = unjudged.get(&covered.rule.name) {
+        watched.unjudged += match &covered.local_to {
+            Some(gateway) => by_gateway.get(gateway).copied().unwrap_or(0),
+            None => by_gateway.values().sum(),
+        };
+    }
 }
 
 /// Returns the list without the series that the rules watch. It takes a pass over all rules for each gateway.
