@@ -14,7 +14,7 @@ use tidegate_api::gateways::Names;
 use tidegate_common::sys::text::escape;
 use tidegate_config::labels;
 use tidegate_config::receivers::Receiver;
-use tidegate_readings::rules::{Precondition, Rule, RuleSet, When, has_labels};
+use tidegate_readings::rules::{Rule, RuleSet, When, has_labels};
 use tidegate_readings::series::{ALARM_PREFIX, Definition, SCORE_PREFIX, SeriesKey, Value};
 
 mod fit;
@@ -166,13 +166,8 @@ impl KnownDevice {
 
 impl RuleCoverage {
     /// `last` is the value of the precondition's series, unless the device is silent.
-    fn note_precondition(
-        &mut self,
-        precondition: &Precondition,
-        subject: Subject,
-        last: Option<&KnownSeries>,
-        definition: &Definition<'_>,
-    ) {
+    fn note_precondition(&mut self, subject: Subject, last: Option<&KnownSeries>, definition: &Definition<'_>) {
+        let Some(precondition) = &self.rule.precondition else { return };
         match last.filter(|last| fit::value_of(last, definition) != Value::Missing) {
             None => {
                 self.unknown_preconditions.insert(subject);
@@ -322,7 +317,7 @@ impl Survey<'_> {
                     let is_silent = |seen_ms: &i64| self.inputs.read_ms - seen_ms > definition.silent_after_ms;
                     let last = last.filter(|_| !seen_ms.get(device).is_some_and(is_silent));
                     let subject = Subject { device: device.to_owned(), series: series.to_owned(), ..subject.clone() };
-                    covered.note_precondition(precondition, subject, last, &definition);
+                    covered.note_precondition(subject, last, &definition);
                 }
                 self.add_watch(index, subject);
             }
