@@ -385,11 +385,7 @@ impl ReportedState {
         self.last_seen_ms = received_ms;
         self.disconnected_ms.take_if(|at_ms| received_ms.saturating_sub(*at_ms) > IN_FLIGHT_MS_MAX);
         self.incarnation = incarnation;
-        let software = sanitize_name(report.software);
-        if self.software != software {
-            self.is_too_old = false;
-        }
-        self.software = software;
+        self.record_software(sanitize_name(report.software));
         self.committed = report.committed;
         self.trial = report.trial;
         if self.committed.sha256.is_some() {
@@ -448,6 +444,13 @@ impl ReportedState {
                 self.rejected = Some(RejectedMessage { code, reason, received_ms });
             }
         }
+    }
+
+    fn record_software(&mut self, software: String) {
+        if self.software != software {
+            self.is_too_old = false;
+        }
+        self.software = software;
     }
 
     /// Sets `lost_record` if the result of an update shows that the gateway's trial record is new.
