@@ -95,10 +95,17 @@ pub enum Facts {
 impl Alert {
     /// The label that tells the alert of a late episode from a live one with the same key, also at a receiver.
     pub const LATE_LABEL: &str = "tidegate_late";
+    /// The label that tells a rule's warning from its alert.
+    pub const UNJUDGED_LABEL: &str = "tidegate_unjudged";
 
     /// Returns whether it was found in readings that arrived late, and so says nothing about the present.
     pub fn is_late(&self) -> bool {
         self.labels.contains_key(Self::LATE_LABEL)
+    }
+
+    /// Returns whether it only warns that its rule cannot judge.
+    pub fn is_unjudged(&self) -> bool {
+        self.labels.contains_key(Self::UNJUDGED_LABEL)
     }
 
     /// Returns an alert that has no labels, and is not worded yet.

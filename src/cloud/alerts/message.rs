@@ -3,7 +3,7 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
-use super::engine::{Notice, is_unjudged};
+use super::engine::Notice;
 use tidegate_api::alerts::{Alert, Facts, State};
 use tidegate_cloud_config::time_zone::local_time;
 use tidegate_common::event::Timestamp;
@@ -97,7 +97,7 @@ fn heading(notice: &Notice) -> String {
     match state {
         _ if notice.alert.is_late() => format!("EARLIER {} (was {})", key.rule, severity.name()),
         // "RESOLVED" would say that the value is good again.
-        State::Resolved if is_unjudged(&notice.alert) => format!("JUDGED AGAIN {}", key.rule),
+        State::Resolved if notice.alert.is_unjudged() => format!("JUDGED AGAIN {}", key.rule),
         State::Resolved if !notice.is_known_to_fire => format!("RESOLVED {} (was {})", key.rule, severity.name()),
         State::Resolved => format!("RESOLVED {}", key.rule),
         State::Unwatched if notice.alert.is_rule_changed => format!("RULE CHANGED {}", key.rule),

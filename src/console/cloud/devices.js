@@ -89,6 +89,9 @@ export function lastValue(series, device) {
 }
 
 /** @param {Api["OpenAlert"]} alert */
+export const alertName = (alert) => (alert.labels.tidegate_unjudged ? `${alert.rule} cannot judge` : alert.rule);
+
+/** @param {Api["OpenAlert"]} alert */
 const handling = (alert) => (alert.is_silenced ? " (silenced)" : alert.acknowledged_by ? " (acknowledged)" : "");
 
 /**
@@ -96,7 +99,7 @@ const handling = (alert) => (alert.is_silenced ? " (silenced)" : alert.acknowled
  * @param {Api["Device"]} device
  */
 export function deviceState(device) {
-  const reasons = new Set(device.alerts.map((alert) => alert.rule + handling(alert)));
+  const reasons = new Set(device.alerts.map((alert) => alertName(alert) + handling(alert)));
   if (device.is_stale) reasons.add(device.is_gateway_offline ? "gateway offline" : "readings overdue");
   return [state(STATE_KINDS[device.state], device.state), " ", h("small", { class: "why" }, [...reasons].join(", "))];
 }

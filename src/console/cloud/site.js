@@ -5,7 +5,7 @@ import { $, ago, ask, count, duration, find, groups, h, hint, number, serverNow,
 import { again, nameOf, notes, onAction } from "./actions.js";
 import { DAY, HOUR, MINUTE } from "./chart.js";
 import { COLORS } from "./compare.js";
-import { params, timeRange } from "./devices.js";
+import { alertName, params, timeRange } from "./devices.js";
 import { isBoolean, isQuantity, lastNumber, marksKey, outline, plotStacked } from "./plot.js";
 
 /** The number of charts with numbers on the time axis, and of those with states. */
@@ -168,7 +168,7 @@ function tile(value, day) {
   const [alert] = value.alerts;
   const course = day?.series.get(keyOf(value));
   const isStale = value.is_stale || value.series[0].is_stale;
-  const trouble = alert ? state(MARKS[alert.severity], alert.rule) : isStale && state("off", "stale");
+  const trouble = alert ? state(MARKS[alert.severity], alertName(alert)) : isStale && state("off", "stale");
   return h(
     "a",
     {

@@ -5,7 +5,7 @@ use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::table::table;
 use crate::terminal::text::{ago, json_line};
-use tidegate_api::alerts::Facts;
+use tidegate_api::alerts::{Alert, Facts};
 use tidegate_api::gateways::Names;
 use tidegate_api::history::{AwaitedDevice, DevicePage, DeviceView, SeriesView};
 use tidegate_api::routes::Operation;
@@ -95,10 +95,14 @@ fn with_label(name: &str, label: Option<&String>) -> String {
 
 fn state(device: &DeviceView) -> String {
     let word: &str = device.state.into();
-    let mut reasons: Vec<&str> = device.alerts.iter().map(|open| open.alert.key.rule.as_str()).collect();
+    let reason = |alert: &Alert| {
+        let rule = &alert.key.rule;
+        if alert.is_unjudged() { format!("{rule} cannot judge") } else { rule.clone() }
+    };
+    let mut reasons: Vec<String> = device.alerts.iter().map(|open| reason(&open.alert)).collect();
     reasons.dedup();
     if device.is_stale {
-        reasons.push(if device.is_gateway_offline { "gateway offline" } else { "readings overdue" });
+        reasons.push(if device.is_gateway_offline { "gateway offline" } else { "readings overdue" }.to_owned());
     }
     if reasons.is_empty() { word.to_owned() } else { format!("{word}: {}", reasons.join(", ")) }
 }

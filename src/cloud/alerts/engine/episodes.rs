@@ -9,7 +9,7 @@ use std::mem::discriminant;
 
 use super::record::{Cause, EpisodeSource, Record};
 use super::table::GatewayTable;
-use super::unjudged::{UNJUDGED_LABEL, gather, is_routed_to};
+use super::unjudged::{gather, is_routed_to};
 use super::{Engine, Gateways, Now, SavedState};
 use tidegate_api::alerts::{Alert, Facts, Key, State};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
@@ -133,7 +133,7 @@ impl Engine {
             alert.labels.insert(Alert::LATE_LABEL.to_owned(), "true".to_owned());
         }
         if episode.is_unjudged {
-            alert.labels.insert(UNJUDGED_LABEL.to_owned(), "true".to_owned());
+            alert.labels.insert(Alert::UNJUDGED_LABEL.to_owned(), "true".to_owned());
             alert.severity = alert.severity.min(Severity::Warning);
         }
         let receivers = &self.saved.destinations;

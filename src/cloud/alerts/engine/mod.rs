@@ -21,7 +21,6 @@ pub use self::findings::{Check, Findings};
 pub use self::notices::{Notice, is_for_people};
 use self::record::{Cause, Record};
 use self::table::GatewayTable;
-pub use self::unjudged::is_unjudged;
 pub use self::wording::Courses;
 use self::wording::Wording;
 use crate::destination::{destinations_of, receiver_name};
@@ -263,7 +262,7 @@ impl Engine {
 
     pub fn unjudged_counts(&self) -> UnjudgedCounts {
         let mut counts = UnjudgedCounts::new();
-        for record in self.records().filter(|record| record.is_firing() && is_unjudged(&record.alert)) {
+        for record in self.records().filter(|record| record.is_firing() && record.alert.is_unjudged()) {
             let Key { rule, gateway, .. } = &record.alert.key;
             *counts.entry(rule.clone()).or_default().entry(gateway.clone()).or_default() += 1;
         }

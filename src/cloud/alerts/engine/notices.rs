@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 use super::record::{Delivery, Record, SentState};
 use super::table::GatewayTable;
-use super::unjudged::{is_explained, is_unjudged, latest_outage_ms};
+use super::unjudged::{is_explained, latest_outage_ms};
 use super::wording::Wording;
 use super::{Engine, Now};
 use crate::audience::Audience;
@@ -100,7 +100,7 @@ impl Engine {
         let mut ranked: Vec<(Rank, Vec<&Record>)> = Vec::new();
         for (gateway, table) in self.saved.tables.iter().filter(|(gateway, _)| has_turn(gateway)) {
             let due = self.due_of_gateway(gateway, table, receiver, now);
-            let (warnings, alerts) = due.into_iter().partition(|(_, record)| is_unjudged(&record.alert));
+            let (warnings, alerts) = due.into_iter().partition(|(_, record)| record.alert.is_unjudged());
             // The warnings of a site must fit into one message, and push no alert out of it.
             ranked.extend(shorten_flood(alerts, FLOOD, receiver));
             ranked.extend(shorten_flood(warnings, LISTED_OF_FLOOD, receiver));
@@ -136,7 +136,7 @@ impl Engine {
                 } else if *state != State::Firing
                     && !notice.alert.is_late()
                     && record.is_known_to_fire(receiver)
-                    && is_unjudged(&record.alert) == is_unjudged(&notice.alert)
+                    && record.alert.is_unjudged() == notice.alert.is_unjudged()
                     && record.alert.key == notice.alert.key
                 {
                     // The receiver cannot tell the two apart, so it now believes that this one has ended too.

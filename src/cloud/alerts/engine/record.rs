@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::Now;
-use super::unjudged::{is_routed_to, is_unjudged};
+use super::unjudged::is_routed_to;
 use tidegate_api::alerts::{Alert, State};
 use tidegate_config::receivers::{NotifyFormat, Receiver};
 use tidegate_readings::rules::When;
@@ -95,7 +95,7 @@ impl Record {
         *state == State::Resolved
             && !self.alert.is_late()
             && !next.is_late()
-            && is_unjudged(&self.alert) == is_unjudged(next)
+            && self.alert.is_unjudged() == next.is_unjudged()
             && *key == next.key
             && *severity == next.severity
             && until_ms.is_some_and(|until_ms| (next.since_ms - until_ms).abs() <= FLAP_WINDOW_MS)
@@ -147,7 +147,7 @@ impl Record {
         if !is_end_of_known_alert && !is_routed_to(&self.alert, receiver) {
             return None;
         }
-        let is_warning = is_unjudged(&self.alert);
+        let is_warning = self.alert.is_unjudged();
         if is_warning && !self.is_firing() && !is_end_of_known_alert {
             // The series has a value again, so nobody has anything to do.
             return None;

@@ -11,8 +11,6 @@ use tidegate_config::receivers::Receiver;
 use tidegate_fleet::problem::ProblemCode;
 use tidegate_readings::rules::{Episode, Observation};
 
-/// The label that tells a warning from its rule's alert about the same series, also at a receiver.
-pub(super) const UNJUDGED_LABEL: &str = "tidegate_unjudged";
 /// A warning waits for others for a tenth of the time that the gateway has waited, within the two limits.
 const WAIT_DIVISOR: i64 = 10;
 const WAIT_MS_MIN: i64 = 30_000;
@@ -21,11 +19,6 @@ const WAIT_MS_MAX: i64 = 5 * 60_000;
 const DELAY_MS_MAX: i64 = 15 * 60_000;
 /// A hub's devices die just when it counts as down, and two clocks give those times.
 const OUTAGE_MARGIN_MS: i64 = 60_000;
-
-/// Returns whether `alert` only warns that its rule cannot judge.
-pub fn is_unjudged(alert: &Alert) -> bool {
-    alert.labels.contains_key(UNJUDGED_LABEL)
-}
 
 /// Returns whether `receiver` gets `alert`. A warning goes to those who get the alerts of its rule, however severe.
 pub(super) fn is_routed_to(alert: &Alert, receiver: &Receiver) -> bool {
@@ -49,7 +42,7 @@ pub(super) fn gather(table: &mut GatewayTable, id: u64, episode: &Episode, now: 
     let is_new = |record: &Record| matches!(&record.cause, Cause::Episode(source) if source.id == id);
     let is_gathered = |record: &&mut Record| {
         let is_waiting = record.ripe_ms > now.elapsed_ms && record.is_firing() == episode.is_open();
-        is_unjudged(&record.alert) && (is_waiting || is_new(record))
+        record.alert.is_unjudged() && (is_waiting || is_new(record))
     };
     let gathered: Vec<&mut Record> = table.records_mut().filter(is_gathered).collect();
     let first_ms = gathered.iter().map(|record| record.changed_ms).min().unwrap_or(now.elapsed_ms);
@@ -64,7 +57,7 @@ pub(super) fn gather(table: &mut GatewayTable, id: u64, episode: &Episode, now: 
 /// A device that has sent since then does not depend on the part that is down.
 pub(super) fn is_explained(record: &Record, outage_ms: Option<i64>, receiver: &Receiver) -> bool {
     outage_ms.is_some_and(|outage_ms| record.alert.since_ms <= outage_ms.saturating_add(OUTAGE_MARGIN_MS))
-        && is_unjudged(&record.alert)
+        && record.alert.is_unjudged()
         && !record.is_known_to_fire(&receiver.name)
 }
 
@@ -76,7 +69,7 @@ pub(super) fn latest_outage_ms(
     receiver: &Receiver,
     elapsed_ms: i64,
 ) -> Option<i64> {
-    if !table.records().any(|record| record.is_firing() && is_unjudged(&record.alert)) {
+    if !table.records().any(|record| record.is_firing() && record.alert.is_unjudged()) {
         return None;
     }
     // The devices of a bridge or a hub take some time to return after it.
