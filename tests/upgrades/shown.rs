@@ -71,6 +71,9 @@ impl Comparison {
                 release.wait_without(&page.path, |new| different_lines(&page.answer, new));
                 continue;
             };
+            if name == "chart of quarter hours" {
+                correct_extremes(&mut old["series"][0], &release.recording.pages["readings"].answer);
+            }
             if release.name == FORMAT_1 {
                 correct_format_1(name, &mut old);
             }
@@ -111,6 +114,24 @@ impl Comparison {
 
 fn is_alert(item: &Value) -> bool {
     item.get("acknowledged_by").is_some()
+}
+
+/// Gives each step the extremes of its own readings in the old export. Before 0.4.0, the value before it counted too.
+fn correct_extremes(series: &mut Value, export: &str) {
+    let mut readings = Vec::new();
+    for line in export.lines().filter(|line| line.contains(",freezer-1,t,")) {
+        let cells: Vec<&str> = line.split(',').collect();
+        let at_ms = cells[0].parse::<jiff::Timestamp>().unwrap().as_millisecond();
+        readings.push((at_ms, cells[4].parse::<f64>().unwrap()));
+    }
+    let step_ms = series["step_ms"].as_i64().unwrap();
+    for point in series["points"].as_array_mut().unwrap() {
+        let start_ms = point[0].as_i64().unwrap();
+        let own = readings.iter().filter(|(at_ms, _)| (start_ms..start_ms + step_ms).contains(at_ms));
+        let numbers = own.map(|(_, number)| *number);
+        point[1] = numbers.clone().reduce(f64::min).unwrap().into();
+        point[3] = numbers.reduce(f64::max).unwrap().into();
+    }
 }
 
 /// Makes the corrections that the changelog lists, where their result is known.
