@@ -21,6 +21,7 @@ pub const FORMAT_1: &str = "format-1";
 pub const FORMAT_2: &str = "format-2";
 
 pub const PATIENCE: Duration = Duration::from_secs(120);
+const DOWNTIME_MS: i64 = 60_000;
 
 /// The distance of each port from the first.
 const API_PORT: u16 = 1;
@@ -64,7 +65,7 @@ impl Release {
         extract(name, dir.path());
         let recording: Recording = serde_json::from_slice(&fs::read(dir.path().join("shown.json")).unwrap()).unwrap();
         let mut clock = RunningTime::build();
-        clock.set_clock(recording.ended_ms + 60_000);
+        clock.set_clock(recording.ended_ms + DOWNTIME_MS);
 
         let address = |offset| SocketAddr::from(([127, 0, 0, 1], recording.first_port + offset));
         let prepare = |folder: &str, mode, port| {
@@ -80,13 +81,14 @@ impl Release {
         Self { server, gateways, receiver, listener, recording, name, clock, dir, _ports: ports }
     }
 
-    /// Kills the server, and gives it the files of the earlier release again.
+    /// Kills the server, and gives it the files and the time of the earlier release again.
     pub fn reset(&mut self) {
         self.server.kill9();
         for folder in ["server", "backup"] {
             fs::remove_dir_all(self.path(folder)).unwrap();
         }
         extract(self.name, self.dir.path());
+        self.clock.set_clock(self.recording.ended_ms + DOWNTIME_MS);
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
