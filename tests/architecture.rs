@@ -58,8 +58,8 @@ const CONTROL: House = House {
 
 const READINGS: House = House {
     folder: "src/readings",
-    rooms: &["pace", "series", "steps", "summaries", "rules", "windows"],
-    single_files: &["pace"],
+    rooms: &["pace", "series", "steps", "summaries", "rules", "windows", "testing"],
+    single_files: &["pace", "testing"],
     has_top_code: false,
 };
 

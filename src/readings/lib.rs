@@ -18,4 +18,6 @@ pub mod rules;
 pub mod series;
 pub mod steps;
 pub mod summaries;
+#[cfg(feature = "testing")]
+pub mod testing;
 pub mod windows;

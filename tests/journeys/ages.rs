@@ -101,6 +101,7 @@ fn silence_is_told_with_its_whole_length() {
     let path = "/v1/episodes";
     let has_length = |episode: &Value| episode["summary"] == "the device has sent nothing for 3h";
     plant.server.wait_until(path, |list| has_length(&list["items"][0]));
+    plant.gateway.wait_status("to tell the length", |status| has_length(&status["alerts"]["open"][0]));
 
     // The record takes the ended episode from this list.
     plant.post("freezer", json!({ "temp": -20 }));

@@ -38,6 +38,7 @@ mod names;
 mod pages;
 mod plant;
 mod problems;
+mod random_devices;
 mod records;
 mod rollouts;
 mod security;

@@ -59,7 +59,6 @@ pub mod process;
 pub mod proxy;
 pub mod pulsar_client;
 pub mod python;
-#[cfg(test)]
 pub mod random;
 pub mod raw_producer;
 pub mod receiver;

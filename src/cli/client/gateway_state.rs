@@ -93,8 +93,8 @@ fn identity_conflicts(gateway: &GatewayView) -> Vec<String> {
     let mut conflicts = Vec::new();
     if let Some(conflict) = &gateway.key_conflict {
         conflicts.push(format!(
-            "untrusted key {} also signs its reports (after a disk swap: tidegate gateways replace {})",
-            conflict.key, gateway.gateway
+            "untrusted key {} also signs its reports, last at {} (after a disk swap: tidegate gateways replace {})",
+            conflict.key, conflict.at, gateway.gateway
         ));
     }
     if gateway.machines.len() > 1 {

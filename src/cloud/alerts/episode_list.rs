@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::{Alerts, intake};
-use tidegate_api::ages::extend_silence;
 use tidegate_api::alerts::{AckRequest, Acknowledgment, Alert, EpisodeList, EpisodeView, Key, State};
 use tidegate_common::event::pattern::matches;
 use tidegate_config::EPISODES_LANE;
-use tidegate_readings::rules::{Episode, EpisodeState};
+use tidegate_readings::rules::{Episode, EpisodeState, extend_silence};
 use tidegate_store::stored::scan::{Scan, Selection, StoredEvents};
 
 /// The start of an episode is looked for this long before the range. An older one is described by its end.

@@ -21,6 +21,7 @@ pub use self::observation::{
 pub use self::precondition::{ParsePreconditionError, Precondition};
 pub use self::rule::{Labels, RULES_MAX, Rule, RuleError, Severity, When, has_labels};
 pub use self::rule_set::{GatewayFacts, RuleSet};
+pub use self::silence::extend_silence;
 
 mod episode;
 mod evaluator;
@@ -36,6 +37,7 @@ mod rule;
 mod rule_set;
 mod sample;
 mod saved;
+mod silence;
 mod step;
 mod unjudged;
 mod watched_series;

@@ -9,13 +9,12 @@ use super::record::{Cause, EpisodeSource, Record};
 use super::values::{ValueUpdate, ago, duration};
 use super::{Gateways, Now};
 use crate::audience::Audience;
-use tidegate_api::ages::extend_silence;
 use tidegate_api::alerts::{Alert, Facts, Key, State};
 use tidegate_common::sys::text::escape;
 use tidegate_config::labels::{self, DeviceLabels};
 use tidegate_control::state::reports::ReportedAlerts;
 use tidegate_history::course::Course;
-use tidegate_readings::rules::{Episode, Observation};
+use tidegate_readings::rules::{Episode, Observation, extend_silence};
 use tidegate_readings::series::{SeriesKey, SeriesTables};
 
 /// The label with a device's name.

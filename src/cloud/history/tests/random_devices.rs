@@ -1,6 +1,4 @@
 //! Compares the steps and the list of random devices with a plain computation from the readings that have arrived.
-//!
-//! That computation shares no code with history. It gives each series a value for each minute.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +6,12 @@ use proptest::prelude::*;
 
 use super::*;
 use tidegate_api::history::{DeviceState, SeriesView};
+use tidegate_readings::testing::{Hour, MINUTES_PER_DAY, Readings, SERIES, hours, silent_from, values_by_minute};
 
 /// All times here are minutes since the start, which is a midnight.
-const MINUTES_PER_DAY: i64 = 1440;
 const MINUTES: i64 = 10 * MINUTES_PER_DAY;
-const LONGEST_PAUSE: i64 = 25 * 60;
 /// 2026-12-01T00:00:00Z.
 const START_MS: i64 = 1_796_083_200_000;
-const SERIES: [&str; 3] = ["door", "rssi", "t"];
 
 /// A device that sends `t` and `rssi` by a timer, and `door` only when that changes.
 #[derive(Clone, Debug)]
@@ -30,9 +26,6 @@ struct Device {
     /// The readings of this time arrive one round late.
     delayed: Range<i64>,
 }
-
-/// The values of one event, by their series. `None` is null.
-type Readings = BTreeMap<&'static str, Option<f64>>;
 
 /// Returns a time that is empty or long enough to reach into another hour. It may never end.
 fn spell() -> impl Strategy<Value = Range<i64>> {
@@ -141,89 +134,24 @@ fn check(rig: &Rig, devices: &[BTreeMap<i64, Readings>], now: i64) {
             assert_eq!(Vec::from_iter(chart.device.series.iter().map(|series| series.name.as_str())), SERIES);
             for (drawn, last_value) in chart.device.series.iter().zip(&listed.series) {
                 let context = format!("{} of device {} in minute {now}", drawn.name, listed.device);
-                let values = values_by_minute(events, &drawn.name);
+                let values = values_by_minute(events, &drawn.name, now);
                 for view in [drawn, last_value] {
                     let shown = view.number.filter(|_| !view.is_stale);
                     assert_eq!(shown, values[now as usize], "{context}");
                 }
-                check_steps(drawn, events, &values, first_hour..now / 60, &context);
+                check_steps(drawn, &hours(events, &drawn.name, first_hour..now / 60), &context);
             }
         }
     }
     assert_eq!(list.states.stale, silent_devices);
 }
 
-fn check_steps(
-    drawn: &SeriesView,
-    events: &BTreeMap<i64, Readings>,
-    values: &[Option<f64>],
-    hours: Range<i64>,
-    context: &str,
-) {
-    let mut points = drawn.points.iter();
-    for hour in hours {
-        let held = Vec::from_iter(values[hour as usize * 60..][..60].iter().flatten().copied());
-        let Some(&first) = held.first() else { continue };
-        let in_hour = events.range(hour * 60..(hour + 1) * 60);
-        let numbers = Vec::from_iter(in_hour.filter_map(|(_, readings)| *readings.get(drawn.name.as_str())?));
-        let [min, max] = [f64::min, f64::max].map(|pick| numbers.iter().copied().reduce(pick).unwrap_or(first));
-        let mean = held.iter().sum::<f64>() / held.len() as f64;
-        let found = *points.next().unwrap_or_else(|| panic!("{context} lacks the hour {hour}"));
-        assert_eq!(found, (START_MS + hour * HOUR, min, found.2, max, numbers.len() as i64), "{context}, hour {hour}");
-        assert!((found.2 - mean).abs() < 1e-9, "{context} has {found:?} in hour {hour}, and not the mean {mean}");
-        assert!(!numbers.is_empty() || drawn.carried.contains(&found.0), "{context} lacks a mark in hour {hour}");
+fn check_steps(drawn: &SeriesView, steps: &[Hour], context: &str) {
+    assert_eq!(drawn.points.len(), steps.len(), "{context}");
+    for (found, &Hour { index, min, mean, max, count }) in drawn.points.iter().zip(steps) {
+        assert_eq!(*found, (START_MS + index * HOUR, min, found.2, max, count), "{context}, hour {index}");
+        assert!((found.2 - mean).abs() < 1e-9, "{context} has {found:?} in hour {index}, and not the mean {mean}");
+        assert!(count > 0 || drawn.carried.contains(&found.0), "{context} lacks a mark in hour {index}");
     }
-    assert_eq!(points.next(), None, "{context}");
     assert_eq!(drawn.approximate, [0; 0], "{context}");
-}
-
-/// Returns the number that holds in each minute, up to and including [`MINUTES`].
-fn values_by_minute(events: &BTreeMap<i64, Readings>, series: &str) -> Vec<Option<f64>> {
-    let mut values = Vec::new();
-    let mut value = None;
-    let mut deadline = None;
-    let mut pause_start = 0;
-    let mut silent = i64::MAX;
-    for minute in 0..=MINUTES {
-        if let Some(readings) = events.get(&minute) {
-            if minute - pause_start > LONGEST_PAUSE && minute > silent {
-                value = None;
-            }
-            let pause = events.range(minute + 1..).next().map_or(i64::MAX, |(next, _)| next - minute);
-            pause_start = minute;
-            silent = if pause > 60 { silent_from(events, minute) } else { i64::MAX };
-            if let Some(reading) = readings.get(series) {
-                let is_followed = events.range(minute + 1..=minute + 30).any(|(_, later)| later.contains_key(series));
-                value = *reading;
-                deadline = if is_followed { None } else { overdue_from(events, series, minute) };
-            }
-        }
-        values.push(value.filter(|_| minute < silent && deadline.is_none_or(|deadline| minute < deadline)));
-    }
-    values
-}
-
-/// Returns when the value that `series` had in `minute` is overdue, if the series had a pace then.
-fn overdue_from(events: &BTreeMap<i64, Readings>, series: &str, minute: i64) -> Option<i64> {
-    let sent = events.range(..=minute).filter(|(_, readings)| readings.contains_key(series));
-    let times = Vec::from_iter(sent.map(|(time, _)| *time));
-    if series == "door" || times.len() <= 10 {
-        return None;
-    }
-    let last = times[times.len() - 1];
-    let of_week = times.windows(2).filter(|pair| last / MINUTES_PER_DAY - pair[1] / MINUTES_PER_DAY < 7);
-    let longest = of_week.map(|pair| pair[1] - pair[0]).max()?;
-    let mut recent = Vec::from_iter(times.windows(2).rev().take(5).map(|pair| pair[1] - pair[0]));
-    recent.sort_unstable();
-    Some(last + (3 * longest).clamp(30, LONGEST_PAUSE.max(3 * recent[2])))
-}
-
-/// Returns when the device is silent if it sends nothing after `minute`.
-fn silent_from(events: &BTreeMap<i64, Readings>, minute: i64) -> i64 {
-    let deadlines = SERIES.iter().filter_map(|series| overdue_from(events, series, minute));
-    let pending = Vec::from_iter(deadlines.filter(|deadline| *deadline > minute));
-    let Some((earliest, latest)) = pending.iter().min().zip(pending.iter().max()) else {
-        return minute + LONGEST_PAUSE;
-    };
-    (*latest).clamp(minute + 30, (*earliest).max(minute + LONGEST_PAUSE))
 }

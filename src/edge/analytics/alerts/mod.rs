@@ -35,6 +35,7 @@ use self::site::Switch;
 use self::state::State;
 use self::watcher::{Inputs, Watcher};
 use tidegate_commands::Publisher;
+use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::local_rules;
@@ -43,7 +44,7 @@ use tidegate_fleet::alerts::{AlertStatus, LocalRules};
 use tidegate_fleet::parts::Stamp;
 use tidegate_fleet::problem::{Problem, ProblemCode};
 use tidegate_identity::Authenticator;
-use tidegate_readings::rules::{Episode, ModelFlaw, RuleSet, ScoringModel, WordedEpisode};
+use tidegate_readings::rules::{Episode, ModelFlaw, RuleSet, ScoringModel, WordedEpisode, extend_silence};
 use tidegate_readings::series::SeriesTables;
 use tidegate_storage::outbox::Outbox;
 
@@ -260,11 +261,17 @@ impl Alerts {
             open.extend(self.open_episodes(&shared.state));
             ended.extend(shared.state.ended.iter().rev().map(site::with_ordered_times));
         }
+        let now_ms = self.context.parts.clock.unix_ms();
+        let worded = |mut episode: Episode| {
+            let until_ms = episode.until.map_or(now_ms, Timestamp::unix_ms);
+            extend_silence(&mut episode.observation, episode.since.unix_ms()..until_ms);
+            WordedEpisode::from(episode)
+        };
         view.firing = open.len();
         sort_by_urgency(&mut open);
-        view.open = open.into_iter().take(LISTED_MAX).map(Into::into).collect();
+        view.open = open.into_iter().take(LISTED_MAX).map(worded).collect();
         ended.sort_by_key(|episode| Reverse(episode.until));
-        view.ended = ended.into_iter().take(LISTED_MAX).map(Into::into).collect();
+        view.ended = ended.into_iter().take(LISTED_MAX).map(worded).collect();
         view
     }
 

@@ -6,13 +6,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use tidegate_api::ages::extend_silence;
 use tidegate_api::rules::{DryRun, GatewayNames, PastEpisode, RuleOutcome};
 use tidegate_common::event::Timestamp;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::clock::SKEW_MS_MAX;
 use tidegate_control::state::alert_rules::RuleTargets;
-use tidegate_readings::rules::{Arrival, Episode, Evaluator, Rule};
+use tidegate_readings::rules::{Arrival, Episode, Evaluator, Rule, extend_silence};
 use tidegate_readings::series::Extensions;
 use tidegate_readings::steps::TimeSpan;
 use tidegate_store::stored::StoredEvent;
