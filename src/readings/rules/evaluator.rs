@@ -10,6 +10,7 @@ use super::lateness::{Timing, newer_time_ms};
 use super::life::{is_repeat, is_sign_of_life};
 use super::limits::{DEVICES_MAX, Limit, NAME_BYTES_MAX, SERIES, UNWATCHED_SERIES};
 use super::models::name_unusual_series;
+use super::omissions::hides_watched_series;
 use super::precondition::Standings;
 use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample};
@@ -135,7 +136,7 @@ impl Evaluator {
         let mut names = String::new();
         let mut samples = Vec::new();
         let mut nulls = Vec::new();
-        for_each_reading(event, &mut |reading| {
+        let omission = for_each_reading(event, &mut |reading| {
             let index = u16::try_from(samples.len()).unwrap_or(u16::MAX);
             let at = Moment::of_reading(&reading, index, event, arrival);
             let name = names.len()..names.len() + reading.series.len();
@@ -155,6 +156,10 @@ impl Evaluator {
         let at = Moment::of_arrival(arrival);
         let death = Death::of(event);
         let named_samples = || samples.iter().map(|(name, sample, _)| (&names[name.clone()], sample));
+        let read = named_samples().map(|(name, _)| name);
+        if omission.is_some_and(|omission| hides_watched_series(self, event.device, &omission, read)) {
+            self.totals.limit = Some((Limit::Event, event.device.to_owned()));
+        }
         let device = self.devices.get(event.device);
         if death.is_none() && device.is_some_and(|device| is_repeat(device, named_samples())) {
             return;

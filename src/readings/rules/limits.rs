@@ -29,6 +29,8 @@ pub(super) struct Quota {
 /// A limit that has kept rules from applying to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
+    /// A part of an event gives no readings.
+    Event,
     LongName,
     Devices,
     Series,
@@ -54,6 +56,10 @@ impl Limit {
     /// Says what happened to `device`, and the remedy.
     pub fn describe(self, device: &str) -> String {
         match self {
+            Self::Event => format!(
+                "rules cannot judge some series of {device}, because a part of its events gives no readings; its page \
+                 in the console names that part"
+            ),
             Self::LongName => format!(
                 "{device} or one of its series has a name of over {NAME_BYTES_MAX} bytes, and is not watched; shorten it"
             ),

@@ -32,6 +32,7 @@ mod life;
 mod limits;
 mod models;
 mod observation;
+mod omissions;
 mod precondition;
 mod rule;
 mod rule_set;

@@ -121,7 +121,7 @@ impl RuleSet {
         })
     }
 
-    fn selects_device(&self, rule: &Rule, device: &str) -> bool {
+    pub(super) fn selects_device(&self, rule: &Rule, device: &str) -> bool {
         let labels = self.device_labels.get(device).unwrap_or(&self.gateway_labels);
         rule.selects_device(device, &[labels, &self.gateway_labels])
     }
