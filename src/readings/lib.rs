@@ -18,6 +18,5 @@ pub mod rules;
 pub mod series;
 pub mod steps;
 pub mod summaries;
-#[cfg(feature = "testing")]
 pub mod testing;
 pub mod windows;

@@ -2,6 +2,8 @@
 //!
 //! It shares no code with history or the rules. Its times are minutes, and its events are those of one device.
 
+#![cfg(feature = "testing")]
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 

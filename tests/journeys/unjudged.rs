@@ -71,6 +71,8 @@ fn dead_logger_and_renamed_field_are_told_on_the_first_day() {
     assert_eq!(phone.bodies().len(), 1, "{:?}", phone.bodies());
     plant.wait_output("alerts rules", "3 series, 2 without a value");
     plant.wait_output("devices list", "warning: too-warm cannot judge");
+    // By the server's clock, all readings came within seconds, so only the gateway knows their pace.
+    assert_eq!(plant.ok("devices list").matches("t was -20").count(), 2);
 
     plant.ok("alerts set too-warm --device healthy --yes");
     plant.gateway.wait_status("to miss nothing", |status| status["alerts"]["firing"] == 0);

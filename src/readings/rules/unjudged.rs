@@ -17,7 +17,7 @@ use super::sample::{Moment, Sample, Verdict};
 use super::step::observe_value;
 use super::watched_series::{Scope, Totals, WatchedSeries, definition, episode_id, gate_of};
 use crate::pace::{OVERDUE_AFTER_MS_MIN, ValueKind};
-use crate::series::{Definition, SCORE_PREFIX, SeriesKey, Value};
+use crate::series::{Definition, SCORE_PREFIX, SeriesKey};
 use tidegate_common::event::Timestamp;
 
 /// A series must lack a value for this long, and for the rule's `for`. Many probes miss a single reading.
@@ -145,9 +145,9 @@ fn absence(
     }
     let Some(cause) = loss else { return expiry(series, device) };
     if let Some(last) = &series.last {
-        // A pattern also selects fields that are always null, and a limit can meet a series of words.
+        // A pattern also selects fields that are always null, or always words.
         let has_had_value = series.is_numeric || series.pace.last_ms().is_some();
-        let is_named = rule.series.as_deref() == Some(key.series) && last.value(&definition) != Value::State;
+        let is_named = rule.series.as_deref() == Some(key.series);
         if is_judged_anyway(need, rule, last, &definition) || !(has_had_value || is_named) {
             return None;
         }

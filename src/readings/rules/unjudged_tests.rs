@@ -72,6 +72,15 @@ fn null_marker_word_and_will_are_missed_after_five_minutes_without_a_pace() {
 }
 
 #[test]
+fn probe_that_is_broken_from_its_first_reading_is_missed() {
+    for broken in [json!(null), json!("ERROR")] {
+        let mut gateway = Gateway::with(&json!([too_warm()]));
+        gateway.post(10, &json!({ "t": broken }));
+        assert_eq!(gateway.warnings_at(15), warning_since(10), "{broken}");
+    }
+}
+
+#[test]
 fn warning_waits_for_the_for_of_its_rule() {
     let mut gateway = logging(&json!([{"name": "slow", "series": "t", "above": 0, "for_ms": 3_600_000}]), &json!([]));
     gateway.post(110, &json!({"t": null}));

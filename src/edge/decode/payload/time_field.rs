@@ -3,6 +3,8 @@
 use std::sync::LazyLock;
 
 use memchr::memmem::Finder;
+use serde::Deserialize;
+use serde_json::value::RawValue;
 
 use crate::json_parts::{self, find};
 use tidegate_common::event::Timestamp;
@@ -13,6 +15,12 @@ use tidegate_readings::series::parse_time;
 const QUOTE_BYTES_MAX: usize = 64;
 
 static TIME_KEY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(r#""time""#));
+
+#[derive(Deserialize)]
+struct DefaultField<'j> {
+    #[serde(borrow)]
+    time: Option<&'j RawValue>,
+}
 
 /// A value in a time field that is no plausible time.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,7 +47,12 @@ pub fn read_default(data: &[u8]) -> Option<Timestamp> {
     if !json.trim_ascii_start().starts_with(b"{") || TIME_KEY.find(json).is_none() {
         return None;
     }
-    parse_time(&json_parts::text(find(json, "/time")?))
+    // Listing the members costs several times as much, so only flawed JSON takes that way.
+    let value = match serde_json::from_slice::<DefaultField<'_>>(json) {
+        Ok(field) => field.time?.get().as_bytes(),
+        Err(_) => find(json, "/time")?,
+    };
+    parse_time(&json_parts::text(value))
 }
 
 #[cfg(test)]
@@ -66,6 +79,17 @@ mod tests {
             "\"2026-01-01 13:00:00.25+0100\"",
         ] {
             assert_eq!(of(value), Some(Ok("2026-01-01T12:00:00.250Z".to_owned())), "{value}");
+        }
+    }
+
+    #[test]
+    fn default_field_is_found_in_clean_and_in_flawed_json() {
+        for other in [r#""t":1"#, r#""t":nan"#, r#""time":0"#, r#""in":{"time":1700000000}"#] {
+            let data = format!(r#"{{{other},"time":1767268800}}"#);
+            assert_eq!(read_default(data.as_bytes()).map(Timestamp::unix_ms), Some(1_767_268_800_000), "{data}");
+        }
+        for data in [r#"{"time":null}"#, r#"{"time":12.5}"#, r#"{"in":{"time":1767268800}}"#] {
+            assert_eq!(read_default(data.as_bytes()), None, "{data}");
         }
     }
 
