@@ -4,6 +4,7 @@
 # shellcheck disable=SC1091,SC2154,SC2016 # lib.sh sets the variables, and jq has its own
 . "$(dirname "$0")/lib.sh"
 
+# docs/reference/clients.md states its results for these versions. Change both after a run.
 # Home Assistant pins the two libraries, and needs Python 3.14.
 packages="homeassistant==2027.1.0 paho-mqtt==2.1.0 aiohasupervisor==0.12.0 zigbee2mqtt@2.14.4"
 export PATH=$client_dir/runtime/bin:$PATH
