@@ -25,7 +25,7 @@ pub struct Hour {
     pub count: i64,
 }
 
-/// Returns those of the hours with these `indexes` in which `series` had a value.
+/// Sums up `series` for each hour in `indexes`. Hours without a value are left out.
 pub fn hours(events: &BTreeMap<i64, Readings>, series: &str, indexes: Range<i64>) -> Vec<Hour> {
     let values = values_by_minute(events, series, indexes.end * 60);
     let hour = |index: i64| {
@@ -66,7 +66,7 @@ pub fn values_by_minute(events: &BTreeMap<i64, Readings>, series: &str, last_min
     values
 }
 
-/// Returns when the value that `series` had in `minute` is overdue, if the series had a pace then.
+/// Returns the deadline of the last reading of `series` up to `minute`, or `None` if the series has no pace yet.
 fn overdue_from(events: &BTreeMap<i64, Readings>, series: &str, minute: i64) -> Option<i64> {
     let sent = events.range(..=minute).filter(|(_, readings)| readings.contains_key(series));
     let times = Vec::from_iter(sent.map(|(time, _)| *time));

@@ -6,9 +6,10 @@ use super::evaluator::{Evaluator, WHOLE_DEVICE};
 use super::rule::Rule;
 use crate::series::Omission;
 
-/// Returns whether `omission` may hide a series that is watched or that a rule names. The event has given `read`.
+/// Returns whether `omission` may hide a series that is already watched, or that a rule names.
 ///
-/// Many devices send raw samples beside their readings, so a pattern such as `*temp` does not count by itself.
+/// `read` has the series that the event did give. A pattern such as `*temp` names no series. Otherwise every device
+/// that sends a long array of raw samples would be reported.
 pub(super) fn hides_watched_series<'n>(
     evaluator: &Evaluator,
     device: &str,

@@ -1,4 +1,4 @@
-//! Gives a silence its whole length, wherever it is shown. `[pure]`
+//! Computes how long a device or series has been silent. `[pure]`
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 const DAY_MS: i64 = 24 * HOUR_MS;
 
-/// Gives a silence the length of `known_ms`. An episode has only the rule's `for`, after which it has fired.
+/// Sets the length of a silence to that of `known_ms`. A stored episode has only its rule's `for` as the length.
 ///
 /// The length is rounded down to whole days, hours or minutes. Other observations stay as they are, and so does a
 /// silence whose start is from a clock that was not set.

@@ -72,7 +72,7 @@ fn null_marker_word_and_will_are_missed_after_five_minutes_without_a_pace() {
 }
 
 #[test]
-fn probe_that_is_broken_from_its_first_reading_is_missed() {
+fn probe_that_is_broken_from_its_first_reading_raises_a_warning() {
     for broken in [json!(null), json!("ERROR")] {
         let mut gateway = Gateway::with(&json!([too_warm()]));
         gateway.post(10, &json!({ "t": broken }));

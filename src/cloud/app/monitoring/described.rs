@@ -197,7 +197,7 @@ impl DescribedHistory {
     fn add_alerts(&self, devices: &mut [DeviceView], limit: usize) {
         for view in devices {
             view.alerts = self.alerts.firing_for(&view.gateway, &view.device, limit);
-            // A gateway can know sooner than history that a value is gone, as of a series that has lived for minutes.
+            // History needs ten minutes of readings for a pace, so a gateway can miss a value that history still holds.
             for open in view.alerts.iter().filter(|open| open.alert.is_unjudged()) {
                 if let Some(series) =
                     view.series.iter_mut().find(|series| open.alert.key.series == escape(&series.name))

@@ -47,7 +47,7 @@ pub fn read_default(data: &[u8]) -> Option<Timestamp> {
     if !json.trim_ascii_start().starts_with(b"{") || TIME_KEY.find(json).is_none() {
         return None;
     }
-    // Listing the members costs several times as much, so only flawed JSON takes that way.
+    // `find` also reads flawed JSON, but costs several times as much.
     let value = match serde_json::from_slice::<DefaultField<'_>>(json) {
         Ok(field) => field.time?.get().as_bytes(),
         Err(_) => find(json, "/time")?,
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn default_field_is_found_in_clean_and_in_flawed_json() {
+    fn field_time_is_found_in_clean_and_in_flawed_json() {
         for other in [r#""t":1"#, r#""t":nan"#, r#""time":0"#, r#""in":{"time":1700000000}"#] {
             let data = format!(r#"{{{other},"time":1767268800}}"#);
             assert_eq!(read_default(data.as_bytes()).map(Timestamp::unix_ms), Some(1_767_268_800_000), "{data}");
