@@ -20,9 +20,9 @@ check_dependencies() {
   fi
 }
 
-# The tests have all features. This compiles the code with those of the server's program and of the gateway's.
+# The tests have all features, so this also compiles the code with the fewest: those of the gateway's program.
 check_documentation_and_features() {
-  RUSTDOC=$PWD/scripts/lib/rustdoc.sh cargo doc --quiet --locked --no-deps --document-private-items
+  RUSTDOC=$PWD/scripts/lib/rustdoc.sh cargo test --doc --quiet --locked --workspace --all-features
   cargo check --quiet --locked --bin tidegate --no-default-features --features edge
 }
 

@@ -1,12 +1,18 @@
 #!/usr/bin/env bash
-# Stands in for rustdoc where only its warnings matter: each crate's pages go to a folder of their own, and are deleted.
-# In a shared folder, rustdoc 1.95 rewrites the search index of all crates for each one, which can triple its time.
-# usage: RUSTDOC=$PWD/scripts/lib/rustdoc.sh cargo doc
+# Stands in for rustdoc where only its warnings matter. `cargo doc` would check all dependencies a second time, while
+# `cargo test --doc` hands rustdoc the libraries that the tests have built. This turns that call into one that reads
+# the comments, private ones too, and writes no pages.
+# usage: RUSTDOC=$PWD/scripts/lib/rustdoc.sh cargo test --doc
 set -euo pipefail
-pages=$(mktemp -d)
-trap 'rm -rf "$pages"' EXIT
-arguments=("$@")
-for at in "${!arguments[@]}"; do
-  [ "${arguments[at]}" != -o ] || arguments[at + 1]=$pages
+output=$(mktemp -d)
+trap 'rm -rf "$output"' EXIT
+arguments=()
+while [ $# != 0 ]; do
+  case $1 in
+    --test) ;;
+    --test-run-directory | --test-args) shift ;;
+    *) arguments+=("$1") ;;
+  esac
+  shift
 done
-rustdoc "${arguments[@]}"
+rustdoc "${arguments[@]}" --document-private-items --emit dep-info --out-dir "$output"
