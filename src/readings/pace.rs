@@ -25,12 +25,18 @@ const RECENT_GAPS: usize = 5;
 const BURST_MS: i64 = MINUTE_MS;
 /// Shorter gaps are equal by chance too often to show a timer.
 const TIMER_GAP_MS_MIN: i64 = 900;
+/// Longer gaps are also equal on a schedule, such as one of two or three shifts.
+const TIMER_GAP_MS_MAX: i64 = 7 * 60 * MINUTE_MS;
+/// A number is a *setting* if it rests for longer than this, and then returns to one of its last few values.
+const SETTING_GAP_MS_MIN: i64 = 60 * MINUTE_MS;
+const KNOWN_NUMBERS: usize = 4;
 
 /// The kind of a reading that has a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ValueKind {
-    /// A number other than 0 and 1.
-    Measurement,
+    /// A number other than 0 and 1, which differs from the reading before.
+    ChangedNumber(f64),
+    RepeatedNumber,
     /// The same state as in the reading before.
     RepeatedState,
     ChangedState,
@@ -52,27 +58,34 @@ pub struct Pace {
     /// The number of gaps that speak for a pace, up to [`GAPS_MIN`].
     gaps: u8,
     is_measurement: bool,
+    /// The bits of the last different numbers, the newest first, until there is a pace. Zero stands for none.
+    #[serde(skip_serializing_if = "has_no_numbers")]
+    known_numbers: [u32; KNOWN_NUMBERS],
 }
 
 impl ValueKind {
     /// `number` is `None` for a word. `is_repeat` says whether the reading before had the same value.
     pub fn of(number: Option<f64>, is_repeat: bool) -> Self {
-        if number.is_some_and(|number| number != 0.0 && number != 1.0) {
-            Self::Measurement
-        } else if is_repeat {
-            Self::RepeatedState
-        } else {
-            Self::ChangedState
+        match number.filter(|number| *number != 0.0 && *number != 1.0) {
+            Some(_) if is_repeat => Self::RepeatedNumber,
+            Some(number) => Self::ChangedNumber(number),
+            None if is_repeat => Self::RepeatedState,
+            None => Self::ChangedState,
         }
+    }
+
+    pub fn is_measurement(self) -> bool {
+        matches!(self, Self::ChangedNumber(_) | Self::RepeatedNumber)
     }
 }
 
 impl Pace {
     /// Learns from a reading with a value. A reading that is not newer than the last one teaches nothing.
     pub fn record(&mut self, time_ms: i64, kind: ValueKind) {
-        self.is_measurement |= kind == ValueKind::Measurement;
+        self.is_measurement |= kind.is_measurement();
         let Some(last_ms) = self.last_ms else {
             self.skip_to(time_ms);
+            self.remember(kind);
             return;
         };
         if time_ms <= last_ms {
@@ -84,9 +97,10 @@ impl Pace {
 
         let is_timed = i64::from(gap_ms) >= TIMER_GAP_MS_MIN && gap_ms.abs_diff(self.last_gap_ms) <= gap_ms / 10;
         if is_timed || time_ms.saturating_sub(self.counted_ms) >= BURST_MS || self.recent_gaps_ms[0] == 0 {
-            self.count(gap_ms, kind);
+            self.count(gap_ms, kind, is_timed);
             self.counted_ms = time_ms;
         }
+        self.remember(kind);
         self.last_ms = Some(time_ms);
         self.last_gap_ms = gap_ms;
     }
@@ -141,24 +155,52 @@ impl Pace {
         self.day = day;
     }
 
-    fn count(&mut self, gap_ms: u32, kind: ValueKind) {
+    fn count(&mut self, gap_ms: u32, kind: ValueKind, is_timed: bool) {
         self.recent_gaps_ms.copy_within(..RECENT_GAPS - 1, 1);
         self.recent_gaps_ms[0] = gap_ms;
         if self.gaps >= GAPS_MIN {
             return;
         }
-        if self.is_measurement || kind == ValueKind::RepeatedState {
+        let gap_ms = i64::from(gap_ms);
+        let has_rested = gap_ms > if is_timed { TIMER_GAP_MS_MAX } else { SETTING_GAP_MS_MIN };
+        let speaks_for_pace = match kind {
+            ValueKind::RepeatedNumber | ValueKind::RepeatedState => true,
+            ValueKind::ChangedNumber(number) => !has_rested || !self.known_numbers.contains(&bits(number)),
+            ValueKind::ChangedState => !has_rested && self.is_measurement,
+        };
+        if speaks_for_pace {
             self.gaps += 1;
         } else {
-            // A door that sends only changes also repeats itself now and then. That must never add up to a pace.
+            // A door or a setpoint also repeats itself now and then. That must never add up to a pace.
             self.gaps /= 2;
+        }
+    }
+
+    fn remember(&mut self, kind: ValueKind) {
+        if self.gaps >= GAPS_MIN {
+            self.known_numbers = [0; KNOWN_NUMBERS];
+        } else if let ValueKind::ChangedNumber(number) = kind {
+            let bits = bits(number);
+            let replaced = self.known_numbers.iter().position(|known| *known == bits).unwrap_or(KNOWN_NUMBERS - 1);
+            self.known_numbers.copy_within(..replaced, 1);
+            self.known_numbers[0] = bits;
         }
     }
 }
 
+/// Single precision tells settings apart, and keeps the state of a series small.
+#[allow(clippy::cast_possible_truncation)]
+fn bits(number: f64) -> u32 {
+    (number as f32).to_bits()
+}
+
+fn has_no_numbers(numbers: &[u32; KNOWN_NUMBERS]) -> bool {
+    numbers[0] == 0
+}
+
 #[cfg(test)]
 mod tests {
-    use super::ValueKind::{ChangedState, Measurement, RepeatedState};
+    use super::ValueKind::{ChangedNumber, ChangedState, RepeatedNumber, RepeatedState};
     use super::*;
 
     const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -174,9 +216,9 @@ mod tests {
     fn measurement_has_a_pace_after_ten_gaps() {
         for (gap_ms, after_ms) in [(1000, 30 * MINUTE_MS), (10 * MINUTE_MS, 30 * MINUTE_MS), (HOUR_MS, 3 * HOUR_MS)] {
             let mut pace = Pace::default();
-            send(&mut pace, 10, gap_ms, Measurement);
+            send(&mut pace, 10, gap_ms, RepeatedNumber);
             assert_eq!(pace.overdue_after_ms(), None);
-            send(&mut pace, 1, gap_ms, Measurement);
+            send(&mut pace, 1, gap_ms, RepeatedNumber);
             assert_eq!(pace.overdue_after_ms(), Some(after_ms));
             assert_eq!(pace.usual_gap_ms(), Some(gap_ms));
         }
@@ -185,21 +227,21 @@ mod tests {
     #[test]
     fn longest_gap_counts_for_a_week() {
         let mut pace = Pace::default();
-        send(&mut pace, 11, 10 * MINUTE_MS, Measurement);
-        send(&mut pace, 1, 2 * HOUR_MS, Measurement);
-        send(&mut pace, 6 * 144, 10 * MINUTE_MS, Measurement);
+        send(&mut pace, 11, 10 * MINUTE_MS, RepeatedNumber);
+        send(&mut pace, 1, 2 * HOUR_MS, RepeatedNumber);
+        send(&mut pace, 6 * 144, 10 * MINUTE_MS, RepeatedNumber);
         assert_eq!(pace.overdue_after_ms(), Some(6 * HOUR_MS));
-        send(&mut pace, 144, 10 * MINUTE_MS, Measurement);
+        send(&mut pace, 144, 10 * MINUTE_MS, RepeatedNumber);
         assert_eq!(pace.overdue_after_ms(), Some(30 * MINUTE_MS));
     }
 
     #[test]
     fn deadline_is_at_most_25_hours_or_three_usual_gaps() {
         let mut pace = Pace::default();
-        send(&mut pace, 11, 10 * MINUTE_MS, Measurement);
-        send(&mut pace, 1, 9 * DAY_MS, Measurement);
+        send(&mut pace, 11, 10 * MINUTE_MS, RepeatedNumber);
+        send(&mut pace, 1, 9 * DAY_MS, RepeatedNumber);
         assert_eq!(pace.overdue_after_ms(), Some(25 * HOUR_MS));
-        send(&mut pace, 3, DAY_MS, Measurement);
+        send(&mut pace, 3, DAY_MS, RepeatedNumber);
         assert_eq!(pace.overdue_after_ms(), Some(3 * DAY_MS));
     }
 
@@ -216,19 +258,47 @@ mod tests {
         assert_eq!(door.overdue_after_ms(), Some(3 * HOUR_MS));
     }
 
+    /// Returns the deadline after a month of readings that go round `gaps_h` and `numbers`.
+    fn deadline_after_a_month(gaps_h: &[i64], numbers: &[f64]) -> Option<i64> {
+        let mut pace = Pace::default();
+        for (gap_h, number) in gaps_h.iter().cycle().zip(numbers.iter().cycle()) {
+            if pace.last_ms().is_some_and(|last_ms| last_ms > 31 * DAY_MS) {
+                break;
+            }
+            send(&mut pace, 1, gap_h * HOUR_MS, ValueKind::of(Some(*number), false));
+        }
+        pace.overdue_after_ms()
+    }
+
+    #[test]
+    fn setting_on_a_schedule_has_no_pace() {
+        let weekdays = [12, 12, 12, 12, 12, 12, 12, 12, 12, 60];
+        assert_eq!(deadline_after_a_month(&weekdays, &[21.0, 16.0]), None);
+        assert_eq!(deadline_after_a_month(&[6, 4, 7, 7], &[21.0, 0.0]), None);
+        assert_eq!(deadline_after_a_month(&[8], &[21.0, 19.0, 16.5]), None);
+        assert_eq!(deadline_after_a_month(&[24, 24, 24, 24, 72], &[4.0, 5.0, 6.0, 5.0]), None);
+    }
+
+    #[test]
+    fn slow_logger_is_no_setting() {
+        assert_eq!(deadline_after_a_month(&[6], &[-20.0, -19.0]), Some(18 * HOUR_MS));
+        assert_eq!(deadline_after_a_month(&[24], &[4.1, 4.4, 3.9, 4.0, 4.2]), Some(3 * DAY_MS));
+    }
+
     #[test]
     fn zero_and_one_are_states() {
         assert_eq!(ValueKind::of(Some(0.0), false), ChangedState);
         assert_eq!(ValueKind::of(Some(1.0), true), RepeatedState);
         assert_eq!(ValueKind::of(None, true), RepeatedState);
-        assert_eq!(ValueKind::of(Some(-20.0), true), Measurement);
+        assert_eq!(ValueKind::of(Some(-20.0), true), RepeatedNumber);
+        assert_eq!(ValueKind::of(Some(-20.0), false), ChangedNumber(-20.0));
     }
 
     #[test]
     fn burst_sets_no_pace() {
         let mut pace = Pace::default();
         for gap_ms in [3000, 1200, 2000, 700, 10, 10, 10].repeat(5) {
-            send(&mut pace, 1, gap_ms, Measurement);
+            send(&mut pace, 1, gap_ms, RepeatedNumber);
         }
         assert_eq!(pace.overdue_after_ms(), None);
     }
@@ -236,12 +306,12 @@ mod tests {
     #[test]
     fn skipped_and_earlier_times_teach_nothing() {
         let mut pace = Pace::default();
-        send(&mut pace, 11, 10 * MINUTE_MS, Measurement);
+        send(&mut pace, 11, 10 * MINUTE_MS, RepeatedNumber);
         let before = pace;
-        pace.record(MINUTE_MS, Measurement);
+        pace.record(MINUTE_MS, RepeatedNumber);
         assert_eq!(pace, before);
         pace.skip_to(DAY_MS);
-        send(&mut pace, 1, 10 * MINUTE_MS, Measurement);
+        send(&mut pace, 1, 10 * MINUTE_MS, RepeatedNumber);
         assert_eq!(pace.overdue_after_ms(), Some(30 * MINUTE_MS));
     }
 }

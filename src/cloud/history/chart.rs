@@ -130,8 +130,9 @@ impl History {
         for (mut drawing, (device, series)) in drawings.into_iter().zip(wanted) {
             let limits = fleet.limits(device.key(&series.name));
             drawing.widen_steps();
-            let deadlines = self.with_database(|database| drawing.deadlines(database, &mut finder, now_ms))?;
-            let mut views = drawing.finish(&deadlines, now_ms);
+            let known_ms = fleet.gateway(&device.gateway).known_until_ms(device.seen_ms.max(series.last.at_ms), now_ms);
+            let deadlines = self.with_database(|database| drawing.deadlines(database, &mut finder, known_ms))?;
+            let mut views = drawing.finish(&deadlines, known_ms);
             views[0].limits = limits;
             drawn.push(views);
         }

@@ -26,7 +26,8 @@ pub struct FleetContext {
 #[derive(Default)]
 pub struct GatewayContext {
     pub profile: Profile,
-    pub is_offline: bool,
+    /// When it was last connected, in Unix milliseconds. It is `None` while it is online.
+    pub offline_since_ms: Option<i64>,
     /// Whether it or the sink has a critical problem, so that newer readings may be missing.
     pub has_failed: bool,
     /// The severity of the worst alert that fires, by the device's name as alerts spell it.
@@ -39,7 +40,7 @@ impl FleetContext {
     pub fn gateway(&self, name: &str) -> &GatewayContext {
         static UNKNOWN: GatewayContext = GatewayContext {
             profile: Profile { groups: Vec::new(), labels: Labels::new(), is_metered: false },
-            is_offline: false,
+            offline_since_ms: None,
             has_failed: false,
             severities: BTreeMap::new(),
             firing: BTreeMap::new(),
@@ -83,7 +84,12 @@ impl FleetContext {
 impl GatewayContext {
     /// Returns whether newer readings may exist that the server does not get.
     pub fn is_out_of_reach(&self) -> bool {
-        self.is_offline || self.has_failed
+        self.offline_since_ms.is_some() || self.has_failed
+    }
+
+    /// Returns the time up to which a device's last value is known to have held. Its last event came at `seen_ms`.
+    pub fn known_until_ms(&self, seen_ms: i64, now_ms: i64) -> i64 {
+        self.offline_since_ms.map_or(now_ms, |since_ms| since_ms.max(seen_ms + 1).min(now_ms))
     }
 
     pub fn is_firing(&self, device: &str, series: &str) -> bool {

@@ -65,7 +65,7 @@ pub fn view(
         labels: fleet.device_labels(&row.gateway, &row.name).clone(),
         state,
         is_stale,
-        is_gateway_offline: gateway.is_offline,
+        is_gateway_offline: gateway.offline_since_ms.is_some(),
         alerts: Vec::new(),
         seen_ms: row.seen_ms,
         reading_ms,

@@ -59,7 +59,7 @@ impl Upload {
     fn overdue_after_ms(self) -> i64 {
         let mut pace = Pace::default();
         for upload in 0..IMAGINED_UPLOADS {
-            pace.record(upload * self.delay_ms.min(OVERDUE_AFTER_MS_MAX), ValueKind::Measurement);
+            pace.record(upload * self.delay_ms.min(OVERDUE_AFTER_MS_MAX), ValueKind::RepeatedNumber);
         }
         // A single upload of a month does not show that the next one takes as long.
         pace.overdue_after_ms().unwrap_or(0).min(OVERDUE_AFTER_MS_MAX)

@@ -220,7 +220,8 @@ impl SavedCadence {
     /// Returns the pace of a series that came at a steady rate until `heard_ms`, so that an upgrade ends no watch.
     fn pace(&self, heard_ms: i64, last: &SavedSample) -> Option<Pace> {
         let gap_ms = self.longest_pause_ms;
-        let kind = ValueKind::of(last.number, self.steadiness >= CADENCE_STEADINESS_MIN);
+        let is_measurement = ValueKind::of(last.number, true).is_measurement();
+        let kind = ValueKind::of(last.number, is_measurement || self.steadiness >= CADENCE_STEADINESS_MIN);
         if !(1..=CADENCE_PAUSE_MS_MAX).contains(&gap_ms) || self.last_ms - self.first_ms < CADENCE_GAPS_MIN * gap_ms {
             return None;
         }

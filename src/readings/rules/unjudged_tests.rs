@@ -202,6 +202,10 @@ fn door_leak_sensor_setpoint_and_uploading_logger_give_no_warning_in_a_month() {
         if is_working_time {
             gateway.post_as(minute, "door", "/", None, &json!({"open": minute % 20 == 0}));
         }
+        if minute / DAY % 7 < 5 && minute % (12 * HOUR) == 6 * HOUR {
+            let degrees = if minute % DAY == 6 * HOUR { 21 } else { 16 };
+            gateway.post_as(minute, "heating", "/", None, &json!({"setpoint": degrees}));
+        }
         if minute % (4 * DAY) == 0 {
             for degrees in 18..22 {
                 gateway.post_as(minute, "thermostat", "/", None, &json!({"setpoint": degrees}));

@@ -83,7 +83,7 @@ fn is_constant(hour: &Summary) -> bool {
 }
 
 fn kind_of(hour: &Summary, is_repeat: bool) -> ValueKind {
-    let mut numbers = hour.numbers.iter().flat_map(|numbers| [numbers.min, numbers.max, numbers.first, numbers.last]);
-    let measurement = numbers.find(|number| ValueKind::of(Some(*number), is_repeat) == ValueKind::Measurement);
+    let mut numbers = hour.numbers.iter().flat_map(|numbers| [numbers.first, numbers.last, numbers.min, numbers.max]);
+    let measurement = numbers.find(|number| ValueKind::of(Some(*number), is_repeat).is_measurement());
     ValueKind::of(measurement, is_repeat)
 }

@@ -176,8 +176,8 @@ impl DescribedHistory {
         for (name, target) in self.topic.rule_targets().map(|targets| targets.gateways).unwrap_or_default() {
             fleet.gateways.insert(name, GatewayContext { profile: target.profile, ..GatewayContext::default() });
         }
-        for name in self.topic.offline_gateways() {
-            fleet.gateways.entry(name).or_default().is_offline = true;
+        for (name, since_ms) in self.topic.offline_gateways() {
+            fleet.gateways.entry(name).or_default().offline_since_ms = Some(since_ms.cast_signed());
         }
         for name in self.topic.failed_gateways() {
             fleet.gateways.entry(name).or_default().has_failed = true;

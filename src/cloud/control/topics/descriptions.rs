@@ -157,7 +157,9 @@ impl DescriptionsTopic {
 
     /// Returns the gateways that have joined or reported, and are not online now. A restored server has no reports, and
     /// those of a removed gateway are forgotten.
-    pub fn offline_gateways(&self) -> Vec<String> {
+    ///
+    /// Each has the Unix milliseconds until which it was connected, or 0.
+    pub fn offline_gateways(&self) -> Vec<(String, u64)> {
         let now_ms = self.replica.now_ms();
         let is_online = |reported: &ReportedState| reported.is_online(now_ms, self.replica.present_ms);
         self.replica.with(|state| {
@@ -167,7 +169,9 @@ impl DescriptionsTopic {
                 .after(None)
                 .filter(|(_, gateway)| gateway.standing == Standing::Joined || !gateway.excluded_by.is_empty());
             let unreported = joined.map(|(name, _)| name).filter(|name| state.fleet.get(name).is_none());
-            offline.map(|(name, _)| name).chain(unreported).map(ToString::to_string).collect()
+            let until_ms = |reported: &ReportedState| reported.disconnected_ms.unwrap_or(0).max(reported.last_seen_ms);
+            let offline = offline.map(|(name, reported)| (name.to_string(), until_ms(reported)));
+            offline.chain(unreported.map(|name| (name.to_string(), 0))).collect()
         })
     }
 

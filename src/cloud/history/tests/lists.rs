@@ -18,7 +18,7 @@ fn order_and_filters_cover_all_pages() {
     let severities = [("d117".to_owned(), Severity::Warning), ("d118".to_owned(), Severity::Critical)].into();
     let mut fleet = FleetContext::default();
     fleet.gateways.insert("g".into(), GatewayContext { severities, ..GatewayContext::default() });
-    fleet.gateways.insert("h".into(), GatewayContext { is_offline: true, ..GatewayContext::default() });
+    fleet.gateways.insert("h".into(), GatewayContext { offline_since_ms: Some(0), ..GatewayContext::default() });
 
     let by_state = DeviceQuery { order: Order::State, ..DeviceQuery::default() };
     assert_eq!(names(&rig, &by_state, &fleet)[..4], ["d118", "d117", "far", "a-door"]);

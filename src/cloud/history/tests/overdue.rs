@@ -1,6 +1,7 @@
 //! Tests that an overdue value is no value, in lists, sites and charts.
 
 use super::*;
+use crate::context::GatewayContext;
 use crate::device_counts::DeviceCounter;
 use crate::key_values::{self, SiteRules};
 use tidegate_api::history::DeviceView;
@@ -50,6 +51,25 @@ fn logger_that_dies_on_its_first_day_is_stale_after_half_an_hour() {
     assert!(tiles[0].series[0].is_stale);
     rig.run_for(12 * HOUR);
     assert_eq!(last_step_ms(&rig, &rig.series("d", 0..10 * HOUR)[0]), 29 * MINUTE);
+}
+
+#[test]
+fn chart_ends_where_its_gateway_went_offline() {
+    let rig = Rig::new(Settings::default());
+    rig.store([event("g", "d", rig.start, json!({ "open": false }))]);
+    rig.run_for(12 * HOUR);
+    let mut fleet = FleetContext::default();
+    let offline = GatewayContext { offline_since_ms: Some(rig.start + HOUR), ..GatewayContext::default() };
+    fleet.gateways.insert("g".into(), offline);
+    let selection = Selection {
+        device: "d".into(),
+        from_ms: Some(rig.start),
+        to_ms: Some(rig.start + 10 * HOUR),
+        ..Selection::default()
+    };
+    let chart = json!(rig.history.chart(&selection, &fleet).unwrap());
+    assert_eq!(last_step_ms(&rig, &chart["series"][0]), HOUR - MINUTE);
+    assert_eq!(last_step_ms(&rig, &rig.series("d", 0..10 * HOUR)[0]), 10 * HOUR - MINUTE);
 }
 
 #[test]
