@@ -46,7 +46,7 @@ fn dead_logger_and_lost_field_are_not_shown_as_current() {
         sites["items"][0]["devices"] == json!({ "total": 2, "stale": 1 }) && sites["items"][0]["state"] != "ok"
     });
     // Both values hold for 20 minutes of a ninth hour.
-    let csv = plant.ok("export --series t --step 1h --time-zone UTC");
+    let csv = plant.ok("export --series t --step 1h --to 1h --time-zone UTC");
     assert_eq!([",fridge,", ",logger,"].map(|device| csv.matches(device).count()), [9, 9], "{csv}");
 }
 
@@ -155,6 +155,13 @@ async fn devices_die_with_their_hub_across_restarts_of_the_gateway() {
     phone.wait_line("hub on zigbee2mqtt/bridge/state has stopped");
 
     let mut hub = plant.gateway.client(Options::v311("third")).await;
+    hub.publish_and_wait("zigbee2mqtt/bridge/state", r#"{"state":"online"}"#).await;
+    hub.publish_and_wait("zigbee2mqtt/freezer", r#"{"temperature":-20}"#).await;
+    hub.publish_and_wait("zigbee2mqtt/hall", r#"{"temperature":18}"#).await;
+    plant.wait_chart("hall", "temperature", "18");
+    // The hub has only repeated what it had saved of the freezer.
+    wait_dead(&mut plant, "freezer", "temperature");
+
     hub.publish_and_wait("zigbee2mqtt/freezer", r#"{"temperature":-19}"#).await;
     let path = "/v1/series?device=freezer&name=temperature";
     plant.server.wait_until(path, |chart| chart["series"][0]["has_value"] == true && chart["state"] == "ok");

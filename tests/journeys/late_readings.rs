@@ -25,6 +25,13 @@ fn upload(plant: &Plant, start_ms: i64, temps: &[i32]) {
     request.content_type("application/cloudevents-batch+json").send(batch.to_string()).unwrap();
 }
 
+/// Waits until `count` readings of the freezer are stored beside its one episode.
+fn wait_readings(plant: &Plant, count: usize) -> Vec<Value> {
+    let mut events = plant.wait_events("freezer", count + 1);
+    events.retain(|event| event["type"] != "tidegate.episode");
+    events
+}
+
 #[tokio::test]
 async fn old_cold_readings_leave_the_siren_on() {
     let plant = Plant::start();
@@ -63,8 +70,37 @@ async fn field_time_dates_a_reading_on_every_transport() {
     plant.post("floor", json!({ "leak": 1 }));
     phone.wait_line("WARNING wet");
     assert_eq!(phone.lines("RESOLVED"), [""; 0]);
-    let stored: Vec<Value> = plant.wait_events("freezer", 4).iter().map(|event| event["time"].clone()).collect();
+    let stored: Vec<Value> = wait_readings(&plant, 4).iter().map(|event| event["time"].clone()).collect();
     assert!(times.iter().all(|time| stored.contains(&json!(time))), "{stored:?}");
+}
+
+#[tokio::test]
+async fn old_reading_ends_no_alert_however_its_time_is_spelled() {
+    let plant = Plant::start();
+    let phone = plant.receiver("phone", "text");
+    plant.push(&format!("{WARM}\n[[alert]]\nname = 'wet'\nseries = 'leak'\nabove = 0"));
+    let now_ms = Clock::system().unix_ms();
+    let local = |unix_ms: i64| Timestamp::from_unix_ms(unix_ms + 9 * HOUR_MS).to_string().replace('Z', "");
+    plant.post("freezer", json!({ "Time": local(now_ms), "temp": 5 }));
+    let mut logger = plant.gateway.client(Options::v311("freezer")).await;
+    for (hours, key) in [(8, "ts"), (6, "timestamp"), (4, "Time")] {
+        let reading = |unix_ms: i64| {
+            let time = if key == "Time" { json!(local(unix_ms)) } else { json!(unix_ms / 1000) };
+            json!({ key: time, "temp": -20 })
+        };
+        plant.post("freezer", reading(now_ms - hours * HOUR_MS));
+        logger.publish_and_wait("devices/freezer", reading(now_ms - (hours - 1) * HOUR_MS).to_string()).await;
+    }
+
+    // Events are judged in order, so this alert shows that the old ones were.
+    plant.post("floor", json!({ "leak": 1 }));
+    phone.wait_line("WARNING wet");
+    assert_eq!(phone.lines("RESOLVED"), [""; 0]);
+    let age_ms = |event: &Value| now_ms - Timestamp::parse(event["time"].as_str().unwrap()).unwrap().unix_ms();
+    let hours = |event: &Value| (age_ms(event) + HOUR_MS / 2) / HOUR_MS;
+    let mut ages: Vec<i64> = wait_readings(&plant, 7).iter().map(hours).collect();
+    ages.sort_unstable();
+    assert_eq!(ages, [0, 3, 4, 5, 6, 7, 8]);
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
 //! Tracks which devices have sent events since startup, how many and when, so that operators can check that a device
-//! gets through.
+//! gets through. It also keeps what their events have shown about their clocks.
 //!
 //! Every event is recorded here, at the cost of one hash table lookup behind one of [`SHARDS`] locks. Memory is
 //! bounded: beyond [`DEVICES_MAX`] names, the devices that have been silent longest are evicted.
@@ -11,10 +11,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::device_clock::DeviceClock;
+use tidegate_common::event::Event;
+use tidegate_common::event::time::SENT_TIME;
+use tidegate_decode::payload::time_field::{self, FieldTime};
+
 /// Number of shards in the device table. Each has its own lock, to reduce contention.
 const SHARDS: usize = 16;
 
-/// Maximum number of devices whose activity is tracked. With short names, a full table uses about 0.5 MB.
+/// Maximum number of devices whose activity is tracked. With short names, a full table uses about 1 MB.
 pub const DEVICES_MAX: usize = 4096;
 
 /// Maximum length of a tracked device name, in bytes. Longer names are usually URLs and would use too much memory.
@@ -35,6 +40,7 @@ struct Inner {
 struct Entry {
     events: u64,
     last: Duration,
+    clock: DeviceClock,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,14 +67,41 @@ impl DeviceActivity {
         let last = self.0.started.elapsed();
         let mut shard = self.lock(shard_of(name));
         if let Some(entry) = shard.get_mut(name) {
-            *entry = Entry { events: entry.events + 1, last };
+            entry.events += 1;
+            entry.last = last;
             return;
         }
         if shard.len() >= DEVICES_MAX / SHARDS {
             evict_oldest_quarter(&mut shard);
             self.0.is_truncated.store(true, Ordering::Relaxed);
         }
-        shard.insert(name.into(), Entry { events: 1, last });
+        shard.insert(name.into(), Entry { events: 1, last, clock: DeviceClock::default() });
+    }
+
+    /// Gives a recorded event the time in its data, if it has none of its own.
+    ///
+    /// With `has_time_field`, a mapping has said where the time is, so no other field counts.
+    pub(crate) fn date(&self, event: &mut Event, has_time_field: bool) {
+        if !event.time_is_ours {
+            return;
+        }
+        let sent = match event.extensions.iter().find(|(name, _)| name == SENT_TIME) {
+            Some((_, unused)) => FieldTime::parse(unused),
+            None if has_time_field => None,
+            None => time_field::read_default(&event.data),
+        };
+        // The time of a retry would differ, so that the outbox could not recognize it by its ID.
+        let Some(sent) = sent.filter(|sent| event.id_is_ours || !matches!(sent, FieldTime::Local(_))) else { return };
+        let time = match self.lock(shard_of(event.key())).get_mut(event.key()) {
+            Some(entry) => {
+                entry.clock.date(sent, event.time, i64::try_from(entry.last.as_millis()).unwrap_or(i64::MAX))
+            }
+            None => DeviceClock::default().date(sent, event.time, 0),
+        };
+        if let Some(time) = time {
+            event.time = time;
+            event.time_is_ours = false;
+        }
     }
 
     /// Returns all tracked devices, sorted by name.

@@ -9,7 +9,7 @@ pub mod influx;
 mod json;
 pub mod sparkplug;
 mod split;
-pub(crate) mod time_field;
+pub mod time_field;
 
 use std::sync::Arc;
 
@@ -106,13 +106,7 @@ impl Decoders {
     pub fn decode(&self, format: Payload, raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
         let mut events = self.convert(format, raw, context);
         for event in events.iter_mut().filter(|event| event.time_is_ours) {
-            let time = if context.time_fields.is_empty() {
-                // A will was written when its device connected.
-                time_field::read_default(&event.data).filter(|_| !context.is_will).map(Ok)
-            } else {
-                time_field::read(&event.data, context.time_fields)
-            };
-            match time {
+            match time_field::read(&event.data, context.time_fields) {
                 Some(Ok(time)) => (event.time, event.time_is_ours) = (time, false),
                 Some(Err(unusable)) => set_extension(event, (SENT_TIME.to_owned(), unusable.sent), context),
                 None => {}

@@ -1,9 +1,6 @@
 //! Reads the time of an event from a field of its JSON data. `[pure]`
 
-use std::sync::LazyLock;
-
-use memchr::memmem::Finder;
-use serde::Deserialize;
+use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use crate::json_parts::{self, find};
@@ -13,13 +10,23 @@ use tidegate_common::sys::text::truncate;
 use tidegate_readings::series::parse_time;
 
 const QUOTE_BYTES_MAX: usize = 64;
+/// The names of the fields that date an event without a mapping, in any letter case and with any punctuation.
+const TIME_KEYS: [&str; 7] = ["time", "timestamp", "ts", "datetime", "unixtime", "epoch", "measuredat"];
+const KEY_ENDINGS: [&str; 3] = ["", "ms", "utc"];
+/// The length of a date, and of Unix time in seconds.
+const TIME_BYTES_MIN: usize = 10;
 
-static TIME_KEY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(r#""time""#));
+/// The JSON under each of the [`TIME_KEYS`].
+type TimeValues<'j> = [Option<&'j [u8]>; TIME_KEYS.len()];
 
-#[derive(Deserialize)]
-struct DefaultField<'j> {
-    #[serde(borrow)]
-    time: Option<&'j RawValue>,
+/// A time that a device has written into its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FieldTime {
+    WithOffset(Timestamp),
+    /// A date and a time of day in an unknown zone, read as UTC.
+    Local(Timestamp),
+    /// Unix time, or a count that looks like it.
+    Number(Timestamp),
 }
 
 /// A value in a time field that is no plausible time.
@@ -39,20 +46,86 @@ pub fn read(data: &[u8], pointers: &[String]) -> Option<Result<Timestamp, Unusab
     Some(time.ok_or_else(|| UnusableTime { sent: truncate(&text, QUOTE_BYTES_MAX).replace(char::is_control, " ") }))
 }
 
-/// Returns the time in the field `time` of a JSON object. It dates an event that has no other time, on every transport.
+/// Returns the time in the first field of a JSON object whose name and value are those of a time.
 ///
 /// Any other value, such as a duration, is only a reading.
-pub fn read_default(data: &[u8]) -> Option<Timestamp> {
+pub fn read_default(data: &[u8]) -> Option<FieldTime> {
+    time_values(data)?.into_iter().flatten().find_map(|value| FieldTime::parse(&json_parts::text(value)))
+}
+
+/// Returns the time in the field `time` of a line of NDJSON, unless it lacks an offset.
+pub(crate) fn read_of_line(line: &[u8]) -> Option<Timestamp> {
+    let [time, ..] = time_values(line)?;
+    parse_time(&json_parts::text(time?))
+}
+
+impl FieldTime {
+    pub fn parse(text: &str) -> Option<Self> {
+        if !text.contains(':') {
+            return parse_time(text).map(Self::Number);
+        }
+        parse_time(text).map(Self::WithOffset).or_else(|| parse_time(&format!("{text}Z")).map(Self::Local))
+    }
+}
+
+fn time_values(data: &[u8]) -> Option<TimeValues<'_>> {
     let json = &data[json_range(data)];
-    if !json.trim_ascii_start().starts_with(b"{") || TIME_KEY.find(json).is_none() {
+    if !json.trim_ascii_start().starts_with(b"{") || !may_have_time(json) {
         return None;
     }
-    // `find` also reads flawed JSON, but costs several times as much.
-    let value = match serde_json::from_slice::<DefaultField<'_>>(json) {
-        Ok(field) => field.time?.get().as_bytes(),
-        Err(_) => find(json, "/time")?,
-    };
-    parse_time(&json_parts::text(value))
+    if let Ok(values) = serde_json::Deserializer::from_slice(json).deserialize_map(TimeKeys) {
+        return Some(values);
+    }
+    // This also reads flawed JSON, but costs several times as much.
+    let mut values = TimeValues::default();
+    for (key, value) in json_parts::members(json).ok()? {
+        if let Some(rank) = rank(&key) {
+            values[rank] = Some(value);
+        }
+    }
+    Some(values)
+}
+
+/// Returns whether some value begins like a date or like Unix time. Most data without a time is ruled out unparsed.
+fn may_have_time(json: &[u8]) -> bool {
+    memchr::memchr_iter(b':', json).any(|colon| {
+        let value = json[colon + 1..].trim_ascii_start();
+        let value = value.strip_prefix(b"\"").unwrap_or(value);
+        let start = value.get(..TIME_BYTES_MIN).unwrap_or(b"?");
+        start.iter().all(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'.'))
+    })
+}
+
+/// Returns the position of `key` among the [`TIME_KEYS`].
+fn rank(key: &str) -> Option<usize> {
+    let letters = key.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase());
+    TIME_KEYS.iter().position(|wanted| {
+        let mut rest = letters.clone();
+        wanted.bytes().all(|letter| rest.next() == Some(letter))
+            && KEY_ENDINGS.iter().any(|ending| rest.clone().eq(ending.bytes()))
+    })
+}
+
+struct TimeKeys;
+
+impl<'j> Visitor<'j> for TimeKeys {
+    type Value = TimeValues<'j>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<M: MapAccess<'j>>(self, mut map: M) -> Result<Self::Value, M::Error> {
+        let mut values = TimeValues::default();
+        while let Some(key) = map.next_key::<&str>()? {
+            if let Some(rank) = rank(key) {
+                values[rank] = Some(map.next_value::<&RawValue>()?.get().as_bytes());
+            } else {
+                map.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(values)
+    }
 }
 
 #[cfg(test)]
@@ -84,12 +157,17 @@ mod tests {
 
     #[test]
     fn field_time_is_found_in_clean_and_in_flawed_json() {
+        let time = Timestamp::from_unix_ms(1_767_268_800_000);
         for other in [r#""t":1"#, r#""t":nan"#, r#""time":0"#, r#""in":{"time":1700000000}"#] {
-            let data = format!(r#"{{{other},"time":1767268800}}"#);
-            assert_eq!(read_default(data.as_bytes()).map(Timestamp::unix_ms), Some(1_767_268_800_000), "{data}");
+            for key in ["time", "ts", "@timestamp", "TimeStamp", "date_time", "timestamp_ms", "measuredAt"] {
+                let data = format!(r#"{{{other},"{key}": 1767268800}}"#);
+                assert_eq!(read_default(data.as_bytes()), Some(FieldTime::Number(time)), "{data}");
+            }
         }
-        for data in [r#"{"time":null}"#, r#"{"time":12.5}"#, r#"{"in":{"time":1767268800}}"#] {
-            assert_eq!(read_default(data.as_bytes()), None, "{data}");
+        assert_eq!(read_default(br#"{"ts":"2026-01-01T13:00:00+01:00"}"#), Some(FieldTime::WithOffset(time)));
+        assert_eq!(read_default(br#"{"Time":"2026-01-01 12:00:00"}"#), Some(FieldTime::Local(time)));
+        for field in [r#""time":null"#, r#""time":12.5"#, r#""in":{"time":1767268800}"#, r#""boot_time":1767268800"#] {
+            assert_eq!(read_default(format!("{{{field}}}").as_bytes()), None, "{field}");
         }
     }
 

@@ -15,7 +15,7 @@
 //!
 //! Defaults for missing attributes: id → the next one (marked as generated);
 //! source → `/gateways/<gateway>/devices/<subject>`, without a subject `/gateways/<gateway>`;
-//! time → the data's field `time`, else now;
+//! time → the field `time` of a line, else now;
 //! type → `?type=`, else `reading` for plain data (a CloudEvent must have one);
 //! subject → the device of the path, else `?subject=`. A subject that contradicts the path is rejected.
 
@@ -160,10 +160,6 @@ impl Context {
         }
         if draft.has_sent_extensions && self.input != Input::Export {
             rename_gateway_attributes(&mut draft.extensions);
-        }
-        // Over MQTT, a mapping may name another field.
-        if self.input == Input::Http && draft.time.is_none() && draft.unusable_time.is_none() {
-            draft.time = time_field::read_default(&draft.data);
         }
         if let Some(time) = draft.unusable_time.filter(|_| draft.extensions.len() < EXTENSIONS_MAX) {
             draft.extensions.retain(|(name, _)| name != SENT_TIME);
@@ -342,7 +338,7 @@ fn decode_line(context: &Context, line: &Bytes) -> Result<Event, Rejection> {
     let datacontenttype = Some("application/json".to_owned());
     let mut draft = PartialEvent { datacontenttype, data: line.clone(), ..PartialEvent::default() };
     if peek.has_time
-        && let Some(time) = time_field::read_default(line)
+        && let Some(time) = time_field::read_of_line(line)
     {
         draft.time = Some(time);
         draft.extensions.push((USED_FIELDS.to_owned(), r#"["/time"]"#.to_owned()));

@@ -179,7 +179,10 @@ pub(super) async fn submit_events(
     let Decoded { mut events, positions } = decoded;
     events.iter_mut().for_each(|event| trace::attach(request_trace.as_ref(), event, writer.record_bytes_max()));
     let activity = shared.gateway.router.device_activity();
-    events.iter().for_each(|event| activity.record(event.key()));
+    for event in &mut events {
+        activity.record(event.key());
+        activity.date(event, false);
+    }
     let data_bytes: usize = events.iter().map(|e| e.data.len()).sum();
     admit(shared, identity, events.len(), data_bytes)?;
     if let Some(working_devices) = shared.gateway.authenticator.working_devices() {

@@ -3,8 +3,12 @@
 //! The will of Zigbee2MQTT or Home Assistant names no devices. The gateway remembers them, and stores an ordinary death
 //! for each. History, rules and models therefore know nothing about hubs.
 //!
-//! Architecture invariant: only a new device or a hub's change of state causes a write or wakes a task.
+//! A hub that starts repeats old states. Their events get a type that has no readings.
+//!
+//! Architecture invariant: no task wakes unless a message has arrived, and readings cause at most one write in ten
+//! minutes.
 
+mod repeats;
 mod table;
 mod topics;
 
@@ -32,6 +36,7 @@ use tidegate_common::sys::{event_ids, files};
 use tidegate_config::EdgeConfig;
 use tidegate_decode::attributes::TOPIC_EXTENSION;
 use tidegate_fleet::problem::{Problem, ProblemCode};
+use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_storage::outbox::AppendError;
 
 pub(crate) use self::topics::HubTopics;
@@ -40,6 +45,11 @@ const FILE: &str = "hubs";
 const FORMAT: StateFormat = StateFormat::new("hubs", 1, 16 << 20);
 /// The type by which `tidegate_readings` recognizes these deaths.
 const DEATH_TYPE: &str = "hub.disconnect";
+/// The type of the events that a hub may repeat, and that of a repeat.
+const STATE_TYPE: &str = "zigbee2mqtt.state";
+const REPEAT_TYPE: &str = "tidegate.repeat";
+/// Zigbee2MQTT listens here, whichever presets the gateway has.
+const HOME_ASSISTANT_STATUS: &str = "homeassistant/status";
 /// Maximum number of deaths in one append, so that they leave room in the lane's write queue.
 const DEATHS_PER_APPEND: usize = 256;
 /// Time after which a failed append or save is tried again.
@@ -109,7 +119,7 @@ impl Hubs {
             } else if topic.is_will_topic {
                 table.record_life(sender, topic);
             } else {
-                for event in events {
+                for event in events.iter().filter(|event| event.ty != REPEAT_TYPE) {
                     table.add_device(sender, topic, event.key(), lane);
                 }
                 // The hub's `online` can get lost, and the will of its last connection can arrive after it.
@@ -118,6 +128,25 @@ impl Hubs {
                 }
             }
         });
+    }
+
+    /// Changes the type of the `events` of a message that only repeats an old state. `hub` is that of its topic.
+    pub(crate) fn mark_repeats(&self, hub: Option<HubTopic<'_>>, message: &AppMessage, events: &mut [Event]) {
+        let AppMessage { topic, payload, .. } = message;
+        let is_status = hub.is_some_and(|hub| hub.is_will_topic) || **topic == *HOME_ASSISTANT_STATUS;
+        if is_status && payload.len() <= WILL_BYTES_MAX && memchr::memmem::find(payload, b"online").is_some() {
+            self.table.lock().last_states.record_start(self.clock.running_ms());
+        }
+        // With `last_seen`, a repeat has its old time.
+        for event in events.iter_mut().filter(|event| event.ty == STATE_TYPE && event.time_is_ours) {
+            let now_ms = self.clock.running_ms();
+            self.change(|table| {
+                if table.last_states.record(topic, payload, now_ms) {
+                    REPEAT_TYPE.clone_into(&mut event.ty);
+                }
+                table.is_unsaved |= table.last_states.take_due_save(now_ms);
+            });
+        }
     }
 
     /// Forgets a device that was removed, because a death would make rules watch it again.
@@ -157,9 +186,11 @@ impl Hubs {
     pub async fn save(&self) -> Duration {
         let file = {
             let mut table = self.table.lock();
-            if !std::mem::take(&mut table.is_unsaved) {
+            if !table.is_unsaved && !table.last_states.is_unsaved {
                 return Duration::ZERO;
             }
+            table.is_unsaved = false;
+            table.last_states.is_unsaved = false;
             FORMAT.encode_json(&*table)
         };
         let pause = Duration::from_secs(file.len() as u64 / SAVE_BYTES_PER_S);

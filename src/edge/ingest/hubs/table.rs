@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::repeats::LastStates;
 use super::topics::HubTopic;
 use tidegate_common::event::pattern::matches;
 
 /// Time that a hub has to return. A restart must not end the value of a door that next reports tomorrow.
 pub(super) const GRACE_MS: i64 = 120_000;
-/// Together, these limits keep the table below 6 MB.
+/// Together, these limits keep the table below 11 MB.
 pub(super) const HUBS_MAX: usize = 64;
 pub(super) const DEVICES_MAX: usize = 16_384;
 pub(super) const NAME_BYTES_MAX: usize = 256;
@@ -17,6 +18,8 @@ pub(super) const NAME_BYTES_MAX: usize = 256;
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Table {
     pub hubs: Vec<Hub>,
+    #[serde(default, skip_serializing_if = "LastStates::is_empty")]
+    pub last_states: LastStates,
     #[serde(skip)]
     pub is_unsaved: bool,
     /// Whether a limit has kept a device out since the gateway's start.

@@ -4,7 +4,6 @@ use super::*;
 use crate::mqtt::event_forwarder::EventForwarder;
 use tidegate_common::formats::{Sample, Unknown};
 use tidegate_config::edge::Mapping;
-use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::QoS;
 use tidegate_storage::outbox::{Outbox, testing};
 

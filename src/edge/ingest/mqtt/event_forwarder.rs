@@ -420,7 +420,7 @@ impl ForwardingRules {
         }
         // A sender that gets no answer cannot correct invalid properties, so its payload is stored as plain data.
         let is_answered = matches!(origin.subject_rule, SubjectRule::Authorize(..)) && message.qos != QoS::AtMostOnce;
-        let built = match self.build_events(origin, message, name, message.properties.as_deref()) {
+        let mut built = match self.build_events(origin, message, name, message.properties.as_deref()) {
             Err(refused)
                 if refused.kind == ForwardErrorKind::Invalid && message.properties.is_some() && !is_answered =>
             {
@@ -428,7 +428,9 @@ impl ForwardingRules {
             }
             built => built,
         }?;
-        if let Some(topic) = self.hub_topics.find(&message.topic) {
+        let hub_topic = self.hub_topics.find(&message.topic);
+        self.hubs.mark_repeats(hub_topic, message, built.as_mut().map_or(&mut [], |built| &mut built.events));
+        if let Some(topic) = hub_topic {
             self.hubs.observe(HubMessage {
                 sender: origin.sender(),
                 topic,
@@ -515,11 +517,23 @@ impl ForwardingRules {
             time_fields,
             event_bytes_max: bytes_max,
         };
-        let events = self.decoders.decode(format, event, &context);
-        if format == Payload::ThingsBoardGateway || names.is_some() {
-            events.iter().for_each(|event| self.device_activity.record(event.key()));
-        }
+        let events = self.decode(format, event, &context);
         Ok(Some(MessageEvents { writer, events, depends_on_order: format == Payload::SparkplugB }))
+    }
+
+    /// Decodes the payload of `raw`, and dates the resulting events.
+    fn decode(&self, format: Payload, raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
+        let mut events = self.decoders.decode(format, raw, context);
+        for event in &mut events {
+            if format == Payload::ThingsBoardGateway || context.names.is_some() {
+                self.device_activity.record(event.key());
+            }
+            // A will was written when its device connected.
+            if !context.is_will {
+                self.device_activity.date(event, !context.time_fields.is_empty());
+            }
+        }
+        events
     }
 }
 
