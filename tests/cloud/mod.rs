@@ -15,6 +15,7 @@ mod live_stream;
 mod mqtt_sink;
 mod partitioned_tables;
 mod pooler;
+mod postgres_setup;
 mod readings_view;
 mod restore;
 mod roles;

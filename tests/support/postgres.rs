@@ -154,6 +154,15 @@ impl Postgres {
         }
     }
 
+    /// Restarts the server with the certificate chain and the key in these files.
+    pub fn restart_with_certificate(&mut self, certificate: &Path, key: &Path) {
+        self.crash();
+        // Unlike a copy, this keeps the owner and the permissions that the server demands.
+        fs::write(&self.tls[0], fs::read(certificate).unwrap()).unwrap();
+        fs::write(&self.tls[1], fs::read(key).unwrap()).unwrap();
+        self.restart();
+    }
+
     /// Sends SIGQUIT, which makes PostgreSQL exit immediately, as in a crash.
     pub fn crash(&mut self) {
         let mut server = self.server.take().expect("a running PostgreSQL");

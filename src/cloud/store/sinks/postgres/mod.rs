@@ -8,6 +8,7 @@
 //! Processes share a lane through the versions of its checkpoint's rows (`shared`). A `lease` keeps out those
 //! that read the same subscription from another Pulsar cluster.
 
+mod certificate;
 mod commit;
 mod erasure;
 mod expiry;
@@ -84,9 +85,13 @@ pub enum PostgresError {
 }
 
 /// Returns the remedy to show with a database error, chosen by its SQLSTATE.
-fn remedy(error: &SessionError) -> &'static str {
+fn remedy(error: &SessionError) -> &str {
     const GENERAL: &str = "check the database server and the url of the [[sink]]";
-    let SessionError::Database(error) = error else { return GENERAL };
+    let error = match error {
+        SessionError::Database(error) => error,
+        SessionError::Certificate(diagnosis) => return diagnosis.remedy.as_deref().unwrap_or(GENERAL),
+        _ => return GENERAL,
+    };
     match error.code().map(tokio_postgres::error::SqlState::code) {
         Some("28P01" | "28000") => "check the user in url and password_file",
         Some("3D000") => "create the database, or correct url",

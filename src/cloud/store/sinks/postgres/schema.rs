@@ -89,8 +89,9 @@ pub async fn create_view(client: &Client, table: &str) -> Result<(), Error> {
 
 /// Returns the schema version of `table`, or 0 if the table has not been created.
 async fn version(client: &Client, table: &str) -> Result<i32, Error> {
-    let is_there = client.query_typed_one("select to_regclass($1) is not null", &[(&VERSIONS, Type::TEXT)]).await?;
-    if !is_there.try_get::<_, bool>(0)? {
+    // `to_regclass` asks the session's cache, which still lacks a table that was created during a wait for the lock.
+    let exists = "select 1 from pg_class where relname = $1 and pg_table_is_visible(oid)";
+    if client.query_typed(exists, &[(&VERSIONS, Type::TEXT)]).await?.is_empty() {
         return Ok(0);
     }
     let select = format!("select version from {VERSIONS} where name = $1");

@@ -7,7 +7,7 @@
 use std::error::Error as _;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, try_join3};
@@ -22,8 +22,10 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::certificate;
 use tidegate_cloud_config::PostgresSink;
-use tidegate_common::security::tls::{self, TlsError};
+use tidegate_common::observe::diagnosis::Diagnosis;
+use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::tasks;
 
 /// Timeout for connecting to one address.
@@ -74,6 +76,8 @@ pub enum SessionError {
     Password { path: PathBuf, reason: String },
     #[error("{0}; check ca_file in the [[sink]] section")]
     Trust(#[from] TlsError),
+    #[error("{}", .0.cause)]
+    Certificate(Diagnosis),
     /// An error from the server or from `tokio-postgres`.
     #[error("{}", error_text(.0))]
     Database(#[from] Error),
@@ -127,9 +131,12 @@ async fn connect(sink: &PostgresSink) -> Result<(Client, Driver), SessionError> 
     if config.get_channel_binding() == ChannelBinding::Prefer {
         config.channel_binding(ChannelBinding::Disable);
     }
-    let tls = MakeRustlsConnect::new(Arc::unwrap_or_clone(tls::client(sink.ca_file.as_deref())?));
+    let ca_file = sink.ca_file.as_deref();
+    let tls = MakeRustlsConnect::new(certificate::client(ca_file)?);
     let connected = tokio::time::timeout(OPEN_TIMEOUT, config.connect(tls)).await;
-    let (client, connection) = connected.map_err(|_| SessionError::Timeout(OPEN_TIMEOUT))??;
+    let (client, connection) = connected.map_err(|_| SessionError::Timeout(OPEN_TIMEOUT))?.map_err(|error| {
+        certificate::diagnose(&error, ca_file).map_or(SessionError::Database(error), SessionError::Certificate)
+    })?;
     Ok((client, Box::pin(connection)))
 }
 
