@@ -63,7 +63,7 @@ impl Erasing {
         // These fields come first in a line, and this function also reads lines that the server's parser rejects.
         let is_named = self::is_named(erasure, |field| format!("simpleJSONExtractString(line, '{field}')"));
         self.delete_covered(erasure, &format!("{table}_rejected"), "line", &is_named, count)?;
-        self.server.query(&format!("insert into {table}_erasures (id) select {}", literal(&erasure.id)), b"").map(drop)
+        self.server.execute(&format!("insert into {table}_erasures (id) select {}", literal(&erasure.id)), b"")
     }
 
     /// Reads the `line` of each row that meets `is_candidate`, and deletes the rows that `erasure` covers.
@@ -105,7 +105,7 @@ impl Erasing {
         let Ok(rows) = rows.trim().parse() else { return Err(ServerError { code: 0, reason: rows }) };
         if rows > 0 {
             let rest = format!("{condition} settings mutations_sync = 2");
-            self.server.query(&format!("alter table {table} delete where"), rest.as_bytes())?;
+            self.server.execute(&format!("alter table {table} delete where"), rest.as_bytes())?;
         }
         Ok(rows)
     }

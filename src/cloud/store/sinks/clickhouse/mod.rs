@@ -23,6 +23,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::Deserialize;
+use ureq::http::StatusCode;
 use ureq::{Agent, Body};
 
 pub use self::erasure::Erasing;
@@ -111,6 +112,22 @@ struct ServerError {
     reason: String,
 }
 
+impl ServerError {
+    /// Finds the error in the text of a response. The server writes it after the rows that it has already sent.
+    fn find(text: &str) -> Option<Self> {
+        let line = text[text.find("Code: ")?..].lines().next()?;
+        let code = line.split([' ', '.', ',']).nth(1)?.parse().ok()?;
+        Some(Self { code, reason: line.to_owned() })
+    }
+
+    /// Describes a response that should have been another one.
+    fn unexpected(text: &str, status: StatusCode) -> Self {
+        let first_line = || Self { code: 0, reason: text.trim_start().lines().next().unwrap_or_default().to_owned() };
+        let Self { code, reason } = Self::find(text).unwrap_or_else(first_line);
+        Self { code, reason: format!("{reason} ({status})") }
+    }
+}
+
 impl From<ureq::Error> for ServerError {
     fn from(error: ureq::Error) -> Self {
         Self { code: 0, reason: error.to_string() }
@@ -136,12 +153,20 @@ impl Server {
         Ok(Self { agent, config: config.clone(), password })
     }
 
-    /// Sends `query` with `data` as the request body and returns the response body.
+    /// Sends `query` with `data` as the request body, and returns its rows. No row may look like an error.
     fn query(&self, query: &str, data: &[u8]) -> Result<String, ServerError> {
-        read_text(self.send(query, data)?)
+        let text = read_text(self.send(query, data)?)?;
+        ServerError::find(&text).map_or(Ok(text), Err)
     }
 
-    /// Like [`Self::query`], but leaves it to the caller to read the response body.
+    /// Sends a statement that returns no rows. Only an empty response proves that it has succeeded.
+    fn execute(&self, statement: &str, data: &[u8]) -> Result<(), ServerError> {
+        let text = read_text(self.send(statement, data)?)?;
+        if text.trim().is_empty() { Ok(()) } else { Err(ServerError::unexpected(&text, StatusCode::OK)) }
+    }
+
+    /// Returns the response body, in which the caller must look for an error. The server may have sent the status 200
+    /// before the query failed, for example with `send_progress_in_http_headers`.
     fn send(&self, query: &str, data: &[u8]) -> Result<Body, ServerError> {
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let ClickHouseAddress { server, database, user } = &self.config.url;
@@ -155,10 +180,7 @@ impl Server {
         if status == 200 {
             return Ok(answer.into_body());
         }
-        let text = read_text(answer.into_body())?;
-        let code = text.strip_prefix("Code: ").and_then(|rest| rest.split('.').next()?.parse().ok());
-        let line = text.lines().next().unwrap_or_default();
-        Err(ServerError { code: code.unwrap_or(0), reason: format!("{line} ({status})") })
+        Err(ServerError::unexpected(&read_text(answer.into_body())?, status))
     }
 
     fn failed(&self, action: &'static str) -> impl Fn(ServerError) -> ClickHouseError + use<> {
@@ -214,7 +236,7 @@ struct Table {
 pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
     let server = Server::new(config)?;
     for table in TABLES {
-        server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
+        server.execute(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
     }
     // Inserts skip unknown fields, so they would not notice.
     let action = "cannot read the columns gateway and run (if this Tidegate did not create the table, set another)";
@@ -256,7 +278,7 @@ fn create_view(server: &Server) -> Result<(), ServerError> {
         return Ok(());
     }
     let select = include_str!("readings.sql").replace("{table}", table);
-    server.query(&format!("create view if not exists {table}_readings as"), select.as_bytes()).map(drop)
+    server.execute(&format!("create view if not exists {table}_readings as"), select.as_bytes())
 }
 
 impl Table {
@@ -311,8 +333,8 @@ impl Table {
                 "insert into {table} settings {INSERT_SETTINGS}, insert_deduplication_token = '{token}' \
                  format JSONEachRow"
             );
-            match self.server.query(&query, self.part(&part)) {
-                Ok(_) => {}
+            match self.server.execute(&query, self.part(&part)) {
+                Ok(()) => {}
                 Err(error) if !is_row_error(error.code) => {
                     return Err(self.server.failed("cannot store events")(error));
                 }
@@ -353,7 +375,7 @@ impl Table {
         }
         let table = &self.server.config.table;
         let query = format!("insert into {table}_rejected settings {INSERT_SETTINGS} format JSONEachRow");
-        self.server.query(&query, rows.as_bytes()).map_err(self.server.failed("cannot store rejected events"))?;
+        self.server.execute(&query, rows.as_bytes()).map_err(self.server.failed("cannot store rejected events"))?;
         let location = format!("table {table}_rejected");
         Ok(Some(RejectedEvents { events: rejected.len() as u64, location, reason: first_reason.clone() }))
     }
@@ -366,7 +388,7 @@ impl Table {
         });
         let table = &self.server.config.table;
         let query = format!("insert into {table}_streams settings {INSERT_SETTINGS} format JSONEachRow");
-        self.server.query(&query, row.to_string().as_bytes()).map_err(self.server.failed("cannot begin a commit"))?;
+        self.server.execute(&query, row.to_string().as_bytes()).map_err(self.server.failed("cannot begin a commit"))?;
         Ok(marker)
     }
 
@@ -424,8 +446,8 @@ impl Table {
             "insert into {table}_streams (subscription, lane, stream, delivered, missing, last_at, number, state) \
              settings {INSERT_SETTINGS}, insert_deduplication_token = '{subscription} {lane} {token}' format Values"
         );
-        match self.server.query(&query, rows.join(",").as_bytes()) {
-            Ok(_) => Ok(()),
+        match self.server.execute(&query, rows.join(",").as_bytes()) {
+            Ok(()) => Ok(()),
             Err(error) if error.code == THROW_IF_CODE => Err(self.overtaken()),
             Err(error) => Err(self.server.failed("cannot store the checkpoint")(error)),
         }
@@ -500,7 +522,6 @@ fn is_row_error(code: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicBool, Ordering};
 
     use parking_lot::Mutex;
     use pulsar::message::proto::MessageMetadata;
@@ -514,10 +535,11 @@ mod tests {
 
     #[test]
     fn rows_rejected_by_full_clickhouse_are_neither_checkpointed_nor_dead_lettered() {
+        const FULL: &str = "Code: 243. DB::Exception: Cannot reserve 1.00 MiB";
         let inserts = Arc::new(Mutex::new(Vec::new()));
-        let is_full = Arc::new(AtomicBool::new(true));
+        let response = Arc::new(Mutex::new(("200 OK", "")));
         let inserted = inserts.clone();
-        let full = is_full.clone();
+        let response_to_events = response.clone();
         let address = http::testing::server(move |asked| {
             let query = percent_decode_str(asked.lines().next().unwrap_or_default()).decode_utf8_lossy();
             let after_number = query.split_once("or number = ").and_then(|(_, rest)| rest.split_once(')'));
@@ -528,11 +550,7 @@ mod tests {
             }
             let Some((_, into)) = query.split_once("insert into ") else { return ("200 OK", "") };
             inserted.lock().push(into.split(' ').next().unwrap_or_default().to_owned());
-            if full.load(Ordering::Relaxed) && into.starts_with("events ") {
-                ("500 Internal Server Error", "Code: 243. DB::Exception: Cannot reserve 1.00 MiB")
-            } else {
-                ("200 OK", "")
-            }
+            if into.starts_with("events ") { *response_to_events.lock() } else { ("200 OK", "") }
         });
         let config = ClickHouseSink {
             url: ClickHouseAddress::of_server(format!("http://{address}")),
@@ -540,8 +558,13 @@ mod tests {
         };
         // The marker, the events and the checkpoint.
         let tables = ["events_streams", "events", "events_streams"];
-        for (is_stored, expected) in [(false, &tables[..2]), (true, &tables[..])] {
-            is_full.store(!is_stored, Ordering::Relaxed);
+        for (status, body, expected) in [
+            ("500 Internal Server Error", FULL, &tables[..2]),
+            ("200 OK", FULL, &tables[..2]),
+            ("200 OK", "<html>The login page of a proxy</html>", &tables[..2]),
+            ("200 OK", "", &tables[..]),
+        ] {
+            *response.lock() = (status, body);
             let opened = open(&config, "tidegate-cloud", "lane", &Clock::set_to(0).0).unwrap();
             let OpenOutcome::Owned(mut table, mut account) = opened else { panic!("nobody can lock a lane there") };
             let payload = Payload { metadata: MessageMetadata::default(), data: Default::default() };
@@ -554,9 +577,18 @@ mod tests {
             };
             table.add(&event).unwrap();
             account.through.extend([event.at]);
-            assert_eq!(table.commit(&account).is_ok(), is_stored);
+            assert_eq!(table.commit(&account).is_ok(), body.is_empty(), "{status}: {body}");
             assert_eq!(std::mem::take(&mut *inserts.lock()), expected);
         }
+    }
+
+    #[test]
+    fn error_after_the_first_rows_fails_a_query() {
+        let body = "1\n\r\n__exception__\r\nCode: 241. DB::Exception: Memory limit exceeded\n";
+        let address = http::testing::server(move |_| ("200 OK", body));
+        let url = ClickHouseAddress::of_server(format!("http://{address}"));
+        let error = check(&ClickHouseSink { url, ..ClickHouseSink::default() }).unwrap_err();
+        assert!(error.to_string().contains("Code: 241. DB::Exception: Memory limit exceeded;"), "{error}");
     }
 
     #[test]
