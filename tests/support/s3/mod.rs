@@ -1,5 +1,7 @@
 //! Runs S3Proxy, an S3 server that checks signatures and stores objects as files, until dropped.
 
+pub mod front;
+
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -44,6 +46,11 @@ impl S3 {
             self.port,
             self.dir.path().join("secret").display()
         )
+    }
+
+    /// Returns the URL of the same bucket, behind a [`front`] that answers with `respond`.
+    pub fn behind_front(&self, respond: impl Fn(&front::Request) -> Vec<u8> + Send + Sync + 'static) -> String {
+        format!("http://127.0.0.1:{}/{BUCKET}/plant-7", front::start(self.port, respond))
     }
 
     /// The bucket's objects, as files.

@@ -49,7 +49,8 @@ pub struct SourceArgs {
     /// Use this repository, which is a folder of the backup [default: that of the last server]
     #[arg(long, value_name = "NAME")]
     repository: Option<String>,
-    /// AWS region of the bucket; its keys come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+    /// AWS region of the bucket; its keys come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from
+    /// AWS_SHARED_CREDENTIALS_FILE
     #[arg(long, default_value_t = Backup::default().region)]
     region: String,
     /// PEM file with the CA certificates of the bucket's server [default: the system's]

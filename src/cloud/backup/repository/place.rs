@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
 use parking_lot::Mutex;
@@ -9,7 +11,8 @@ use parking_lot::Mutex;
 use super::password::number_of;
 use super::{Password, Repository, RepositoryError, Result};
 use tidegate_cloud_config::Backup;
-use tidegate_common::sys::files;
+use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::{files, random};
 use tidegate_store::sinks::bucket::BucketError;
 use tidegate_store::sinks::s3::S3Client;
 use tidegate_store::stored::FileError;
@@ -18,6 +21,11 @@ use tidegate_store::stored::FileError;
 const OLD_FORMAT_FILE: &str = "latest";
 
 const OBJECT_BYTES_MAX: u64 = 1 << 30;
+
+/// How long a request is repeated while a bucket is unavailable.
+const PATIENCE: Duration = Duration::from_mins(2);
+/// The same until the bucket has answered once, because its URL may be wrong.
+const FIRST_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -33,6 +41,7 @@ struct Bucket {
     url: String,
     config: Backup,
     client: Mutex<Arc<S3Client>>,
+    has_answered: AtomicBool,
 }
 
 impl Place {
@@ -40,7 +49,8 @@ impl Place {
     pub fn open(config: &Backup) -> Result<Self> {
         if let Some(url) = &config.bucket {
             let client = Mutex::new(Arc::new(S3Client::new(url, &config.bucket_access())?));
-            return Ok(Self(Medium::Bucket(Arc::new(Bucket { url: url.clone(), config: config.clone(), client }))));
+            let bucket = Bucket { url: url.clone(), config: config.clone(), client, has_answered: false.into() };
+            return Ok(Self(Medium::Bucket(Arc::new(bucket))));
         }
         let dir = config.dir.clone().unwrap_or_default();
         fs::read_dir(&dir).map_err(FileError::at(&dir))?;
@@ -135,15 +145,32 @@ impl fmt::Display for Place {
 }
 
 impl Bucket {
-    /// Tries once more with a new client, because the server may have closed the connection or got new credentials.
+    /// Repeats the request while the bucket is unavailable. After any other error, it tries once more, because the
+    /// credentials may have been renewed.
     fn request<T>(&self, send: impl Fn(&S3Client) -> Result<T, BucketError>) -> Result<T> {
+        let patience = if self.has_answered.load(Ordering::Relaxed) { PATIENCE } else { FIRST_PATIENCE };
         let client = self.client.lock().clone();
-        if let Ok(answer) = send(&client) {
-            return Ok(answer);
+        let mut result = send(&client);
+        let first_ended = Instant::now();
+        let mut backoff = Backoff::default();
+        if result.is_err() {
+            result = self.renew_client().and_then(|client| send(&client));
         }
+        // The program that renews a credentials file may be writing it just now.
+        while matches!(result, Err(BucketError::Unavailable { .. } | BucketError::CredentialsFile { .. }))
+            && first_ended.elapsed() < patience
+        {
+            std::thread::sleep(backoff.after_failure(random::bits()));
+            result = self.renew_client().and_then(|client| send(&client));
+        }
+        self.has_answered.fetch_or(result.is_ok(), Ordering::Relaxed);
+        Ok(result?)
+    }
+
+    fn renew_client(&self) -> Result<Arc<S3Client>, BucketError> {
         let client = Arc::new(S3Client::new(&self.url, &self.config.bucket_access())?);
         *self.client.lock() = client.clone();
-        Ok(send(&client)?)
+        Ok(client)
     }
 }
 
@@ -193,5 +220,44 @@ fn delete_file(path: &Path) -> io::Result<()> {
         Ok(()) => path.parent().map_or(Ok(()), files::sync_dir),
         Err(error) if files::is_missing(&error) => Ok(()),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicU32;
+
+    use super::*;
+    use tidegate_store::sinks::http::testing::server;
+
+    /// Reads an object from a bucket that fails the first three requests with this `status` and `body`.
+    fn read_after_failures(status: &'static str, body: &'static str) -> Result<Option<Vec<u8>>> {
+        let requests = AtomicU32::new(0);
+        let address =
+            server(
+                move |_| if requests.fetch_add(1, Ordering::Relaxed) < 3 { (status, body) } else { ("200 OK", "1") },
+            );
+        let secret = tempfile::NamedTempFile::new().unwrap();
+        fs::write(secret.path(), "s3cret").unwrap();
+        let config = Backup {
+            bucket: Some(format!("http://{address}/backup")),
+            access_key: Some("key".to_owned()),
+            secret_key_file: Some(secret.path().to_owned()),
+            ..Backup::default()
+        };
+        Place::open(&config)?.read("config")
+    }
+
+    #[test]
+    fn request_to_a_bucket_is_repeated_only_after_temporary_errors() {
+        for (status, body) in [
+            ("503 Service Unavailable", "<Error><Code>SlowDown</Code></Error>"),
+            ("400 Bad Request", "<Error><Code>ExpiredToken</Code></Error>"),
+            ("this is no HTTP", ""),
+        ] {
+            assert_eq!(read_after_failures(status, body).unwrap().unwrap(), b"1", "{status}");
+        }
+        let error = read_after_failures("403 Forbidden", "<Error><Code>AccessDenied</Code></Error>").unwrap_err();
+        assert!(error.to_string().ends_with("check the bucket's URL, region and credentials"), "{error}");
     }
 }

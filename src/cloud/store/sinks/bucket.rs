@@ -41,15 +41,20 @@ pub enum BucketError {
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error(
         "the bucket has no credentials; set access_key and secret_key_file, or AWS_ACCESS_KEY_ID and \
-         AWS_SECRET_ACCESS_KEY"
+         AWS_SECRET_ACCESS_KEY, or AWS_SHARED_CREDENTIALS_FILE"
     )]
     NoKey,
     #[error("cannot read the bucket's secret_key_file {}: {reason}", path.display())]
     Secret { path: PathBuf, reason: String },
+    #[error("cannot read the bucket's credentials from {}: {reason}; check AWS_SHARED_CREDENTIALS_FILE", path.display())]
+    CredentialsFile { path: PathBuf, reason: String },
     #[error("{0}; check the bucket's ca_file")]
     Trust(#[from] TlsError),
-    #[error("a request to {bucket} ({name}) failed: {reason}; nothing is lost, and it will be retried")]
+    #[error("a request to {bucket} ({name}) failed: {reason}; check the bucket's URL, region and credentials")]
     Request { bucket: String, name: String, reason: String },
+    /// A failure that can end by itself.
+    #[error("a request to {bucket} ({name}) failed: {reason}; check the bucket's service, and the connection to it")]
+    Unavailable { bucket: String, name: String, reason: String },
     #[error("{bucket} is full: {reason}; give it more space")]
     Full { bucket: String, reason: String },
 }
@@ -90,7 +95,7 @@ impl Uploader {
             match self.upload_lane(url, monitor.lane(), stopping) {
                 Ok(()) => monitor.clear_problem(PART),
                 Err(error) => {
-                    monitor.set_problem(PART, error.to_string());
+                    monitor.set_problem(PART, format!("{error} (nothing is lost, and the upload will be retried)"));
                     is_done = false;
                 }
             }

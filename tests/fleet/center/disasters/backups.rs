@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use super::{BackedUpSite, QUICK_RETURN, Site};
 use crate::cloud::history::eventually;
@@ -11,6 +13,7 @@ use crate::support::gateway::Gateway;
 use crate::support::process::run_with_env;
 use crate::support::receiver::Receiver;
 use crate::support::s3::S3;
+use crate::support::s3::front::refusal;
 use crate::support::server::{SecuredPulsar, Server};
 use tidegate_storage::testing::Mount;
 
@@ -185,9 +188,25 @@ fn server_is_restored_from_a_bucket() {
 
     let text = |key: &str| keys[key].as_str().unwrap();
     let secret = fs::read_to_string(text("secret_key_file")).unwrap();
+    let credentials = tempfile::NamedTempFile::new().unwrap();
+    let profile = |key: &str| format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n");
+    fs::write(credentials.path(), profile("expiring")).unwrap();
+    let path = credentials.path().to_owned();
+    let renewed = profile(text("access_key"));
+    let first_snapshot_at = OnceLock::new();
+    let url = s3.behind_front(move |request| {
+        if request.line.contains("expiring") {
+            fs::write(&path, &renewed).unwrap();
+            return refusal("400 Bad Request", "ExpiredToken");
+        }
+        let is_busy = request.line.contains("/snapshots/")
+            && first_snapshot_at.get_or_init(Instant::now).elapsed() < Duration::from_secs(1);
+        if is_busy { refusal("503 Service Unavailable", "SlowDown") } else { request.forward() }
+    });
+    let path = credentials.path().to_str().unwrap();
     site.restore_from(
-        &[text("bucket")],
-        &[("AWS_ACCESS_KEY_ID", text("access_key")), ("AWS_SECRET_ACCESS_KEY", &secret)],
+        &[&url],
+        &[("AWS_ACCESS_KEY_ID", ""), ("AWS_SHARED_CREDENTIALS_FILE", path), ("AWS_PROFILE", "")],
     );
     site.server.wait_delivered(1);
     site.gateways[0].start_again();

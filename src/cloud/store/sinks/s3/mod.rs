@@ -1,5 +1,7 @@
 //! A blocking client for one prefix of an S3-compatible bucket.
 
+mod credentials;
+
 use std::io::Read as _;
 use std::time::Duration;
 
@@ -35,6 +37,10 @@ const OBJECT_BYTES_MAX: u64 = 1 << 30;
 const PAGES_MAX: usize = 20_000;
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
+/// The errors after which the same request can succeed (S3 API, Error responses). 503 is also "SlowDown".
+const TEMPORARY_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
+const TEMPORARY_CODES: [&str; 4] = ["RequestTimeout", "OperationAborted", "ExpiredToken", "TokenRefreshRequired"];
+
 /// All keys are relative to the prefix of the URL.
 pub struct S3Client {
     agent: Agent,
@@ -46,7 +52,7 @@ pub struct S3Client {
 }
 
 impl S3Client {
-    /// Reads the credentials. A new client makes rotated key files take effect.
+    /// Reads the credentials. A new client makes renewed ones take effect.
     pub fn new(url: &str, config: &FilesSink) -> Result<Self, BucketError> {
         let refused =
             |reason: String| BucketError::Request { bucket: url.to_owned(), name: "any file".to_owned(), reason };
@@ -59,7 +65,8 @@ impl S3Client {
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         let agent = http::agent(config.ca_file.as_deref(), RESPONSE_TIMEOUT)?;
         let bucket = bucket.map_err(|e| refused(e.to_string()))?;
-        Ok(Self { agent, bucket, prefix, key: load_credentials(config)?, url: url.to_owned() })
+        let key = credentials::load(config, |name| std::env::var(name).ok())?;
+        Ok(Self { agent, bucket, prefix, key, url: url.to_owned() })
     }
 
     /// Uploads a `body` with this SHA-256 `hash` and length.
@@ -82,7 +89,7 @@ impl S3Client {
                 request = request.header(CHECKSUM, sum);
             }
             let time = RESPONSE_TIMEOUT + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND);
-            request.config().timeout_global(Some(time)).build().send(body()?).map_err(|e| self.error(key, e))
+            request.config().timeout_global(Some(time)).build().send(body()?).map_err(|e| self.unavailable(key, e))
         };
         let mut answer = send(Some(&sum))?;
         if answer.status() == StatusCode::NOT_IMPLEMENTED {
@@ -106,7 +113,7 @@ impl S3Client {
         let url = self.bucket.get_object(Some(&self.key), &format!("{}{key}", self.prefix)).sign(SIGNATURE_VALIDITY);
         let Some(answer) = self.check_found(key, self.agent.get(url.as_str()).call())? else { return Ok(None) };
         let body = answer.into_body().into_with_config().limit(OBJECT_BYTES_MAX).read_to_vec();
-        body.map(Some).map_err(|e| self.error(key, e))
+        body.map(Some).map_err(|e| self.unavailable(key, e))
     }
 
     pub fn exists(&self, key: &str) -> Result<bool, BucketError> {
@@ -159,7 +166,7 @@ impl S3Client {
             }
             let answer = self.check(&name, self.agent.get(action.sign(SIGNATURE_VALIDITY).as_str()).call())?;
             let page = answer.into_body().into_with_config().limit(PAGE_BYTES_MAX).read_to_string();
-            let page = page.map_err(|e| self.error(&name, e))?;
+            let page = page.map_err(|e| self.unavailable(&name, e))?;
             if !page.contains("</ListBucket") {
                 return Err(invalid());
             }
@@ -180,19 +187,26 @@ impl S3Client {
     }
 
     fn check(&self, key: &str, sent: Sent) -> Result<Response<Body>, BucketError> {
-        let mut answer = sent.map_err(|e| self.error(key, e))?;
+        let mut answer = sent.map_err(|e| self.unavailable(key, e))?;
         if answer.status().is_success() {
             return Ok(answer);
         }
         let mut text = String::new();
         let _ = answer.body_mut().as_reader().take(ERROR_BODY_BYTES_MAX).read_to_string(&mut text);
         let reason = format!("{} ({})", parse_s3_error(&text), answer.status());
+        let code = text_of(&text, "Code").unwrap_or_default();
         // S3 itself has no quota. The codes of Ceph and MinIO end alike.
-        let is_over_quota = text_of(&text, "Code").is_some_and(|code| code.ends_with("QuotaExceeded"));
-        if is_over_quota || answer.status() == StatusCode::INSUFFICIENT_STORAGE {
+        if code.ends_with("QuotaExceeded") || answer.status() == StatusCode::INSUFFICIENT_STORAGE {
             return Err(BucketError::Full { bucket: self.url.clone(), reason });
         }
+        if TEMPORARY_STATUSES.contains(&answer.status().as_u16()) || TEMPORARY_CODES.contains(&code.as_str()) {
+            return Err(self.unavailable(key, reason));
+        }
         Err(self.error(key, reason))
+    }
+
+    fn unavailable(&self, key: &str, reason: impl ToString) -> BucketError {
+        BucketError::Unavailable { bucket: self.url.clone(), name: key.to_owned(), reason: reason.to_string() }
     }
 
     fn error(&self, key: &str, reason: impl ToString) -> BucketError {
@@ -221,22 +235,6 @@ fn text_of(xml: &str, tag: &str) -> Option<String> {
     ];
     let escaped = xml.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0;
     Some(ENTITIES.iter().fold(escaped.to_owned(), |text, (entity, character)| text.replace(entity, character)))
-}
-
-fn load_credentials(config: &FilesSink) -> Result<Credentials, BucketError> {
-    let of = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let id = config.access_key.clone().or_else(|| of("AWS_ACCESS_KEY_ID")).ok_or(BucketError::NoKey)?;
-    let secret = match &config.secret_key_file {
-        Some(path) => http::secret(path)
-            .map_err(|reason| BucketError::Secret { path: path.clone(), reason: reason.to_string() })?,
-        None => of("AWS_SECRET_ACCESS_KEY").ok_or(BucketError::NoKey)?,
-    };
-    // The session token is only valid with the access key from the environment.
-    let token = of("AWS_SESSION_TOKEN").filter(|_| config.access_key.is_none());
-    Ok(match token {
-        Some(token) => Credentials::new_with_token(id, secret, token),
-        None => Credentials::new(id, secret),
-    })
 }
 
 #[cfg(test)]
