@@ -56,6 +56,8 @@ pub struct BackupStatus {
     pub state_ms: Option<i64>,
     /// Why the last attempt failed, and the remedy.
     pub problem: Option<String>,
+    /// Why the bucket may keep erased data in old versions, and the remedy.
+    pub warning: Option<String>,
     /// The name of the repository that this server writes. Null until it has been opened.
     pub repository: Option<String>,
     /// The names of the other repositories in that place, such as the one from before a restore.

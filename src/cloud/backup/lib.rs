@@ -21,6 +21,7 @@ mod draft;
 pub mod history_copy;
 mod lane_copy;
 mod monitor;
+mod purge;
 pub mod repository;
 pub mod restore;
 mod round;

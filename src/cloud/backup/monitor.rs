@@ -46,6 +46,7 @@ struct MonitorState {
     advanced_at: Option<Instant>,
     has_run: bool,
     problem: Option<String>,
+    warning: Option<String>,
     repository: Option<String>,
     other_repositories: Vec<String>,
 }
@@ -120,6 +121,7 @@ impl BackupMonitor {
             complete_ms: state.complete_at.map(unix_ms),
             state_ms: state.state_at.map(unix_ms),
             problem: state.problem.clone().or(hanging),
+            warning: state.warning.clone(),
             repository: state.repository.clone(),
             other_repositories: state.other_repositories.clone(),
         })
@@ -175,6 +177,7 @@ impl Monitored {
         }
         state.has_run = true;
         state.problem = problem;
+        state.warning.clone_from(&rounds.purger.warning);
         state.repository = rounds.repository().map(|repository| repository.name().to_owned());
         state.other_repositories.clone_from(&rounds.other_repositories);
     }

@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use super::capture::{self, RunningConfig};
 use super::draft::{Draft, Parent};
 use super::history_copy::{self, HistoryCopier};
+use super::purge::Purger;
 use super::repository::{Repository, RepositoryError};
 use super::snapshot::{self, Description};
 use super::writer::Writer;
@@ -55,6 +56,7 @@ pub struct Rounds {
     /// `None` if it must be read again.
     parent: Option<Parent>,
     pub other_repositories: Vec<String>,
+    pub purger: Purger,
     /// When the last round that read the events started. `None` if that round was not complete.
     complete_at: Option<Instant>,
     written_at: Option<Instant>,
@@ -77,6 +79,7 @@ impl Rounds {
             writer: None,
             parent: None,
             other_repositories: Vec::new(),
+            purger: Purger::default(),
             complete_at: None,
             written_at: None,
             repaired_at: None,
@@ -105,6 +108,7 @@ impl Rounds {
     pub fn reopen(&mut self) {
         self.writer = None;
         self.behind_in = None;
+        self.purger = Purger::default();
         self.invalidate();
     }
 
@@ -125,7 +129,10 @@ impl Rounds {
             result = self.remove_cause(&mut writer, error).and_then(|()| self.attempt(&mut writer));
         }
         match &result {
-            Ok(_) => self.full_at = None,
+            Ok(_) => {
+                self.full_at = None;
+                self.purger.run(&writer.place, writer.repository.name());
+            }
             Err(BackupError::Repository(error)) if error.is_full() => {
                 result = Err(BackupError::Full { place: self.config.backup.place().unwrap_or_default() });
             }

@@ -31,7 +31,7 @@ const PRUNE_INTERVAL_MS: u64 = 6 * 3_600_000;
 
 pub struct Writer {
     pub repository: Repository,
-    place: Place,
+    pub place: Place,
     state: WriterState,
     state_path: PathBuf,
     /// Oldest first.

@@ -25,12 +25,28 @@ pub struct S3 {
 
 impl S3 {
     pub fn start() -> Self {
+        Self::start_on("filesystem")
+    }
+
+    /// Starts a server whose bucket keeps versions. S3Proxy has those only in memory.
+    pub fn start_with_versions() -> Self {
+        let this = Self::start_on("transient");
+        this.request("PUT", "", "");
+        this.request(
+            "PUT",
+            "?versioning=",
+            "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
+        );
+        this
+    }
+
+    fn start_on(provider: &str) -> Self {
         let mut this = Self { dir: tempfile::tempdir().unwrap(), port: free_port(), server: None };
         std::fs::create_dir_all(this.objects()).unwrap();
         std::fs::write(this.dir.path().join("secret"), SECRET).unwrap();
         let properties = format!(
             "s3proxy.endpoint=http://127.0.0.1:{}\ns3proxy.authorization=aws-v4\ns3proxy.identity={KEY}\ns3proxy.credential={SECRET}\n\
-             jclouds.provider=filesystem\njclouds.identity=x\njclouds.credential=x\njclouds.filesystem.basedir={}\n",
+             jclouds.provider={provider}\njclouds.identity=x\njclouds.credential=x\njclouds.filesystem.basedir={}\n",
             this.port,
             this.dir.path().join("buckets").display()
         );
@@ -51,6 +67,28 @@ impl S3 {
     /// Returns the URL of the same bucket, behind a [`front`] that answers with `respond`.
     pub fn behind_front(&self, respond: impl Fn(&front::Request) -> Vec<u8> + Send + Sync + 'static) -> String {
         format!("http://127.0.0.1:{}/{BUCKET}/plant-7", front::start(self.port, respond))
+    }
+
+    /// Returns the XML that lists the versions in the bucket.
+    pub fn versions(&self) -> String {
+        self.request("GET", "?versions=", "")
+    }
+
+    /// Returns the keys that have a delete marker.
+    pub fn deleted_keys(&self) -> Vec<String> {
+        let key = |marker: &str| Some(marker.split_once("<Key>")?.1.split_once('<')?.0.to_owned());
+        self.versions().split("<DeleteMarker>").skip(1).filter_map(key).collect()
+    }
+
+    /// Sends a signed request about the bucket itself.
+    fn request(&self, method: &str, query: &str, body: &str) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--fail-with-body", "--noproxy", "*", "--request", method, "--data", body]);
+        curl.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &format!("{KEY}:{SECRET}")]);
+        curl.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "--header", "content-type: application/xml"]);
+        let output = curl.arg(format!("http://127.0.0.1:{}/{BUCKET}{query}", self.port)).output().unwrap();
+        assert!(output.status.success(), "{method} {query}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     /// The bucket's objects, as files.

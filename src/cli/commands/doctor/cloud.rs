@@ -193,6 +193,7 @@ fn status_findings(status: &Status, api: &LocalCloud) -> Vec<Finding> {
     findings.extend(status.scrub.as_ref().and_then(damage::last_pass));
     findings.extend(status.backup.as_ref().and_then(|status| backup(status, Clock::system().unix_ms())));
     findings.extend(status.backup.as_ref().and_then(other_repositories));
+    findings.extend(status.backup.as_ref().and_then(kept_versions));
     if status.ready {
         findings.extend(history_cuts(api));
         findings.extend(coverage_flaws(api));
@@ -260,6 +261,10 @@ fn other_repositories(backup: &BackupStatus) -> Option<Finding> {
     let why = "they take space, and keep data that is erased here";
     let remedy = "keep each that has what this server lacks; \"tidegate backup rehearse --repository NAME\" shows that";
     Some(Finding::warning("backup", what, why, remedy))
+}
+
+fn kept_versions(backup: &BackupStatus) -> Option<Finding> {
+    Some(Finding::warning("backup", backup.warning.as_ref()?, "they take space, and keep data that is erased here", ""))
 }
 
 /// Returns the reason in `page`, if it is a response with the status 503.
@@ -538,6 +543,7 @@ mod tests {
                 complete_ms: Some(0),
                 state_ms: Some(hour_ms - silence_ms),
                 problem: None,
+                warning: None,
                 repository: None,
                 other_repositories: Vec::new(),
             };

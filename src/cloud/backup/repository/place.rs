@@ -14,7 +14,7 @@ use tidegate_cloud_config::Backup;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::{files, random};
 use tidegate_store::sinks::bucket::BucketError;
-use tidegate_store::sinks::s3::S3Client;
+use tidegate_store::sinks::s3::{ObjectVersion, S3Client};
 use tidegate_store::stored::FileError;
 
 /// The file that only a backup in Tidegate's former format has.
@@ -89,6 +89,25 @@ impl Place {
             }
         }
         Ok(Password::generate(passphrase, seconds))
+    }
+
+    /// Returns the versions of the files in all repositories, also in deleted ones. A directory has none.
+    pub fn versions(&self) -> Result<Vec<ObjectVersion>> {
+        let Medium::Bucket(bucket) = &self.0 else { return Ok(Vec::new()) };
+        let mut versions = bucket.request(S3Client::list_versions)?;
+        versions.retain(|version| version.key.split_once('/').is_some_and(|(folder, _)| number_of(folder).is_some()));
+        Ok(versions)
+    }
+
+    /// Returns whether the place keeps versions of the files in `repository`.
+    pub fn has_versions(&self, repository: &str) -> Result<bool> {
+        let Medium::Bucket(bucket) = &self.0 else { return Ok(false) };
+        bucket.request(|client| client.has_versions(&format!("{repository}/config")))
+    }
+
+    pub fn delete_version(&self, version: &ObjectVersion) -> Result<()> {
+        let Medium::Bucket(bucket) = &self.0 else { return Ok(()) };
+        bucket.request(|client| client.delete_version(version))
     }
 
     /// Returns the key and the size of each file below `folder`.

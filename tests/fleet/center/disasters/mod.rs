@@ -10,6 +10,7 @@ mod restores;
 mod rollouts;
 mod rounds;
 mod theft;
+mod versions;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,6 +1,7 @@
 //! A blocking client for one prefix of an S3-compatible bucket.
 
 mod credentials;
+mod versions;
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use ureq::http::header::ETAG;
 use ureq::http::{Response, StatusCode};
 use ureq::{Agent, AsSendBody, Body};
 
+pub use self::versions::ObjectVersion;
 use super::bucket::BucketError;
 use super::http;
 use tidegate_cloud_config::FilesSink;
@@ -117,8 +119,7 @@ impl S3Client {
     }
 
     pub fn exists(&self, key: &str) -> Result<bool, BucketError> {
-        let url = self.bucket.head_object(Some(&self.key), &format!("{}{key}", self.prefix)).sign(SIGNATURE_VALIDITY);
-        Ok(self.check_found(key, self.agent.head(url.as_str()).call())?.is_some())
+        Ok(self.head(key)?.is_some())
     }
 
     pub fn delete(&self, key: &str) -> Result<(), BucketError> {
@@ -150,26 +151,14 @@ impl S3Client {
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Vec<T>, BucketError> {
         let name = format!("{start}*");
-        let invalid = || self.error(&name, "the response is no complete list of S3");
+        let invalid = || self.invalid_listing(&name);
         let mut found = Vec::new();
         let mut token: Option<String> = None;
         for _ in 0..PAGES_MAX {
-            // A listing is a GET of the bucket itself. rusty-s3's own action would add an XML library.
-            let mut action = self.bucket.get_object(Some(&self.key), "");
-            action.query_mut().insert("list-type", "2");
-            action.query_mut().insert("prefix", format!("{}{start}", self.prefix));
-            if let Some(delimiter) = delimiter {
-                action.query_mut().insert("delimiter", delimiter);
-            }
-            if let Some(token) = token.take() {
-                action.query_mut().insert("continuation-token", token);
-            }
-            let answer = self.check(&name, self.agent.get(action.sign(SIGNATURE_VALIDITY).as_str()).call())?;
-            let page = answer.into_body().into_with_config().limit(PAGE_BYTES_MAX).read_to_string();
-            let page = page.map_err(|e| self.unavailable(&name, e))?;
-            if !page.contains("</ListBucket") {
-                return Err(invalid());
-            }
+            let mut query = vec![("list-type", "2".to_owned()), ("prefix", format!("{}{start}", self.prefix))];
+            query.extend(delimiter.map(|delimiter| ("delimiter", delimiter.to_owned())));
+            query.extend(token.take().map(|token| ("continuation-token", token)));
+            let page = self.read_page(&name, self.request_page(&query))?;
             for element in page.split(&format!("<{tag}>")).skip(1) {
                 found.push(parse(element).ok_or_else(invalid)?);
             }
@@ -179,6 +168,31 @@ impl S3Client {
             token = Some(text_of(&page, "NextContinuationToken").ok_or_else(invalid)?);
         }
         Err(invalid())
+    }
+
+    /// A listing is a GET of the bucket itself. rusty-s3's own action would add an XML library.
+    fn request_page(&self, query: &[(&str, String)]) -> Sent {
+        let mut action = self.bucket.get_object(Some(&self.key), "");
+        for (name, value) in query {
+            action.query_mut().insert(*name, value);
+        }
+        self.agent.get(action.sign(SIGNATURE_VALIDITY).as_str()).call()
+    }
+
+    fn read_page(&self, name: &str, sent: Sent) -> Result<String, BucketError> {
+        let page = self.check(name, sent)?.into_body().into_with_config().limit(PAGE_BYTES_MAX).read_to_string();
+        let page = page.map_err(|e| self.unavailable(name, e))?;
+        let is_whole = page.contains("</ListBucket") || page.contains("</ListVersions");
+        if is_whole { Ok(page) } else { Err(self.invalid_listing(name)) }
+    }
+
+    fn invalid_listing(&self, name: &str) -> BucketError {
+        self.error(name, "the response is no complete list of S3")
+    }
+
+    fn head(&self, key: &str) -> Result<Option<Response<Body>>, BucketError> {
+        let url = self.bucket.head_object(Some(&self.key), &format!("{}{key}", self.prefix)).sign(SIGNATURE_VALIDITY);
+        self.check_found(key, self.agent.head(url.as_str()).call())
     }
 
     fn check_found(&self, key: &str, sent: Sent) -> Result<Option<Response<Body>>, BucketError> {
