@@ -192,6 +192,7 @@ fn tls_remedy(error: &rustls::Error) -> &'static str {
 
 /// Converts an HTTP error status into an [`AdminError`] with a remedy. `reason` is Pulsar's error text, if any.
 pub fn status_error(url: &str, status: u16, reason: Option<String>, with_token: bool) -> AdminError {
+    let is_about_quota = reason.as_ref().is_some_and(|reason| reason.contains("backlog quota"));
     let remedy = match (status, with_token, reason.is_some()) {
         (401, false, _) => "the cluster requires a token: set token_file to a tenant admin's token",
         (401, true, false) => "the token is wrong, expired, or signed with another key: create a new one",
@@ -207,6 +208,10 @@ pub fn status_error(url: &str, status: u16, reason: Option<String>, with_token: 
         }
         (408 | 429 | 500..=599, ..) => {
             "this may be temporary: run the command again, and check the broker's log if it persists"
+        }
+        (412, ..) if is_about_quota => {
+            "ask the cluster's administrator for a backlog quota below the retention, or raise pulsar.retention_bytes \
+             and pulsar.retention above the quota"
         }
         (412, ..) => "check the names in the configuration",
         _ => "check the broker's log for details",

@@ -8,11 +8,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::broker::provision::{api, config_for, everything, failure, provision};
+use crate::cloud::history::eventually;
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::pulsar_client::{client, receive, send};
 use tidegate_cli::commands::broker::provision::{ProvisionArgs, run};
-use tidegate_cloud_config::{Cluster, Lane};
+use tidegate_cloud_config::{CloudConfig, Cluster, Lane};
 use tidegate_pulsar::admin::{Change, Verb};
 
 fn lane(name: &str, partitions: u32) -> Lane {
@@ -193,11 +194,65 @@ fn provisioning_reports_auto_created_topic_and_leaves_it_unchanged() {
     assert_eq!(code, 64);
 }
 
+/// The embedded broker has no backlog quotas.
+fn retention_is_raised_above_a_backlog_quota(broker: &Broker, config: &CloudConfig) {
+    broker.admin("PUT", "tenants/policies", &json!({ "allowedClusters": [broker.cluster()] }).to_string());
+    broker.admin("PUT", "namespaces/policies/telemetry", "");
+    let quota = json!({ "limitSize": 20_u64 << 30, "policy": "producer_request_hold" });
+    broker.admin("POST", "namespaces/policies/telemetry/backlogQuota", &quota.to_string());
+
+    let body = Some(json!({ "retentionTimeInMinutes": 1, "retentionSizeInMB": 1 }));
+    let too_low = Change { verb: Verb::Post, path: "namespaces/policies/telemetry/retention".into(), body };
+    let error = api(broker).change(&too_low).unwrap_err().to_string();
+    assert!(error.contains("for a backlog quota below the retention"), "{error}");
+
+    let text = provision(config, false).unwrap();
+    assert!(text.contains("to 7 d up to 20481 MiB, because Pulsar wants it above the backlog quota"), "{text}");
+}
+
+/// The embedded broker has no such policies.
+fn policies_of_a_topic_are_raised_or_reported(broker: &Broker, config: &CloudConfig) {
+    let inactive = json!({
+        "inactiveTopicDeleteMode": "delete_when_no_subscriptions", "maxInactiveDurationSeconds": 600, "deleteWhileInactive": true,
+    });
+    for (policy, body) in [
+        ("telemetry/deduplicationEnabled", json!(false)),
+        ("telemetry/messageTTL?messageTTL=5", Value::Null),
+        ("telemetry/backlogQuota", json!({ "limitSize": 1024, "policy": "consumer_backlog_eviction" })),
+        ("telemetry/retention", json!({ "retentionTimeInMinutes": 1, "retentionSizeInMB": 1 })),
+        ("telemetry/inactiveTopicPolicies", inactive),
+        ("episodes/deduplicationEnabled?isGlobal=true", json!(false)),
+    ] {
+        broker.admin("POST", &format!("persistent/policies/telemetry/{policy}"), &body.to_string());
+    }
+    let findings = [
+        "turn deduplication on in topic telemetry",
+        "topic telemetry drops unconsumed events after 5 s",
+        "topic telemetry drops the oldest events of a backlog over its quota",
+        "raise retention of topic telemetry from 1 min up to 1 MiB to 7 d",
+        "disable deletion of topic telemetry while it is inactive",
+        "turn deduplication on in topic episodes (global policies)",
+    ];
+    // Pulsar applies the policies of topics in the background. `tidegate doctor` shows this same dry run.
+    eventually("the plan to name each policy", || {
+        let plan = provision(config, true).unwrap();
+        findings.iter().all(|finding| plan.contains(finding))
+    });
+    provision(config, false).unwrap();
+    let applied = broker.admin("GET", "persistent/policies/telemetry/telemetry/deduplicationEnabled?applied=true", "");
+    assert_eq!(applied, "true");
+    assert!(provision(config, false).unwrap().contains("nothing to do"));
+}
+
 #[test]
 #[ignore = "needs Pulsar"]
-fn provisioning_reports_wrong_address_with_remedy() {
-    // Only Pulsar has a service port that can be mistaken for the admin port.
+fn provisioning_reports_wrong_address_and_unsafe_policies() {
     let broker = Broker::shared_pulsar();
+    let config = config_for(&broker, "policies");
+    retention_is_raised_above_a_backlog_quota(&broker, &config);
+    policies_of_a_topic_are_raised_or_reported(&broker, &config);
+
+    // Only Pulsar has a service port that can be mistaken for the admin port.
     let mut config = config_for(&broker, "nobody");
     let mut expect = |admin: String, parts: &[&str], code: u8| {
         config.pulsar.admin = admin;

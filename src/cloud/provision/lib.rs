@@ -3,6 +3,7 @@
 //!
 //! Existing settings are treated as follows:
 //! - Missing items are added and weak settings are raised (shorter retention, fewer partitions, deduplication off).
+//!   That includes the policies of a lane's own topic, which win over those of its namespace.
 //! - Settings stronger than configured are kept and noted (longer retention, more allowed or replication clusters,
 //!   other subscriptions and topics, permissions). Use Pulsar's own tools to lower a setting.
 //! - Configuring fewer partitions than exist fails before anything is changed, because Pulsar cannot remove partitions.
@@ -24,6 +25,7 @@ pub mod desired;
 pub mod observe;
 pub mod plan;
 mod superuser;
+pub mod topic_policies;
 
 pub use apply::{Progress, ProvisionError, Summary, provision};
 pub use conflict::Conflict;

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use super::access::Roles;
 use super::broker::BrokerSettings;
 use super::desired::{DesiredSetup, Retention};
+use super::topic_policies::{self, TopicPolicies};
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::names::{self, Shard};
@@ -59,8 +60,8 @@ pub struct Tenant {
     pub allowed_clusters: Vec<String>,
 }
 
-/// The namespace policies that provisioning checks, as returned by the Pulsar admin API.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+/// The policies that provisioning checks, as the Pulsar admin API returns them for a namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Policies {
     /// The clusters that the namespace's topics are replicated to.
@@ -111,6 +112,11 @@ pub struct AutoTopics {
 pub struct BacklogQuota {
     /// The broker's action when the quota is exceeded, such as `consumer_backlog_eviction`.
     pub policy: String,
+    /// Negative for no limit.
+    #[serde(rename = "limitSize")]
+    pub bytes: i64,
+    #[serde(rename = "limitTime")]
+    pub seconds: i64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,6 +130,7 @@ pub struct Topic {
     pub replicators: Vec<BTreeMap<String, Replicator>>,
     /// Whether a partition is terminated, so that it accepts no more messages.
     pub is_terminated: bool,
+    pub policies: TopicPolicies,
 }
 
 /// Statistics of the replicator that copies a topic to another cluster.
@@ -176,8 +183,10 @@ pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminE
     if let Some(policies) = observed.namespaces.get(names::TELEMETRY) {
         let replicated = policies.replication_clusters.len() > 1;
         for topic in &desired.topics {
-            if let Some(found) = observe_topic(admin, &tenant, &topic.name, replicated)? {
-                observed.topics.insert(topic.name.clone(), found);
+            let path = format!("persistent/{tenant}/{}/{}", names::TELEMETRY, encode(&topic.name));
+            if let Some(found) = observe_topic(admin, &path, replicated)? {
+                let policies = topic_policies::observe(admin, &path, policies, observed.broker.as_ref())?;
+                observed.topics.insert(topic.name.clone(), Topic { policies, ..found });
             }
         }
     }
@@ -201,7 +210,7 @@ pub(super) fn last_shard(admin: &Admin, tenant: &str) -> Result<Shard, AdminErro
     Ok(Shard::last_in(&admin.get::<Vec<String>>(&format!("namespaces/{}", encode(tenant)))?.unwrap_or_default()))
 }
 
-fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> Result<Option<Topic>, AdminError> {
+fn observe_topic(admin: &Admin, path: &str, replicated: bool) -> Result<Option<Topic>, AdminError> {
     #[derive(Deserialize)]
     struct Metadata {
         partitions: u32,
@@ -215,7 +224,6 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
     struct InternalStats {
         state: String,
     }
-    let path = format!("persistent/{tenant}/{}/{}", names::TELEMETRY, encode(name));
     let Some(Metadata { partitions }) = admin.get(&format!("{path}/partitions"))? else { return Ok(None) };
     if partitions > PARTITIONS_MAX {
         let reason = format!("the topic has {partitions} partitions, the limit is {PARTITIONS_MAX}");
@@ -224,7 +232,7 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
     // Query each partition: a partitioned topic lists the union of their subscriptions, which hides one that is missing
     // on a single partition (seen with 4.0.7).
     let each: Vec<String> = match partitions {
-        0 => vec![path],
+        0 => vec![path.to_owned()],
         n => (0..n).map(|i| format!("{path}-partition-{i}")).collect(),
     };
     let mut topic = Topic { partitions, ..Topic::default() };

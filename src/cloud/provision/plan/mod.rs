@@ -7,6 +7,8 @@
 //!
 //! Replication of an existing namespace is enabled last, once the other clusters have its topics and subscriptions.
 
+mod policies;
+
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
@@ -71,6 +73,7 @@ pub fn plan(desired: &DesiredSetup, observed: &[Observed]) -> Result<ProvisionPl
     }
     for topic in &desired.topics {
         planner.at_each_cluster(|planner, observed| planner.topic(observed, topic));
+        planner.at_each_cluster(|planner, observed| planner.topic_policies(observed, topic));
     }
     for topic in &desired.topics {
         for subscription in &topic.subscriptions {
@@ -214,13 +217,9 @@ impl<'a> Planner<'a> {
             let description = format!("turn deduplication on in {name}");
             self.step(description, Verb::Post, format!("{path}/deduplication"), Some(json!(true)));
         }
+        let quotas = existing.backlog_quota_map.values();
         let now = existing.retention_policies;
-        let target = now.map_or(expected.retention, |now| now.or_stronger(expected.retention));
-        if now != Some(target) {
-            let from = now.map_or_else(|| "the broker's default".to_owned(), |r| r.to_string());
-            let description = format!("raise retention of {name} from {from} to {target}");
-            self.step(description, Verb::Post, format!("{path}/retention"), Some(json!(target)));
-        }
+        let target = self.raise_retention(name, format!("{path}/retention"), now, expected.retention, quotas);
         if target != expected.retention {
             let text =
                 format!("{name} keeps {target}, longer than the configured {}; left as it is", expected.retention);
@@ -259,32 +258,6 @@ impl<'a> Planner<'a> {
         let extra = others(&existing.replication_clusters, &self.desired.names);
         if !extra.is_empty() {
             self.note(format!("{name} is also replicated to {}; left as it is", list(&extra)));
-        }
-    }
-
-    /// Warns about namespace policies that lose events silently. They are not changed, since an operator set them
-    /// deliberately.
-    fn risks(&mut self, name: &str, existing: &Policies) {
-        if let Some(seconds) = existing.message_ttl_in_seconds.filter(|&n| n > 0) {
-            self.warn(Diagnosis::new(
-                format!("{name} drops unconsumed events after {seconds} s"),
-                "remove its message TTL",
-            ));
-        }
-        if let Some(minutes) = existing.subscription_expiration_time_minutes.filter(|&n| n > 0) {
-            self.warn(Diagnosis::new(
-                format!(
-                    "{name} deletes the server's subscription and its backlog if no server process runs for {minutes} \
-                     minutes"
-                ),
-                "remove its subscription expiration time",
-            ));
-        }
-        if existing.backlog_quota_map.values().any(|q| q.policy == "consumer_backlog_eviction") {
-            self.warn(Diagnosis::new(
-                format!("{name} drops the oldest events of a backlog over its quota"),
-                "use producer_request_hold instead",
-            ));
         }
     }
 
