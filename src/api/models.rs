@@ -153,6 +153,7 @@ impl ModelRolloutRequest {
             document: None,
             layer: None,
             revision: BTreeMap::new(),
+            based_on: None,
             profiles: BTreeMap::new(),
             descriptions: None,
             model: Some(model),

@@ -36,6 +36,10 @@ pub struct RolloutRequest {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[cfg_attr(feature = "testing", schemars(with = "BTreeMap<String, Sha256Digest>"))]
     pub revision: BTreeMap<Place, Sha256Digest>,
+    /// The `number` of the newest completed revision when this one was planned, or 0. The request is refused if there is
+    /// a newer one. With it, an empty `revision` is one that removes all layers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub based_on: Option<u64>,
     /// The changes of names, groups and labels that belong to `revision`, by the ID of the gateway. They decide its new
     /// layers, and are stored when the rollout is completed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -75,6 +79,10 @@ pub struct RolloutRequest {
 }
 
 impl RolloutRequest {
+    pub fn is_revision(&self) -> bool {
+        !self.revision.is_empty() || self.based_on.is_some()
+    }
+
     pub fn audience(&self) -> Audience {
         Audience { all: self.all, groups: self.groups.clone() }
     }

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{PATIENCE, Site, WAVES, post};
 use crate::support::gateway::Gateway;
@@ -219,6 +219,52 @@ fn interrupted_command_goes_on_and_another_commit_is_told_to_wait() {
     site.ok(&format!("rollout resume {id} --wave 2"));
     site.ok(&apply);
     assert_eq!((site.rollouts().len(), site.stacks("gw-0"), site.stacks("gw-1").len()), (1, vec!["fleet 1".into()], 1));
+}
+
+#[test]
+fn of_concurrent_revisions_one_counts_and_the_others_leave_nothing() {
+    let mut site = Site::start(2, "");
+    let apply = site.commit(&[("fleet", WARN)]);
+    site.ok(&apply);
+    let first = site.rollouts().remove(0);
+    let (agent, url, bearer) = (site.server.agent(), site.server.url(), site.server.bearer());
+    let send = |path: &str, body: String| {
+        let request = agent.post(format!("{url}{path}")).header("authorization", &bearer);
+        let mut response = request.content_type("application/json").send(body).unwrap();
+        (response.status().as_u16(), response.body_mut().read_to_string().unwrap().parse::<Value>().unwrap())
+    };
+    let key = site.server.path("offline-keys/artifact.key");
+    let documents = Vec::from_iter((2..8).map(|version| {
+        let file = site.file("document.toml", format!("{}[document]\nversion = {version}\n", batch(version)));
+        let sign = ["config", "sign", &file, "--sign", key.to_str().unwrap()];
+        let (code, envelope, error) = run_with_env(crate::support::binary(), &[], &sign);
+        assert_eq!(code, 0, "{error}");
+        send("/v1/documents", envelope).1["sha256"].clone()
+    }));
+    let create = &|number: usize, based_on: Option<u64>| {
+        let wave = |share_ppm, approval| json!({ "share_ppm": share_ppm, "soak_ms": 0, "approval": approval });
+        let mut plan = first["plan"].clone();
+        plan["waves"] = json!([wave(500_000, false), wave(1_000_000, true)]);
+        let request = json!({
+            "id": format!("commit-{number}"), "all": true, "start": true, "plan": plan, "based_on": based_on,
+            "revision": { "fleet": documents[number] },
+            "profiles": { "gw-0": { "labels": { "commit": number.to_string() } } },
+        });
+        send("/v1/rollouts", request.to_string()).0
+    };
+    assert_eq!(create(0, Some(0)), 409, "its plan is older than the first revision");
+
+    let statuses = std::thread::scope(|scope| {
+        let requests = Vec::from_iter((0..documents.len()).map(|number| scope.spawn(move || create(number, None))));
+        Vec::from_iter(requests.into_iter().map(|request| request.join().unwrap()))
+    });
+    assert_eq!(statuses.iter().filter(|status| **status == 409).count(), 5, "{statuses:?}");
+    let winner = statuses.iter().position(|status| *status == 201).unwrap();
+    assert_eq!(site.stacks("gw-0").len() + site.stacks("gw-1").len(), 3);
+    site.ok(&format!("rollout resume commit-{winner} --wave 2"));
+    site.ok(&format!("rollout show commit-{winner} --wait"));
+    let gateway = site.wait_gateway("gw-0", |gateway| gateway["committed"]["sha256"] == documents[winner]);
+    assert_eq!(gateway["labels"], json!({ "commit": winner.to_string() }));
 }
 
 #[test]

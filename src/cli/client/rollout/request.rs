@@ -160,6 +160,8 @@ pub enum Change<'c> {
     /// The stored documents of the whole fleet, and what changes with them.
     Revision {
         documents: &'c BTreeMap<Place, Sha256Digest>,
+        /// The number of the newest completed revision, with which it was compared.
+        based_on: u64,
         profiles: &'c ProfileChanges,
         descriptions: Option<&'c DescriptionsChange>,
     },
@@ -201,9 +203,10 @@ impl NewRollout<'_> {
                 &RolloutRequest { document: Some(sha256), ..self.request() },
                 self.yes,
             ),
-            Change::Revision { documents, profiles, descriptions } => {
+            Change::Revision { documents, based_on, profiles, descriptions } => {
                 let request = RolloutRequest {
                     revision: documents.clone(),
+                    based_on: Some(based_on),
                     profiles: profiles.clone(),
                     descriptions: descriptions.cloned(),
                     ..self.request()

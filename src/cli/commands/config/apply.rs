@@ -15,7 +15,7 @@ use crate::credentials::server_files::ARTIFACT_KEY;
 use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::text::pluralize;
-use tidegate_api::descriptions::ChangedDescriptions;
+use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange};
 use tidegate_api::documents::StoredDocument;
 use tidegate_api::gateways::{GatewayView, PartState};
 use tidegate_api::members::{GatewayChange, ProfileChanges};
@@ -171,7 +171,7 @@ impl Run<'_> {
         }
         let documents = self.store_layers()?;
         let descriptions = self.plan.descriptions.change.as_ref();
-        self.roll_out(Change::Revision { documents: &documents, profiles: &self.plan.profiles, descriptions })?;
+        self.roll_out(&documents, &self.plan.profiles, descriptions)?;
         Ok(documents)
     }
 
@@ -197,7 +197,7 @@ impl Run<'_> {
         if let Some(rollout) = self.plan.own_rollout() {
             wait_for_rollout(self.cloud, self.args, &rollout.id)?;
         } else if !documents.is_empty() && self.plan.fleet.gateways().any(has_failed) {
-            self.roll_out(Change::Revision { documents, profiles: &ProfileChanges::new(), descriptions: None })?;
+            self.roll_out(documents, &ProfileChanges::new(), None)?;
         }
         Ok(documents.clone())
     }
@@ -231,8 +231,14 @@ impl Run<'_> {
         Ok(stored)
     }
 
-    fn roll_out(&self, change: Change<'_>) -> Result<(), CliError> {
-        let Self { cloud, args, waves, .. } = self;
+    fn roll_out(
+        &self,
+        documents: &Revision,
+        profiles: &ProfileChanges,
+        descriptions: Option<&DescriptionsChange>,
+    ) -> Result<(), CliError> {
+        let Self { cloud, args, waves, plan } = self;
+        let change = Change::Revision { documents, based_on: plan.fleet.last_revision, profiles, descriptions };
         let id = args.how.id("apply");
         let to = TargetArgs { all: true, ..TargetArgs::default() };
         NewRollout { id: &id, to: &to, plan: waves, how: &args.how, rollback: false, yes: args.yes }

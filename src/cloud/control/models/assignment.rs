@@ -256,7 +256,7 @@ mod tests {
     use tidegate_fleet::report::{GatewayReport, ModelStatus, ReportBody, RunningConfig};
 
     fn append(state: &mut ControlState, what: EventKind) {
-        let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what };
+        let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what, based_on: None };
         state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
     }
 

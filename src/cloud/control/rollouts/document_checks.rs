@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use super::policy::{DocumentPolicy, POLICY_BYTES_MAX, PolicyError};
 use crate::coverage::layered::{LocalRulesChange, StackChanges};
-use crate::state::rollout::{GatewayName, Revision, Stack, TargetDigest};
+use crate::state::rollout::{EventKind, GatewayName, Revision, Stack, TargetDigest};
 use crate::state::{artifact, layers};
-use crate::topics::{ControlTopics, DocumentsTopic, Replica, RequestError, RolloutLog, Trust};
+use crate::topics::{ControlTopics, DocumentsTopic, Replica, RequestError, Trust};
 use tidegate_api::members::ProfileChanges;
 use tidegate_cloud_config::CloudConfig;
 use tidegate_common::sys::blocking::spawn_blocking;
@@ -78,7 +78,6 @@ struct Requirements {
 pub struct DocumentChecks {
     replica: Arc<Replica>,
     trust: Arc<Trust>,
-    log: Arc<RolloutLog>,
     documents: Arc<DocumentsTopic>,
     policy_file: Option<PathBuf>,
     issues_broker_tokens: bool,
@@ -89,7 +88,6 @@ impl DocumentChecks {
         Self {
             replica: topics.replica.clone(),
             trust: topics.trust.clone(),
-            log: topics.log.clone(),
             documents: topics.documents.clone(),
             policy_file: config.control.policy.clone(),
             issues_broker_tokens,
@@ -110,17 +108,16 @@ impl DocumentChecks {
         .await
     }
 
-    /// Checks what each of `gateways` would run after `revision`, and appends the labels and groups that it needs to the log.
+    /// Checks what each of `gateways` would run after `revision`, and returns the events with its labels and groups.
     ///
     /// Assignments are computed from the rollout log alone, but labels are set in the keys topic. The log therefore
-    /// needs a copy of the labels that were checked. Nothing is appended unless every target passes.
-    pub(super) async fn prepare_targets(
+    /// needs a copy of the labels that were checked. The caller appends it once its rollout has the gateways.
+    pub(super) async fn check_targets(
         &self,
         gateways: &[GatewayName],
         revision: &Revision,
         profiles: &ProfileChanges,
-        by: &str,
-    ) -> Result<(), RequestError> {
+    ) -> Result<Vec<EventKind>, RequestError> {
         let mut stacks = BTreeMap::<Stack, Vec<GatewayName>>::new();
         let mut labels_to_log = Vec::new();
         // One line for each gateway that could not run the result.
@@ -165,11 +162,7 @@ impl DocumentChecks {
             Err(CheckError::Targets { failed, total, shown: failures })
         })
         .await?;
-
-        for event in layers::labeled(labels_to_log) {
-            self.log.append_as_operator(by, event).await??;
-        }
-        Ok(())
+        Ok(layers::labeled(labels_to_log))
     }
 
     /// Returns how these changes of stacks would change local rules.

@@ -146,7 +146,9 @@ mod tests {
             EventKind::Enrolled { rollout: id.clone(), gateways: vec![gateway.clone()] },
             EventKind::Started { rollout: id },
         ] {
-            rollouts.apply(&Event { at_ms: 0, by: Author::Operator { name: "ada".into() }, what }).unwrap();
+            rollouts
+                .apply(&Event { at_ms: 0, by: Author::Operator { name: "ada".into() }, what, based_on: None })
+                .unwrap();
         }
         let number = rollouts.assignment(&gateway).unwrap().number;
         (rollouts, number)

@@ -39,13 +39,13 @@ impl RolloutRequests {
     /// Creates a draft rollout, enrolls its gateways, and starts it if requested. Returns whether it is new, and any
     /// warnings.
     pub async fn create(&self, request: &RolloutRequest, by: &str) -> Result<(bool, Vec<String>), RequestError> {
+        let last_revision = self.replica.with(|state| state.rollouts.last_revision());
+        let based_on = request.is_revision().then(|| request.based_on.unwrap_or(last_revision));
         let (revision, mut selected) = self.resolve(request)?;
         let id = RolloutId::from(request.id.as_str());
+        let mut labels = Vec::new();
         if request.model.is_none() {
-            self.checks.prepare_targets(&selected.gateways, &revision, &request.profiles, by).await?;
-        }
-        if revision.whole_fleet().is_some() && self.progress(&id).is_none() {
-            self.staging.stage(request, by).await?;
+            labels = self.checks.check_targets(&selected.gateways, &revision, &request.profiles).await?;
         }
         if !selected.replaced.is_empty() {
             let reason = format!("replaced by {id} before it had reached a gateway");
@@ -56,24 +56,29 @@ impl RolloutRequests {
             (_, selected) = self.resolve(request)?;
         }
         let Selection { mut gateways, warnings, .. } = selected;
-        if revision.whole_fleet().is_some() {
+        if request.is_revision() {
             gateways = self.replica.with(|state| online_first(state, gateways, self.presence()));
         }
-        let is_new = self.draft(&id, request, revision, by).await?;
-        if !self.progress(&id).is_some_and(|progress| progress.stage.is_active()) {
-            return Ok((is_new, warnings));
+        // Only a request that the log has accepted may stage anything, or append labels.
+        let is_new = self.draft(&id, request, revision, based_on, by).await?;
+        match self.progress(&id).map(|progress| progress.stage) {
+            Some(Stage::Draft) => {}
+            Some(Stage::Running) => {
+                self.append_all(labels, by).await?;
+                self.enroll(&id, &gateways, by).await?;
+                return Ok((is_new, warnings));
+            }
+            _ => return Ok((is_new, warnings)),
         }
-        let started = self.enroll_and_start(request, &gateways, by).await;
-        if request.start
-            && let Err(RequestError::Conflict(cause) | RequestError::Invalid(cause)) = &started
+        let filled = self.fill_draft(request, &gateways, based_on, by).await;
+        if (request.start || is_new)
+            && let Err(RequestError::Conflict(cause) | RequestError::Invalid(cause)) = &filled
         {
-            // The start failed because of a concurrent change. Abort the draft, so that it does not keep its gateways
-            // busy. A request for a rollout that was running before does not get here: enrolling skips busy gateways
-            // without an error, and a repeated start succeeds.
+            // A concurrent change came first. Abort the draft, so that it does not keep its gateways busy.
             let reason = sanitize(format!("not started: {cause}"));
             let _ = self.log.append_as_operator(by, EventKind::Aborted { rollout: id, reason }).await;
         }
-        started.map(|()| (is_new, warnings))
+        filled.map(|()| (is_new, warnings))
     }
 
     /// Returns how the rollout of a document would change local rules.
@@ -123,10 +128,10 @@ impl RolloutRequests {
 
     /// Fails if a document of `request` is not stored, or not signed for its place.
     fn revision_of(&self, request: &RolloutRequest) -> Result<Revision, RequestError> {
-        if request.revision.is_empty() {
-            if !request.profiles.is_empty() || request.descriptions.is_some() {
-                return Err(RequestError::invalid("profiles and descriptions need a revision"));
-            }
+        if request.revision.is_empty() && (!request.profiles.is_empty() || request.descriptions.is_some()) {
+            return Err(RequestError::invalid("profiles and descriptions need a revision"));
+        }
+        if !request.is_revision() {
             let layer = request.document.map(|sha256| self.scope_of(sha256)).transpose()?.map(|scope| scope.layer);
             let layer = layer.or_else(|| request.layer.clone());
             return Ok(layer.map(|layer| Revision::Layer(layer, request.document.map(target))).unwrap_or_default());
@@ -153,21 +158,53 @@ impl RolloutRequests {
         })
     }
 
-    /// Enrolls gateways in a draft or running rollout, and starts it if requested.
-    async fn enroll_and_start(
+    /// Stages what belongs to a draft, enrolls its gateways, and starts it if requested.
+    async fn fill_draft(
         &self,
         request: &RolloutRequest,
         gateways: &[GatewayName],
+        based_on: Option<u64>,
         by: &str,
     ) -> Result<(), RequestError> {
         let id = RolloutId::from(request.id.as_str());
-        let is_in = |gateway: &GatewayName| self.replica.with(|state| state.rollouts.rollout_of(gateway) == Some(&id));
-        let gateways: Vec<GatewayName> = gateways.iter().filter(|gateway| !is_in(gateway)).cloned().collect();
-        for gateways in gateways.chunks(BATCH_MAX) {
-            let enrolled = EventKind::Enrolled { rollout: id.clone(), gateways: gateways.to_vec() };
-            self.log.append_as_operator(by, enrolled).await??;
+        if !request.revision.is_empty() {
+            self.staging.stage(request, by).await?;
         }
-        if request.start { self.act(&request.id, "start", &RolloutActionRequest::default(), by).await } else { Ok(()) }
+        self.enroll(&id, gateways, by).await?;
+        if request.start { self.start(&id, based_on, by).await } else { Ok(()) }
+    }
+
+    async fn enroll(&self, id: &RolloutId, gateways: &[GatewayName], by: &str) -> Result<(), RequestError> {
+        let is_in = |gateway: &GatewayName| self.replica.with(|state| state.rollouts.rollout_of(gateway) == Some(id));
+        let gateways: Vec<GatewayName> = gateways.iter().filter(|gateway| !is_in(gateway)).cloned().collect();
+        let enrolled = |batch: &[GatewayName]| EventKind::Enrolled { rollout: id.clone(), gateways: batch.to_vec() };
+        self.append_all(gateways.chunks(BATCH_MAX).map(enrolled).collect(), by).await
+    }
+
+    /// Starts a draft. A revision has `based_on`.
+    async fn start(&self, id: &RolloutId, based_on: Option<u64>, by: &str) -> Result<(), RequestError> {
+        let labels = self.check_draft(id).await?;
+        self.append_all(labels, by).await?;
+        // A revision that changes no gateway's layers is completed by its start.
+        let is_completion = self.progress(id).is_some_and(|progress| progress.members == 0 && progress.held == 0);
+        let _guard = if is_completion { Some(self.log.ending.lock().await) } else { None };
+        if is_completion {
+            self.staging.promote(id).await?;
+        }
+        let started = EventKind::Started { rollout: id.clone() };
+        let result = self.log.append_based_on(by, started.clone(), based_on).await?;
+        // A concurrent request may have done the same.
+        if self.progress(id).is_some_and(|progress| is_repetition(&started, &progress)) {
+            return Ok(());
+        }
+        Ok(result?)
+    }
+
+    async fn append_all(&self, events: Vec<EventKind>, by: &str) -> Result<(), RequestError> {
+        for event in events {
+            self.log.append_as_operator(by, event).await??;
+        }
+        Ok(())
     }
 
     /// Creates a draft rollout, unless an identical earlier request already did. Returns whether it is new.
@@ -176,6 +213,7 @@ impl RolloutRequests {
         id: &RolloutId,
         request: &RolloutRequest,
         revision: Revision,
+        based_on: Option<u64>,
         by: &str,
     ) -> Result<bool, RequestError> {
         let is_same = self.replica.with(|state| {
@@ -193,7 +231,7 @@ impl RolloutRequests {
             Some(false) => return Err(EventRejection::Exists(id.clone()).into()),
             None => {}
         }
-        match self.log.append_as_operator(by, created_event(request, revision)).await? {
+        match self.log.append_based_on(by, created_event(request, revision), based_on).await? {
             Ok(()) => Ok(true),
             // A concurrent request has created the same rollout.
             Err(EventRejection::Stage(_)) => Ok(false),
@@ -264,11 +302,8 @@ impl RolloutRequests {
         }
         event.check().map_err(RequestError::invalid)?;
         if matches!(event, EventKind::Started { .. }) {
-            self.check_draft(&rollout, by).await?;
-            // A revision that changes no gateway's layers is completed by its start.
-            if before.members == 0 {
-                self.staging.promote(&rollout).await?;
-            }
+            let based_on = is_revision.then(|| self.replica.with(|state| state.rollouts.last_revision()));
+            return self.start(&rollout, based_on, by).await;
         }
         match self.log.append_as_operator(by, event).await? {
             // A stage error means that a concurrent request did the same.
@@ -278,13 +313,14 @@ impl RolloutRequests {
     }
 
     /// Checks the targets of a document's rollout again. Keys, labels and the policy may have changed since the draft.
-    async fn check_draft(&self, rollout: &RolloutId, by: &str) -> Result<(), RequestError> {
+    /// Returns the events with the labels of its members.
+    async fn check_draft(&self, rollout: &RolloutId) -> Result<Vec<EventKind>, RequestError> {
         let draft = self
             .replica
             .with(|state| Some((state.rollouts.members(rollout), state.rollouts.created(rollout)?.revision?.clone())));
-        let Some((members, revision)) = draft else { return Ok(()) };
+        let Some((members, revision)) = draft else { return Ok(Vec::new()) };
         let profiles = self.replica.with(|state| state.layers().staged_profiles(rollout).clone());
-        self.checks.prepare_targets(&members, &revision, &profiles, by).await
+        self.checks.check_targets(&members, &revision, &profiles).await
     }
 
     fn presence(&self) -> Presence {

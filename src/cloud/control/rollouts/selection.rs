@@ -16,7 +16,7 @@ pub struct Selection {
     /// The selected gateways that can take part, because no other active rollout keeps them.
     pub gateways: Vec<GatewayName>,
     /// The rollouts that must be aborted first. They have some of these gateways, but have reached none.
-    pub replaced: BTreeSet<RolloutId>,
+    pub replaced: Vec<RolloutId>,
     pub warnings: Vec<String>,
 }
 
@@ -40,11 +40,17 @@ pub fn select_gateways(
     revision: &Revision,
     presence: Presence,
 ) -> Result<Selection, RequestError> {
-    let selection = match revision.whole_fleet() {
-        Some(_) => select_affected(state, request, revision, presence)?,
-        None => select_targets(state, request)?,
+    let selection = if request.is_revision() {
+        select_affected(state, request, revision, presence)?
+    } else {
+        select_targets(state, request)?
     };
     let progress = state.rollouts.progress(&RolloutId::from(request.id.as_str()));
+    // The log decides. This only keeps a hopeless request from aborting the rollouts that it would replace.
+    if request.is_revision() && progress.is_none() {
+        let based_on = request.based_on.unwrap_or_else(|| state.rollouts.last_revision());
+        state.rollouts.check_new_revision(based_on, &selection.replaced)?;
+    }
     if request.start && selection.replaced.is_empty() && progress.is_none_or(|progress| progress.stage == Stage::Draft)
     {
         state.rollouts.check_capacity(request.rollback)?;
@@ -65,7 +71,8 @@ fn select_affected(
     let mut busy = Vec::new();
     for gateway in state.audience(&request.audience()) {
         let is_affected = state.layers().is_affected(gateway, revision, &request.profiles);
-        if is_affected {
+        // One that is offline in the rollout of a model follows when it returns.
+        if is_affected && state.rollouts.model_of(gateway).is_none() {
             selection.gateways.push(gateway.clone());
         }
         let Some(other) = state.rollouts.rollout_of(gateway).filter(|other| other.as_str() != request.id) else {
@@ -81,7 +88,7 @@ fn select_affected(
             continue;
         }
         if busy.is_empty() && has_reached_nobody(state, other, presence.present_ms) {
-            selection.replaced.insert(other.clone());
+            selection.replaced.push(other.clone());
         } else {
             busy.push(gateway.clone());
         }

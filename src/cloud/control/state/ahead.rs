@@ -185,7 +185,7 @@ mod tests {
     impl Site {
         fn assign(&mut self, gateway: &str, target: Option<TargetDigest>) {
             let what = EventKind::Assigned { gateways: vec![gateway.into()], target: target.into() };
-            let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
+            let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what, based_on: None };
             self.0.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
         }
 

@@ -179,6 +179,7 @@ impl ControlState {
             at_ms: 0,
             by: Author::Operator { name: "unreadable".to_owned() },
             what: EventKind::Reported { reports: Vec::new() },
+            based_on: None,
         };
         let result = self.rollouts.apply(&nothing);
         self.recent.apply(&nothing, &result, &self.rollouts);
@@ -514,7 +515,7 @@ mod tests {
                 EventKind::Started { rollout: id.clone() },
                 EventKind::Reported { reports: vec![report] },
             ] {
-                let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what };
+                let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what, based_on: None };
                 state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
             }
             let [before, after] = [false, true].map(|is_heard| state.decide(1, is_heard));

@@ -154,7 +154,7 @@ mod tests {
     }
 
     fn request(state: &mut ControlState, what: EventKind) {
-        let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
+        let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what, based_on: None };
         state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
     }
 

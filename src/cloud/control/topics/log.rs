@@ -28,11 +28,17 @@ impl RolloutLog {
         if self.replica.with(|state| state.rollouts.index()) == 0 {
             // If two processes race here, the log rejects the second of these events.
             let what = EventKind::Begun { id: random::hex16() };
-            self.write(&Event { at_ms: event.at_ms, by: event.by.clone(), what }).await?;
+            self.write(&Event { at_ms: event.at_ms, by: event.by.clone(), what, based_on: None }).await?;
         }
         let term = self.replica.cluster.term();
         if self.replica.with(|state| state.rollouts.moved_in()) != term {
-            self.write(&Event { at_ms: event.at_ms, by: event.by.clone(), what: EventKind::Moved { term } }).await?;
+            self.write(&Event {
+                at_ms: event.at_ms,
+                by: event.by.clone(),
+                what: EventKind::Moved { term },
+                based_on: None,
+            })
+            .await?;
         }
         Ok(self.write(&event).await?.result)
     }
@@ -43,7 +49,18 @@ impl RolloutLog {
         by: &str,
         what: EventKind,
     ) -> Result<Result<(), EventRejection>, AppendError> {
-        self.append(Event { at_ms: self.replica.now_ms(), by: Author::Operator { name: by.to_owned() }, what }).await
+        self.append_based_on(by, what, None).await
+    }
+
+    /// Like [`Self::append_as_operator`], with [`Event::based_on`].
+    pub async fn append_based_on(
+        &self,
+        by: &str,
+        what: EventKind,
+        based_on: Option<u64>,
+    ) -> Result<Result<(), EventRejection>, AppendError> {
+        let by = Author::Operator { name: by.to_owned() };
+        self.append(Event { at_ms: self.replica.now_ms(), by, what, based_on }).await
     }
 
     async fn write(&self, event: &Event) -> Result<ApplyResult, AppendError> {

@@ -158,7 +158,7 @@ mod tests {
         let lead = Author::Controller { term: 1, name: "cloud-a".into() };
         let operator = Author::Operator { name: "ada".into() };
         let mut log = |at_ms, by: &Author, what| {
-            let event = Event { at_ms, by: by.clone(), what };
+            let event = Event { at_ms, by: by.clone(), what, based_on: None };
             state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
             meters.rollouts(&state);
             let text = metrics.text().unwrap();

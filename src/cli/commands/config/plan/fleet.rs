@@ -25,6 +25,8 @@ pub struct Fleet {
     pub target: Revision,
     /// The newest rollout of a revision, if it is running.
     pub running: Option<RolloutView>,
+    /// The number of the newest completed revision, or 0.
+    pub last_revision: u64,
     pub versions: BTreeMap<Sha256Digest, u64>,
 }
 
@@ -33,8 +35,9 @@ impl Fleet {
         let mut rollouts = cloud.get::<List<RolloutView>>(Operation::ListRollouts)?.items;
         rollouts.retain(|rollout| rollout.progress.model.is_none() && !rollout.audience.is_empty());
         let in_full = |rollout: &RolloutView| cloud.get::<RolloutView>(Operation::GetRollout.at(&[&rollout.id]));
-        let newest =
-            rollouts.iter().find(|it| it.is_revision && matches!(it.progress.stage, Stage::Running | Stage::Completed));
+        let revisions = || rollouts.iter().filter(|it| it.progress.layer.is_none() && it.audience.all);
+        let newest = revisions().find(|it| matches!(it.progress.stage, Stage::Running | Stage::Completed));
+        let last_revision = revisions().find(|it| it.progress.stage == Stage::Completed).map_or(0, |it| it.number);
         let running = newest.filter(|rollout| rollout.progress.stage == Stage::Running).map(in_full).transpose()?;
 
         // The list begins with the newest rollout.
@@ -56,6 +59,7 @@ impl Fleet {
             listed,
             target: target.into_iter().filter_map(|(place, sha256)| Some((place, sha256?))).collect(),
             running,
+            last_revision,
             versions: documents.iter().map(|document| (document.sha256, document.version)).collect(),
         })
     }

@@ -29,7 +29,7 @@ fn controller(topics: &ControlTopics) -> Controller {
 }
 
 fn log(topics: &ControlTopics, at_ms: u64, what: EventKind) {
-    let event = Event { at_ms, by: Author::Operator { name: "anna".into() }, what };
+    let event = Event { at_ms, by: Author::Operator { name: "anna".into() }, what, based_on: None };
     topics.replica.lock().state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
 }
 

@@ -301,7 +301,12 @@ impl CurrentLeader {
     }
 
     fn event(&self, what: EventKind) -> Event {
-        Event { at_ms: self.now_ms(), by: Author::Controller { term: self.term, name: self.name.clone() }, what }
+        Event {
+            at_ms: self.now_ms(),
+            by: Author::Controller { term: self.term, name: self.name.clone() },
+            what,
+            based_on: None,
+        }
     }
 }
 

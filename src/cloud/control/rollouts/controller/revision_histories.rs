@@ -1,6 +1,7 @@
-//! Plays random histories of commits, joins, regroupings, outages, failed trials, aborts and restarts.
+//! Plays random histories of commits, joins, regroupings, outages, failed trials, aborts and restarts. Several
+//! operators apply their commits at the same time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::prelude::*;
 
@@ -8,10 +9,12 @@ use super::*;
 use crate::rollouts::selection::{Presence, online_first, select_gateways};
 use crate::state::membership::record::{Change, Record};
 use crate::state::reports::LogContext;
-use crate::state::rollout::{GatewayName, Revision, RolloutId, RolloutPlan, Stack, Stage, TargetDigest, Wave};
+use crate::state::rollout::{
+    Audience, GatewayName, Revision, RolloutId, RolloutPlan, Stack, Stage, TargetDigest, Wave,
+};
 use crate::state::{artifact, layers};
 use tidegate_api::rollouts::RolloutRequest;
-use tidegate_config::layers::Place;
+use tidegate_config::layers::{Layer, Place};
 use tidegate_fleet::report::{GatewayReport, Outcome, ReportBody, RunningConfig};
 
 const GATEWAYS: usize = 4;
@@ -25,6 +28,12 @@ const PRESENT_MS: u64 = 1_000_000_000;
 enum Step {
     /// Sets or removes these files, and applies the directory.
     Commit(Vec<(usize, Option<u8>)>),
+    /// The same, but the request is only checked. It appends its events later.
+    Begin(Vec<(usize, Option<u8>)>),
+    /// One of those requests appends its next event.
+    Proceed(usize),
+    /// An operator begins a rollout that takes this gateway, and changes no layer.
+    Occupy(usize),
     /// The gateway joins, if it has not yet. The bits are its groups.
     Regroup(usize, usize),
     Switch(usize),
@@ -44,6 +53,13 @@ struct Machine {
     groups: BTreeSet<Vec<String>>,
 }
 
+/// A request that has passed its checks, with the events that it has yet to append.
+struct Request {
+    rollout: RolloutId,
+    based_on: u64,
+    events: VecDeque<EventKind>,
+}
+
 #[derive(Default)]
 struct World {
     state: ControlState,
@@ -51,7 +67,11 @@ struct World {
     now_ms: u64,
     machines: BTreeMap<GatewayName, Machine>,
     directory: BTreeMap<Place, TargetDigest>,
+    /// Those that the log has accepted, in its order.
     revisions: Vec<(RolloutId, Revision)>,
+    requests: Vec<Request>,
+    /// The rollouts of [`Step::Occupy`].
+    drafts: Vec<RolloutId>,
 }
 
 fn gateway(number: usize) -> GatewayName {
@@ -67,10 +87,27 @@ fn works(stack: &Stack) -> bool {
     stack.documents().all(|document| document.0[1] != BROKEN)
 }
 
+fn created(rollout: &RolloutId, revision: Revision, audience: Audience) -> EventKind {
+    let waves = [500_000, 1_000_000].map(|share_ppm| Wave { share_ppm, soak_ms: 0, approval: false });
+    EventKind::Created {
+        rollout: rollout.clone(),
+        revision,
+        model: None,
+        plan: RolloutPlan { waves: waves.into(), wait_for_all: true, ..RolloutPlan::default() },
+        reason: String::new(),
+        audience,
+        rollback: false,
+    }
+}
+
 fn step() -> impl Strategy<Value = Step> {
     let content = prop::option::weighted(0.8, prop_oneof![8 => 0..BROKEN, 1 => Just(BROKEN)]);
+    let files = prop::collection::vec((0..PLACES, content), 1..5);
     prop_oneof![
-        3 => prop::collection::vec((0..PLACES, content), 1..5).prop_map(Step::Commit),
+        2 => files.clone().prop_map(Step::Commit),
+        3 => files.prop_map(Step::Begin),
+        10 => (0..3_usize).prop_map(Step::Proceed),
+        1 => (0..GATEWAYS).prop_map(Step::Occupy),
         3 => (0..GATEWAYS, 0..4_usize).prop_map(|(number, groups)| Step::Regroup(number, groups)),
         2 => (0..GATEWAYS).prop_map(Step::Switch),
         10 => (0..GATEWAYS).prop_map(Step::Report),
@@ -81,10 +118,18 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 impl World {
-    fn append(&mut self, by: Author, what: EventKind) {
+    /// Returns whether the log has accepted the event.
+    fn append(&mut self, by: Author, what: EventKind, based_on: Option<u64>) -> bool {
         self.now_ms += 1;
-        // As in the real log, a decision that an earlier one has overtaken is rejected.
-        let _ = self.state.apply_event(Some(&serde_json::to_vec(&Event { at_ms: self.now_ms, by, what }).unwrap()));
+        let event = Event { at_ms: self.now_ms, by, what, based_on };
+        let is_accepted = self.state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.is_ok();
+        if is_accepted && let EventKind::Created { rollout, revision: revision @ Revision::All(_), .. } = event.what {
+            self.revisions.push((rollout, revision));
+        }
+        let mut all = Vec::from_iter(self.revisions.iter().filter_map(|(id, _)| self.state.rollouts.progress(id)));
+        assert!(all.iter().filter(|it| it.stage.is_active()).count() <= 1, "two revisions are active");
+        all.retain(|it| matches!(it.stage, Stage::Running | Stage::Completed));
+        assert!(all.iter().all(|it| it.held == 0), "a gateway gets a revision outside its waves");
         for (name, machine) in &self.machines {
             let stack = self.state.rollouts.assignment(name).map(|assigned| assigned.stack).unwrap_or_default();
             let is_from = |revision: &Revision| {
@@ -93,27 +138,37 @@ impl World {
             let is_of_one = stack.layers().is_empty() || self.revisions.iter().any(|(_, revision)| is_from(revision));
             assert!(is_of_one, "{name} is assigned the layers of no revision: {stack:?}");
         }
+        is_accepted
     }
 
     fn request(&mut self, what: EventKind) {
-        self.append(Author::Operator { name: "ada".into() }, what);
+        self.append(Author::Operator { name: "ada".into() }, what, None);
     }
 
     fn decide(&mut self, what: EventKind) {
-        self.append(Author::Controller { term: 1, name: "cloud".into() }, what);
+        // As in the real log, a decision that an earlier one has overtaken is rejected.
+        self.append(Author::Controller { term: 1, name: "cloud".into() }, what, None);
     }
 
     fn play(&mut self, step: &Step) {
         self.now_ms += 1;
         match step {
             Step::Commit(files) => {
-                for (index, content) in files {
-                    let mut bytes = [*index as u8; 32];
-                    bytes[1] = content.unwrap_or(0);
-                    self.directory.remove(&place(*index));
-                    self.directory.extend(content.map(|_| (place(*index), TargetDigest(bytes))));
+                let others = self.requests.len();
+                self.begin(files);
+                while self.requests.len() > others {
+                    self.proceed(others);
                 }
-                self.apply();
+            }
+            Step::Begin(files) => self.begin(files),
+            Step::Proceed(index) if !self.requests.is_empty() => self.proceed(index % self.requests.len()),
+            Step::Proceed(_) => {}
+            Step::Occupy(number) => {
+                let rollout = RolloutId::from(format!("push-{}", self.now_ms));
+                let revision = Revision::Layer(Layer::Group("unused".into()), None);
+                self.request(created(&rollout, revision, Audience::default()));
+                self.request(EventKind::Enrolled { rollout: rollout.clone(), gateways: vec![gateway(*number)] });
+                self.drafts.push(rollout);
             }
             Step::Regroup(number, bits) => {
                 let groups = GROUPS.iter().enumerate().filter(|(bit, _)| bits & (1 << bit) != 0);
@@ -137,6 +192,7 @@ impl World {
                 due.extend(self.state.decide(self.now_ms, true));
                 due.into_iter().for_each(|what| self.decide(what));
             }
+            Step::Abort if !self.drafts.is_empty() => self.abort_drafts(),
             Step::Abort => {
                 let Some((rollout, _)) = self.revisions.last() else { return };
                 self.request(EventKind::Aborted { rollout: rollout.clone(), reason: String::new() });
@@ -148,11 +204,18 @@ impl World {
         }
     }
 
-    /// Appends what `RolloutRequests::create` does.
-    fn apply(&mut self) {
+    /// Changes the directory, and plans what `RolloutRequests::create` appends.
+    fn begin(&mut self, files: &[(usize, Option<u8>)]) {
+        for (index, content) in files {
+            let mut bytes = [*index as u8; 32];
+            bytes[1] = content.unwrap_or(0);
+            self.directory.remove(&place(*index));
+            self.directory.extend(content.map(|_| (place(*index), TargetDigest(bytes))));
+        }
         let revision = Revision::All(self.directory.clone());
-        let id = format!("apply-{}", self.revisions.len());
-        let request = RolloutRequest { id, all: true, start: true, ..RolloutRequest::default() };
+        let id = format!("apply-{}", self.now_ms);
+        let based_on = self.state.rollouts.last_revision();
+        let request = RolloutRequest { id, all: true, start: true, based_on: Some(based_on), ..Default::default() };
         let presence = Presence { now_ms: self.now_ms, present_ms: PRESENT_MS };
         let select = |state: &ControlState| select_gateways(state, &request, &revision, presence).ok();
         let Some(first) = select(&self.state).filter(|_| !revision.is_local()) else { return };
@@ -160,26 +223,42 @@ impl World {
             self.request(EventKind::Aborted { rollout, reason: String::new() });
         }
         let gateways = online_first(&self.state, select(&self.state).unwrap().gateways, presence);
-        let stack_of = |name: &GatewayName| {
-            (name.clone(), self.state.layers().stack_after(name, &revision, &request.profiles).unwrap().stack)
-        };
-        for labeled in layers::labeled(gateways.iter().map(stack_of)) {
-            self.request(labeled);
-        }
         let rollout = RolloutId::from(request.id.as_str());
-        self.revisions.push((rollout.clone(), revision.clone()));
-        let waves = [500_000, 1_000_000].map(|share_ppm| Wave { share_ppm, soak_ms: 0, approval: false });
-        self.request(EventKind::Created {
-            rollout: rollout.clone(),
-            revision,
-            model: None,
-            plan: RolloutPlan { waves: waves.into(), wait_for_all: true, ..RolloutPlan::default() },
-            reason: String::new(),
-            audience: request.audience(),
-            rollback: false,
-        });
-        self.request(EventKind::Enrolled { rollout: rollout.clone(), gateways });
-        self.request(EventKind::Started { rollout });
+        let events = VecDeque::from([
+            created(&rollout, revision, request.audience()),
+            EventKind::Enrolled { rollout: rollout.clone(), gateways },
+            EventKind::Started { rollout: rollout.clone() },
+        ]);
+        self.requests.push(Request { rollout, based_on, events });
+    }
+
+    fn proceed(&mut self, index: usize) {
+        let mut request = self.requests.remove(index);
+        let Some(what) = request.events.pop_front() else { return };
+        let rollout = request.rollout.clone();
+        if matches!(what, EventKind::Started { .. }) {
+            let revision = self.state.rollouts.created(&rollout).unwrap().revision.unwrap();
+            let stack_of = |name: GatewayName| {
+                let stack = self.state.layers().stack_after(&name, revision, &BTreeMap::new()).unwrap().stack;
+                (name, stack)
+            };
+            for labeled in layers::labeled(self.state.rollouts.members(&rollout).into_iter().map(stack_of)) {
+                self.request(labeled);
+            }
+        }
+        let is_outdated = request.based_on != self.state.rollouts.last_revision();
+        if self.append(Author::Operator { name: "ada".into() }, what, Some(request.based_on)) {
+            assert!(!is_outdated, "{rollout} was planned for another state of the fleet");
+            self.requests.insert(index, request);
+        } else {
+            self.request(EventKind::Aborted { rollout, reason: String::new() });
+        }
+    }
+
+    fn abort_drafts(&mut self) {
+        for rollout in std::mem::take(&mut self.drafts) {
+            self.request(EventKind::Aborted { rollout, reason: String::new() });
+        }
     }
 
     fn report(&mut self, name: &GatewayName) {
@@ -226,10 +305,14 @@ proptest! {
     #![proptest_config(tidegate_common::cases!(500))]
 
     #[test]
-    fn gateways_run_one_revision_and_end_at_the_last_completed(steps in prop::collection::vec(step(), 1..80)) {
+    fn gateways_run_one_revision_and_end_at_the_last_completed(steps in prop::collection::vec(step(), 1..120)) {
         let mut world = World::default();
         world.decide(EventKind::Claimed);
         steps.iter().for_each(|step| world.play(step));
+        while !world.requests.is_empty() {
+            world.proceed(0);
+        }
+        world.abort_drafts();
         world.machines.values_mut().for_each(|machine| machine.is_offline = false);
         for _ in 0..30 {
             (0..GATEWAYS).for_each(|number| world.play(&Step::Report(number)));

@@ -26,7 +26,7 @@ impl TestLeader {
     }
 
     fn event(&mut self, at_ms: UnixMs, by: Author, what: EventKind) {
-        let event = Event { at_ms, by, what };
+        let event = Event { at_ms, by, what, based_on: None };
         self.state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
     }
 

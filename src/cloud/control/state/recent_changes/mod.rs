@@ -302,7 +302,7 @@ mod tests {
 
     impl Log {
         fn request(&mut self, what: EventKind) {
-            let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
+            let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what, based_on: None };
             let result = self.rollouts.apply(&event);
             self.recent.apply(&event, &result, &self.rollouts);
             result.unwrap();

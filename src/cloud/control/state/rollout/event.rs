@@ -101,6 +101,10 @@ pub struct Event {
     pub at_ms: UnixMs,
     pub by: Author,
     pub what: EventKind,
+    /// Marks the creation and the start of a revision, which the fold then checks for conflicts. It is the log index of
+    /// the newest completed revision that the author knew, or 0. Events of 0.3.0 lack it, and keep their effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub based_on: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

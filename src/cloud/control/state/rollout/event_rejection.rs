@@ -45,6 +45,12 @@ pub enum EventRejection {
          wait for that rollout to end"
     )]
     Empty(RolloutId),
+    #[error("rollout {0} is in the way; wait for it, or abort it (\"tidegate rollout abort\")")]
+    InTheWay(RolloutId),
+    #[error("rollout {0} has changed the fleet since this revision was planned; apply it again")]
+    Outdated(RolloutId),
+    #[error("another rollout has taken gateways that the revision {0} would change; wait for it, and apply again")]
+    GatewaysTaken(RolloutId),
     #[error("cannot initialize the rollout log because it already contains events")]
     AlreadyStarted,
     #[error("the limit of {0} running rollouts is reached; abort one or wait (\"tidegate rollout list\" shows them)")]

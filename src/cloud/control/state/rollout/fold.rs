@@ -53,6 +53,7 @@ impl Rollouts {
         self.at_ms = event.at_ms;
         event.what.check()?;
         self.check_author(event)?;
+        self.check_conflicts(event)?;
         let is_from_leader = self.is_from_leader(event);
         // `claim` sets the time itself, because it still needs that of the previous leader.
         if is_from_leader && !matches!(event.what, EventKind::Claimed) {
@@ -76,10 +77,10 @@ impl Rollouts {
             EventKind::Claimed => Ok(self.claim(event)),
             EventKind::Created { .. } => self.create(&event.what, event.at_ms),
             EventKind::Enrolled { rollout, gateways } => self.enroll(rollout, gateways),
-            EventKind::Started { rollout } => self.start_wave(rollout, 0),
+            EventKind::Started { rollout } => self.start(rollout, event.based_on.is_some()),
             EventKind::Advanced { rollout, wave } => {
                 self.check_ready(rollout, Some(*wave))?;
-                self.start_wave(rollout, *wave)
+                Ok(self.start_wave(rollout, *wave))
             }
             EventKind::Approved { rollout, wave } => self.change(rollout, |rollout| rollout.approve(*wave)),
             EventKind::Passed { rollout, wave } => self.change(rollout, |rollout| rollout.pass(*wave)),
@@ -316,25 +317,27 @@ impl Rollouts {
         changed
     }
 
-    fn start_wave(&mut self, id: &RolloutId, wave: usize) -> Result<Vec<GatewayName>, EventRejection> {
+    fn start(&mut self, id: &RolloutId, is_revision: bool) -> Result<Vec<GatewayName>, EventRejection> {
         let rollout = self.rollouts.get(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
-        if wave == 0 {
-            if rollout.stage != Stage::Draft {
-                return Err(EventRejection::Stage(id.clone()));
-            }
-            // Only the first wave needs members. Later waves start even if all gateways were removed, so that the
-            // controller's decision takes effect.
-            if rollout.member_count() == 0 {
-                // A revision may change only what gateways get that have yet to join.
-                let is_for_later = rollout.target.is_whole_fleet() && rollout.audience.all;
-                return if is_for_later { self.complete(id) } else { Err(EventRejection::Empty(id.clone())) };
-            }
-            self.check_capacity(rollout.rollback)?;
+        if rollout.stage != Stage::Draft {
+            return Err(EventRejection::Stage(id.clone()));
         }
+        // Only the first wave needs members. Later waves start even if all gateways were removed, so that the
+        // controller's decision takes effect.
+        if rollout.member_count() == 0 {
+            // A revision may change only what gateways get that have yet to join.
+            let is_for_later = (is_revision || rollout.target.is_whole_fleet()) && rollout.audience.all;
+            return if is_for_later { self.complete(id) } else { Err(EventRejection::Empty(id.clone())) };
+        }
+        self.check_capacity(rollout.rollback)?;
+        Ok(self.start_wave(id, 0))
+    }
+
+    fn start_wave(&mut self, id: &RolloutId, wave: usize) -> Vec<GatewayName> {
         if let Some(rollout) = self.rollouts.get_mut(id) {
             rollout.start_wave(wave);
         }
-        Ok(self.expose(id))
+        self.expose(id)
     }
 
     /// Checks that the rollout may advance to `wave`, or complete if `wave` is `None`.

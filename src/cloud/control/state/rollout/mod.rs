@@ -75,6 +75,9 @@
 //! and can enroll it once the first has ended. To supersede a rollout, abort it first. A completed rollout stays in
 //! effect: a gateway enrolled later gets its target immediately, unless it has a newer one of the same kind.
 //!
+//! A revision skips no gateway, and runs alone. The fold rejects its creation while another rollout brings documents to a
+//! group or the fleet, or if one that its author did not know has replaced all layers ([`Event::based_on`]).
+//!
 //! **Limits.** Up to [`DRAFTS_MAX`] drafts exist, each for at most a day, and they do not count as running. Up to
 //! [`ACTIVE_MAX`] rollouts run concurrently, plus [`ROLLBACKS_MAX`] rollbacks, so that stuck rollouts never prevent a
 //! rollback.
@@ -83,6 +86,7 @@
 //! ignored. When the leader changes, the soak time up to the old leader's last event is added to the new leader's
 //! measurement, so no two clocks are ever compared.
 
+mod conflicts;
 mod decide;
 mod event;
 mod event_rejection;

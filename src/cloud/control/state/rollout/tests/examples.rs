@@ -12,7 +12,7 @@ use crate::state::rollout::{
 const MINUTE: u64 = 60_000;
 
 fn at(now: u64, state: &mut Rollouts, by: Author, what: EventKind) -> Result<usize, EventRejection> {
-    state.apply(&Event { at_ms: now, by, what }).map(|changed| changed.len())
+    state.apply(&Event { at_ms: now, by, what, based_on: None }).map(|changed| changed.len())
 }
 
 fn operator(state: &mut Rollouts, what: EventKind) -> Result<usize, EventRejection> {

@@ -1,5 +1,6 @@
 //! Tests rollouts with random histories, with two controllers that crash at every step, and at full fleet size.
 
+mod conflicts;
 mod examples;
 mod format;
 mod histories;

@@ -14,11 +14,11 @@ const ACTIVE: u8 = 0;
 const SHADOW: u8 = 1;
 
 fn operator(state: &mut Rollouts, what: EventKind) -> Result<Vec<GatewayName>, EventRejection> {
-    state.apply(&Event { at_ms: 0, by: Author::Operator { name: "ada".into() }, what })
+    state.apply(&Event { at_ms: 0, by: Author::Operator { name: "ada".into() }, what, based_on: None })
 }
 
 fn lead(state: &mut Rollouts, what: EventKind) -> Result<Vec<GatewayName>, EventRejection> {
-    state.apply(&Event { at_ms: 0, by: Author::Controller { term: 1, name: "cloud-a".into() }, what })
+    state.apply(&Event { at_ms: 0, by: Author::Controller { term: 1, name: "cloud-a".into() }, what, based_on: None })
 }
 
 fn begun() -> Rollouts {

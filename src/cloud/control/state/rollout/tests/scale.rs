@@ -13,7 +13,7 @@ fn apply(state: &mut Rollouts, now: u64, what: EventKind) -> Vec<GatewayName> {
         }
         _ => Author::Operator { name: "ada".into() },
     };
-    state.apply(&Event { at_ms: now, by, what }).unwrap()
+    state.apply(&Event { at_ms: now, by, what, based_on: None }).unwrap()
 }
 
 #[test]

@@ -99,7 +99,7 @@ impl World {
             Author::Operator { .. } => 0,
             Author::Controller { name, .. } => 1 + usize::from(name.starts_with("cloud-1")),
         };
-        let event = Event { at_ms: self.clock(clock), by, what };
+        let event = Event { at_ms: self.clock(clock), by, what, based_on: None };
         // Round-trips the event through JSON, as the log does.
         let event: Event = serde_json::from_str(&serde_json::to_string(&event).unwrap()).unwrap();
         let ends = self.ends(&event.what);
