@@ -105,6 +105,8 @@ pub struct RolloutActionRequest {
     /// Zero-based wave to approve or promote. Defaults to the next wave for approval, and to the current one for
     /// promotion.
     pub wave: Option<usize>,
+    /// For `resume`: the number of failures that the operator has seen. The request is refused if there are more.
+    pub failed: Option<usize>,
     /// For the `close` action: the groups whose future members should not receive the rollout. Empty means all
     /// gateways.
     pub groups: Vec<String>,

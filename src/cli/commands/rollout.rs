@@ -13,7 +13,7 @@ use crate::terminal::output::{confirm, print_error};
 use crate::terminal::table::table;
 use crate::terminal::text::{ago, json_line};
 use tidegate_api::List;
-use tidegate_api::rollouts::{RolloutActionRequest, RolloutActionResult, RolloutView};
+use tidegate_api::rollouts::{Progress, RolloutActionRequest, RolloutActionResult, RolloutView};
 use tidegate_api::routes::Operation;
 
 const AFTER: &str = "\
@@ -40,7 +40,8 @@ const AFTER_RESUME: &str = "\
   tidegate rollout resume push-13-1f2e3d4c --wave 2   approves that wave (--require-approval)
 
 The end of a pause accepts the failures so far, so the command shows them and asks first. It approves no wave, and an
-approval ends no pause. Only \"tidegate rollout promote\" skips a wait.";
+approval ends no pause. Only \"tidegate rollout promote\" skips a wait. If all gateways so far have failed, the next
+wave starts, and a rollout without further gateways is aborted.";
 
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
@@ -129,11 +130,11 @@ pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
     match command {
         RolloutCommand::List(args) => list(args),
         RolloutCommand::Show(args) => show(args),
-        RolloutCommand::Pause(args) => act(args, "pause", None),
+        RolloutCommand::Pause(args) => act(args, "pause"),
         RolloutCommand::Resume(args) => resume(args),
         RolloutCommand::Abort(args) => abort(args),
-        RolloutCommand::Promote(args) => act(&args.action, "pass", args.wave),
-        RolloutCommand::Close(args) => act(args, "retire", None),
+        RolloutCommand::Promote(args) => act_on_wave(&args.action, "pass", args.wave),
+        RolloutCommand::Close(args) => act(args, "retire"),
     }
 }
 
@@ -177,17 +178,18 @@ fn show(args: &ShowArgs) -> Result<String, CliError> {
 
 fn resume(args: &ResumeArgs) -> Result<String, CliError> {
     if args.wave.is_some() {
-        return act(&args.action, "approve", args.wave);
+        return act_on_wave(&args.action, "approve", args.wave);
     }
     let rollout = fetch(&args.action)?;
     match Phase::of(&rollout.progress) {
-        Phase::Draft => return act(&args.action, "start", None),
+        Phase::Draft => return act(&args.action, "start"),
         // A request could end a pause that has just begun, and accept failures that nobody has seen.
         Phase::Running => return Ok(describe(&rollout)),
         Phase::Paused if rollout.progress.failed > 0 && !args.yes => confirm_failures(&rollout)?,
         Phase::Paused | Phase::Completed | Phase::Aborted => {}
     }
-    act(&args.action, "resume", None)
+    let failed = (!args.yes).then_some(rollout.progress.failed);
+    send(&args.action, "resume", RolloutActionRequest { failed, ..RolloutActionRequest::default() })
 }
 
 fn confirm_failures(rollout: &RolloutView) -> Result<(), CliError> {
@@ -206,22 +208,29 @@ fn abort(args: &AbortArgs) -> Result<String, CliError> {
     if !rollout.abort_warnings.is_empty() && !args.yes && !confirm("Abort the rollout?")? {
         return Err(CliError::usage("the rollout was not aborted; confirm it or pass --yes"));
     }
-    act(&args.action, "abort", None)
+    act(&args.action, "abort")
 }
 
 fn fetch(args: &ActionArgs) -> Result<RolloutView, CliError> {
     args.at.client()?.get(Operation::GetRollout.at(&[&args.id]))
 }
 
-fn act(args: &ActionArgs, action: &str, wave: Option<NonZeroUsize>) -> Result<String, CliError> {
-    if let Some(wave) = wave {
-        let waves = fetch(args)?.progress.waves;
-        if wave.get() > waves {
-            return Err(CliError::usage(format!("{} has no wave {wave}; its last one is {waves}", args.id)));
-        }
+fn act(args: &ActionArgs, action: &str) -> Result<String, CliError> {
+    send(args, action, RolloutActionRequest::default())
+}
+
+/// The request always names its wave, by default the current one. A retry would otherwise act on the next.
+fn act_on_wave(args: &ActionArgs, action: &str, wave: Option<NonZeroUsize>) -> Result<String, CliError> {
+    let Progress { wave: current, waves, .. } = fetch(args)?.progress;
+    if let Some(wave) = wave.filter(|wave| wave.get() > waves) {
+        return Err(CliError::usage(format!("{} has no wave {wave}; its last one is {waves}", args.id)));
     }
-    let wave = wave.map(|wave| wave.get() - 1);
-    let request = RolloutActionRequest { reason: args.reason.clone(), wave, groups: Vec::new() };
+    let wave = Some(wave.map_or(current, |wave| wave.get() - 1));
+    send(args, action, RolloutActionRequest { wave, ..RolloutActionRequest::default() })
+}
+
+fn send(args: &ActionArgs, action: &str, request: RolloutActionRequest) -> Result<String, CliError> {
+    let request = RolloutActionRequest { reason: args.reason.clone(), ..request };
     let call = Operation::ActOnRollout.at(&[&args.id, action]);
     let result: RolloutActionResult = args.at.client()?.post(&call, &request)?;
     Ok(result.rollout.as_ref().map(describe).unwrap_or_default())

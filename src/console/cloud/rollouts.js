@@ -264,12 +264,19 @@ function acts(rollout) {
 function requestAction(path, id, action, rollout) {
   const [label, text, danger] = ACTS[action];
   const fields = [field("Reason (saved in the log)", { id: "request-reason", name: "reason", maxlength: 200 })];
+  // A colleague may act while the dialog is open, so the request names what the dialog has shown.
+  const shown = action === "approve" ? { wave: rollout.wave + 1 } : { failed: rollout.failed };
   /** @type {Confirmation["send"]} */
-  const send = async (values) => void (await ask(`${path}/${action}`, values));
-  const effects = [`This affects ${count(rollout.exposed, "gateway")}.`, ...rollout.abort_warnings];
+  const send = async (values) => void (await ask(`${path}/${action}`, { ...values, ...shown }));
+  /** @type {Record<string, string[]>} */
+  const effects = {
+    approve: [`This approves wave ${rollout.wave + 2} of ${rollout.waves}.`],
+    resume: rollout.failed ? [`This accepts the failure of ${count(rollout.failed, "gateway")}.`] : [],
+    abort: [`This affects ${count(rollout.exposed, "gateway")}.`, ...rollout.abort_warnings],
+  };
   confirm({
     title: `${label}: ${id}`,
-    text: action === "abort" ? [text, ...effects].join(" ") : text,
+    text: [text, ...(effects[action] ?? [])].join(" "),
     label,
     danger,
     fields,

@@ -125,8 +125,20 @@ fn check_rollout_buttons(site: &Site, browser: &Browser) {
         browser.click("#request-send");
         browser.wait("#progress", |text| text.starts_with(state));
     };
-    act("start", "running");
+    act("start", "waiting for approval");
     browser.assert_usable_at_both_sizes("console-rollout");
+
+    // A colleague approves and starts wave 2 while the dialog for that wave is open.
+    browser.click("[data-act=approve]");
+    browser.wait("#request-form", |text| text.contains("wave 2 of 3"));
+    for action in ["approve", "pass"] {
+        assert_eq!(site.request(0, "POST", &format!("/v1/rollouts/push-1/{action}"), "{}").0, 200);
+    }
+    site.wait(0, "/v1/rollouts/push-1", |rollout| rollout["wave"] == 1);
+    browser.click("#request-send");
+    browser.wait("body:not(:has(#request-form[open]))", |text| text.contains("push-1"));
+    assert_eq!(site.get(0, "/v1/rollouts/push-1")["waits_for_approval"], true);
+
     act("pause", "paused");
     // The gateway's report may be newer than the pause.
     let is_the_pause = |line: &serde_json::Value| line["what"] == "paused" && line["reason"] == "a test";

@@ -38,9 +38,10 @@ impl Site {
     pub fn draft(&self, id: &str) {
         let text = "[http]\nmax_batch = 5\n[document]\nversion = 1\n";
         let digest = self.store(0, text);
-        let wave = |share: u32| json!({ "share_ppm": share, "soak_ms": 3_600_000, "approval": false });
+        let wave = |share: u32, approval| json!({ "share_ppm": share, "soak_ms": 3_600_000, "approval": approval });
         let plan = json!({
-            "waves": [wave(500_000), wave(1_000_000)], "failures_max": 1, "failures_share_max_ppm": 50_000,
+            "waves": [wave(100_000, false), wave(500_000, true), wave(1_000_000, true)],
+            "failures_max": 1, "failures_share_max_ppm": 50_000,
             "successes_share_min_ppm": 900_000, "on_failure": "abort",
         });
         let request =

@@ -105,7 +105,10 @@ async fn resume_starts_a_draft_and_accepts_failures_only_if_told() {
     assert!(!run("config history").1.contains("resumed"));
     told(&run("rollout resume bad --yes"), 0, &[]);
     told(&run("config history"), 0, &["resumed"]);
-    told(&run("rollout abort bad"), 0, &[]);
+    told(&run("rollout show bad --wait --timeout 60s"), 1, &["paused: 2 of 2 exposed gateways failed"]);
+    assert_eq!(site.request(0, "POST", "/v1/rollouts/bad/resume", r#"{"failed":1}"#).0, 409);
+    told(&run("rollout resume bad --yes"), 0, &[]);
+    told(&run("rollout show bad --wait --timeout 60s"), 1, &["aborted: every gateway has failed"]);
 
     assert_eq!(site.request(0, "POST", "/v1/rollouts", r#"{"id":"later","all":true,"start":false}"#).0, 201);
     told(&run("rollout show later"), 0, &["a draft"]);

@@ -371,6 +371,10 @@ fn event_of_action(
     Ok(match action {
         "start" => EventKind::Started { rollout },
         "pause" => EventKind::Paused { rollout, reason: request.reason.clone() },
+        "resume" if progress.paused.is_some() && request.failed.is_some_and(|seen| seen < progress.failed) => {
+            let text = format!("more gateways have failed meanwhile; look at rollout {rollout}, and resume it again");
+            return Err(RequestError::Conflict(text));
+        }
         "resume" => EventKind::Resumed { rollout },
         "abort" => EventKind::Aborted { rollout, reason: request.reason.clone() },
         "approve" => EventKind::Approved { rollout, wave: request.wave.unwrap_or(progress.wave + 1) },

@@ -38,6 +38,10 @@ fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<Event
             OnFailure::Pause => None,
         };
     }
+    if rollout.is_hopeless() {
+        let reason = "every gateway has failed, so there is none to go on with".to_owned();
+        return Some(EventKind::Aborted { rollout: id.clone(), reason });
+    }
     if rollout.soaked_at_ms().is_none() && rollout.needs_soak_start() {
         return Some(EventKind::Soaking { rollout: id.clone() });
     }

@@ -54,8 +54,9 @@
 //!
 //! **Stopping.** A rollout stops when more than `failures_max` gateways or more than `failures_share_max` of the
 //! exposed gateways have failed, or when too few remain to succeed. The plan says whether it aborts or pauses. Resuming
-//! accepts the failures so far. An abort gives every exposed gateway a higher number with its previous target: the last
-//! one that succeeded or has no verdict yet, never one that failed there. If a gateway kept its last good document
+//! accepts the failures so far. If all exposed gateways have failed, the next wave then starts, or the rollout is aborted
+//! for lack of others. An abort gives every exposed gateway a higher number with its previous target: the last one
+//! that succeeded or has no verdict yet, never one that failed there. If a gateway kept its last good document
 //! after a failure and then loses it with its disk, the leader assigns it again ([`EventKind::Assigned`]).
 //!
 //! **Layers.** A gateway's "document" is a [`Stack`] with one document per layer, which succeeds or fails as a whole. A

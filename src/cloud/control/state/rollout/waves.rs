@@ -433,6 +433,18 @@ impl Rollout {
         self.failed.saturating_sub(self.forgiven)
     }
 
+    /// Returns whether an operator has accepted the failure of each exposed gateway that is not absent. No success can
+    /// end such a wave.
+    fn has_only_forgiven_failures(&self) -> bool {
+        self.forgiven > 0 && self.unforgiven_failures() == 0 && self.possible_successes() == 0
+    }
+
+    /// Returns whether the rollout was resumed although no member is left that could succeed.
+    pub fn is_hopeless(&self) -> bool {
+        let is_awaited = self.paused.is_some() || self.absent > 0 || self.soaked_at_ms().is_some();
+        self.has_only_forgiven_failures() && !is_awaited
+    }
+
     /// Returns whether failures exceed the plan's limits, or leave too few gateways to reach the required successes.
     pub fn is_past_threshold(&self) -> bool {
         let has_too_few_left = self.unforgiven_failures() > 0 && self.possible_successes() < self.needed();
@@ -451,7 +463,8 @@ impl Rollout {
 
     /// Returns when the wave's soak ends on the leader's clock, or `None` if it has not started.
     pub fn soaked_at_ms(&self) -> Option<UnixMs> {
-        if self.passed == Some(self.wave) {
+        let can_try_others = self.has_only_forgiven_failures() && !self.waiting.is_empty();
+        if self.passed == Some(self.wave) || can_try_others {
             return Some(ALREADY_SOAKED_MS);
         }
         let left_ms = self.plan.waves.get(self.wave)?.soak_ms.saturating_sub(self.soak.before_ms);

@@ -207,6 +207,24 @@ fn rollout_can_pause_on_failures_until_operator_accepts_them() {
 }
 
 #[test]
+fn resumed_rollout_without_a_success_tries_other_gateways_and_then_ends() {
+    let mut state = draft(2, RolloutPlan { on_failure: OnFailure::Pause, ..RolloutPlan::default() });
+    start(&mut state);
+    for exposed in [1, 2] {
+        assert_eq!(progress(&state).exposed, exposed);
+        report(&mut state, 0, 1, Verdict::Failure);
+        let pause = state.decide(0).remove(0);
+        lead(&mut state, 0, pause).unwrap();
+        assert_eq!(state.decide(0), []);
+        operator(&mut state, EventKind::Resumed { rollout: rollout(0) }).unwrap();
+        while let Some(decided) = state.decide(0).pop() {
+            lead(&mut state, 0, decided).unwrap();
+        }
+    }
+    assert_matches!(progress(&state).stage, Stage::Aborted { .. });
+}
+
+#[test]
 fn last_wave_exposes_all_members_after_failed_gateway_is_removed() {
     let wave = |share_ppm| Wave { share_ppm, soak_ms: 0, approval: false };
     let plan = RolloutPlan {

@@ -245,9 +245,9 @@ proptest! {
         all_is_where_it_should_be(&world);
         for r in 0..ROLLOUTS {
             let Some(progress) = world.truth.progress(&rollout(r)) else { continue };
-            // A draft is the operator's to start; one whose only gateways have departed, or whose failures were
-            // accepted by resuming, is the operator's to end.
-            let left = progress.exposed == 0 || progress.failed > 0;
+            // A draft is the operator's to start. One that is paused, or whose only gateways have departed, is the
+            // operator's to end.
+            let left = progress.exposed == 0 || (progress.failed > 0 && progress.paused.is_some());
             prop_assert!(progress.stage != Stage::Running || left, "{:?}", progress);
         }
         // Every reader of the log reaches the same state, and duplicate events change nothing.

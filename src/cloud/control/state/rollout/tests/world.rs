@@ -139,7 +139,10 @@ impl World {
     /// Asserts that no wave with a gateway ends before its soak has elapsed in true time, regardless of clock skew.
     fn check_soak(&mut self, what: &EventKind, ends: Option<(RolloutId, usize, u64)>) {
         if let Some((rollout, wave, soak_ms)) = ends {
-            let is_passed = self.passed.get(&rollout) == Some(&wave);
+            // After accepted failures, a wave may have no gateway left to watch.
+            let has_only_failures = self.truth.progress(&rollout).is_some_and(|it| it.failed > 0 && it.succeeded == 0);
+            let goes_on = has_only_failures && matches!(what, EventKind::Advanced { .. });
+            let is_passed = goes_on || self.passed.get(&rollout) == Some(&wave);
             let soak_ms = if self.exposing.get(&rollout) == Some(&wave) { soak_ms } else { 0 };
             let soaked = self.enough.remove(&rollout).map(|since| self.now - since);
             assert!(is_passed || soaked >= Some(soak_ms), "{rollout}: {soaked:?} of {soak_ms} ms");
