@@ -15,6 +15,7 @@ pub mod call;
 pub mod damage;
 pub mod descriptions;
 pub mod device_configs;
+pub mod directories;
 pub mod documents;
 pub mod erasures;
 pub mod exports;

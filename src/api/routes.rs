@@ -118,6 +118,8 @@ operations! {
         .body(Json(DESCRIPTIONS_BYTES_MAX))
         .query(&[CONFIRM])
         .needs(Fleet);
+    GetDirectories = get("/v1/directories", Viewer).needs(Fleet);
+    ReplaceDirectories = post("/v1/directories", Operator).body(Json(DESCRIPTIONS_BYTES_MAX)).needs(Fleet);
     ListRules = get("/v1/alerts/rules", Viewer).needs(Fleet);
     ListReceivers = get("/v1/alerts/receivers", Admin).needs(Fleet);
     GetCoverage = get("/v1/alerts/coverage", Viewer).query(&["gateway", "brief"]).needs(Fleet);

@@ -14,6 +14,7 @@ const REQUESTS = {
   "POST audit/accept": "Accept missing events",
   "POST audit/close": "Close streams in the audit",
   "POST descriptions": "Change rules, receivers, series or labels",
+  "POST directories": "Record what a directory sets",
   "POST erasures": "Erase stored events",
   "POST alerts/test": "Send a sample alert",
   "POST alerts/ack": "Acknowledge an alert",

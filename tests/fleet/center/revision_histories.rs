@@ -1,5 +1,6 @@
-//! Plays a random history of commits, joins, regroupings, outages, failed trials, interrupted commands and restarts,
-//! with real processes. The controller's test of the same name plays 500 without them.
+//! Plays a random history of commits, joins, regroupings, outages, failed trials, interrupted commands, restarts and
+//! operators who apply at the same time, with real processes. The controller's test of the same name plays 500 without
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -10,8 +11,9 @@ use serde_json::{Value, json};
 
 use super::revisions::broken_layer;
 use super::{PATIENCE, Site, WAVES, post};
+use crate::support::process::run;
 use crate::support::random::Random;
-use crate::support::{seeds, size};
+use crate::support::{binary, seeds, size};
 
 const GATEWAYS: usize = 3;
 const GROUPS: [&str; 2] = ["plant", "north"];
@@ -22,8 +24,8 @@ struct Commit {
     /// By their paths in the directory.
     layers: BTreeMap<String, String>,
     groups: [&'static str; GATEWAYS],
-    /// The limit of a rule for the group `plant`.
-    limit: u64,
+    /// The limit of a rule for the group `plant`, or `None` if its file is deleted.
+    limit: Option<u64>,
 }
 
 struct History {
@@ -56,6 +58,7 @@ impl History {
             0 if self.site.gateways.len() < GATEWAYS && self.has_listed_all() => self.join(),
             1 | 2 => self.switch(number),
             3 => self.restart(),
+            4 | 5 => self.apply_two_at_once(),
             _ => {
                 self.change_files();
                 self.apply();
@@ -106,28 +109,73 @@ impl History {
             let number = self.pick(GATEWAYS);
             let group = GROUPS[self.pick(2)];
             let path = [format!("groups/{group}"), format!("gateways/gw-{number}")][self.pick(2)].clone();
-            match self.pick(12) {
+            match self.pick(13) {
                 0..2 => commit.layers.extend([("fleet".to_owned(), text.clone())]),
                 2..6 => commit.layers.extend([(path, text.clone())]),
                 6 => commit.layers.retain(|other, _| *other != path),
                 7 => commit.layers.extend([(format!("gateways/gw-{number}"), self.broken.clone())]),
                 8 | 9 => commit.groups[number] = group,
-                _ => commit.limit = 10 + self.random.below(10),
+                10 => commit.limit = None,
+                _ => commit.limit = Some(10 + self.random.below(10)),
             }
         }
         self.commits.push(commit);
     }
 
+    /// Writes `commit` into the directory `name`, and returns the command line that applies it.
+    fn check_out(&self, commit: &Commit, name: &str) -> String {
+        let rule = |limit| format!("[[alert]]\nname = 'hot'\ngroup = 'plant'\nseries = 't'\nabove = {limit}\n");
+        let entry = |(number, group)| format!("[gw-{number}]\ngroups = ['{group}']\n");
+        let mut files = commit.layers.clone();
+        files.insert("gateways".to_owned(), commit.groups.iter().enumerate().map(entry).collect());
+        files.extend(commit.limit.map(|limit| ("alerts".to_owned(), rule(limit))));
+        println!("{name}: {files:?}, offline: {:?}", self.offline);
+        let files = Vec::from_iter(files.iter().map(|(path, text)| (path.as_str(), text.as_str())));
+        self.site.commit_to(name, &files) + " --yes --force"
+    }
+
+    /// Two operators change the fleet's layer of the same commit, and something else each.
+    fn apply_two_at_once(&mut self) {
+        let base = self.last().clone();
+        let commits = ["anna", "ben"].map(|name| {
+            self.commits.push(base.clone());
+            self.change_files();
+            let text = format!("[http]\nmax_batch = {}\n", self.commits.len());
+            self.commits.last_mut().unwrap().layers.insert("fleet".to_owned(), text);
+            (self.last().clone(), self.check_out(self.last(), name))
+        });
+        let config = self.site.server.config();
+        let apply = |line: &str| {
+            let args = Vec::from_iter(line.split_whitespace().chain(["--config", config]));
+            let (code, out, error) = run(binary(), &args);
+            println!("{line}\n{error}{out}exit code {code}\n");
+            assert!([0, 1, 2, 75].contains(&code));
+            (code, error)
+        };
+        let [first, second] = self.while_devices_send(|| {
+            thread::scope(|scope| {
+                commits.each_ref().map(|(_, line)| scope.spawn(|| apply(line))).map(|it| it.join().unwrap())
+            })
+        });
+        // One command may have planned after the other had finished. The newer rollout then counts.
+        let rollouts = self.site.rollouts();
+        let Some(newest) = rollouts.iter().find(|rollout| rollout["stage"].is_string()) else { return };
+        for ((commit, _), (code, said)) in commits.iter().zip([first, second]) {
+            if code == 0 && said.contains(rollouts[0]["id"].as_str().unwrap()) {
+                self.assert_all_run(commit);
+            }
+            if code == 75 {
+                let is_its_own = |sha256: &Value| self.text_of(sha256) == commit.stack(0, "none")[0];
+                let rollout = self.site.server.get(&format!("/v1/rollouts/{}", newest["id"].as_str().unwrap()));
+                assert!(!is_its_own(&rollout.unwrap()["revision"]["fleet"]), "a refused commit is rolled out");
+            }
+        }
+    }
+
     /// Applies the last commit, checks what its exit code promises, and returns that.
     fn apply(&mut self) -> i32 {
         let commit = self.last().clone();
-        let rule = format!("[[alert]]\nname = 'hot'\ngroup = 'plant'\nseries = 't'\nabove = {}\n", commit.limit);
-        let entry = |(number, group)| format!("[gw-{number}]\ngroups = ['{group}']\n");
-        let gateways: String = commit.groups.iter().enumerate().map(entry).collect();
-        let mut files = Vec::from_iter(commit.layers.iter().map(|(path, text)| (path.as_str(), text.as_str())));
-        files.extend([("alerts", rule.as_str()), ("gateways", gateways.as_str())]);
-        let line = self.site.commit(&files) + " --yes";
-
+        let line = self.check_out(&commit, "git");
         let was_idle = self.site.rollouts().iter().all(|rollout| rollout["stage"] != "running");
         let before = self.stored_state();
         let mut said = String::new();
@@ -137,19 +185,21 @@ impl History {
                 self.restart();
             }
         }
-        let (code, output) = self.run_while_devices_send(&line);
+        let (code, output) = self.while_devices_send(|| self.site.run(&line));
         said += &output;
-        println!("{files:?}, offline: {:?}\n{said}exit code {code}\n", self.offline);
+        println!("{said}exit code {code}\n");
         let after = self.stored_state();
         assert!([0, 1, 2, 75].contains(&code));
         if code == 0 {
             self.assert_all_run(&commit);
+            assert_eq!(self.site.ok(&format!("{line} --dry-run")), "the fleet matches the directory\n");
         }
         if code == 1 && was_idle && said.contains("layer: ") {
             assert_eq!(before, after, "an aborted revision has left something behind");
         }
         let has_ended_watch = (0..self.site.gateways.len()).any(|number| {
-            let is_weaker = after["groups"][number][0] != "plant" || after["limit"].as_f64() > before["limit"].as_f64();
+            let is_wider = after["limit"].is_null() || after["limit"].as_f64() > before["limit"].as_f64();
+            let is_weaker = after["groups"][number][0] != "plant" || is_wider;
             before["groups"][number][0] == "plant" && before["limit"].is_number() && is_weaker
         });
         assert!(!was_idle || !has_ended_watch || said.contains("needs confirmation"), "a watch has ended silently");
@@ -157,7 +207,7 @@ impl History {
     }
 
     /// A gateway that has had events waits for another one in each trial.
-    fn run_while_devices_send(&self, line: &str) -> (i32, String) {
+    fn while_devices_send<T>(&self, work: impl FnOnce() -> T) -> T {
         let online = (0..self.site.gateways.len()).filter(|number| !self.offline.contains(number));
         let urls = Vec::from_iter(online.map(|number| self.site.gateways[number].url()));
         let (_running, ended) = mpsc::channel::<()>();
@@ -168,7 +218,7 @@ impl History {
                 }
             }
         });
-        self.site.run(line)
+        work()
     }
 
     fn stored_state(&self) -> Value {
@@ -178,13 +228,19 @@ impl History {
     }
 
     fn assert_all_run(&self, commit: &Commit) {
+        let groups = commit.groups.map(|group| [group]);
+        let stored = self.stored_state();
+        assert_eq!((&stored["groups"], stored["limit"].as_f64()), (&json!(groups), commit.limit.map(|it| it as f64)));
         for number in 0..self.site.gateways.len() {
             let gateway = self.site.server.get(&format!("/v1/gateways/gw-{number}")).unwrap();
             let group = commit.groups[number];
             assert_eq!(self.settings_of(&gateway["committed"]), commit.stack(number, group), "gw-{number}");
             if !self.offline.contains(&number) {
                 let rules: Value = self.site.rules(&format!("gw-{number}")).parse().unwrap_or_default();
-                assert_eq!(rules["rules"][0]["above"].as_f64(), (group == "plant").then_some(commit.limit as f64));
+                assert_eq!(
+                    rules["rules"][0]["above"].as_f64(),
+                    commit.limit.filter(|_| group == "plant").map(|it| it as f64)
+                );
             }
         }
     }
@@ -201,14 +257,14 @@ impl History {
     }
 
     fn settings_of(&self, stack: &Value) -> Vec<toml::Table> {
-        let settings = |layer: &Value| {
-            let path = format!("/v1/documents/{}/text", layer["sha256"].as_str().unwrap());
-            let mut settings: toml::Table =
-                self.site.server.get(&path).unwrap()["text"].as_str().unwrap().parse().unwrap();
-            settings.remove("document");
-            settings
-        };
-        stack["layers"].as_array().into_iter().flatten().map(settings).collect()
+        stack["layers"].as_array().into_iter().flatten().map(|layer| self.text_of(&layer["sha256"])).collect()
+    }
+
+    fn text_of(&self, sha256: &Value) -> toml::Table {
+        let path = format!("/v1/documents/{}/text", sha256.as_str().unwrap());
+        let mut settings: toml::Table = self.site.server.get(&path).unwrap()["text"].as_str().unwrap().parse().unwrap();
+        settings.remove("document");
+        settings
     }
 }
 
@@ -216,7 +272,7 @@ impl History {
 fn gateways_run_one_commit_and_exit_codes_tell_the_truth() {
     let (_socket, broken) = broken_layer();
     let layers = BTreeMap::from([("fleet".to_owned(), "[http]\nmax_batch = 1\n".to_owned())]);
-    let commits = vec![Commit { layers, groups: ["plant"; GATEWAYS], limit: 15 }];
+    let commits = vec![Commit { layers, groups: ["plant"; GATEWAYS], limit: Some(15) }];
     let random = Random::seeded(seeds(1).start);
     let mut history =
         History { site: Site::start(GATEWAYS - 1, ""), random, broken, commits, offline: BTreeSet::new() };

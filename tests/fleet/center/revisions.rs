@@ -51,10 +51,14 @@ impl Site {
 
     /// Makes `files` the content of the directory, and returns the command line that applies it.
     pub(super) fn commit(&self, files: &[(&str, &str)]) -> String {
-        let dir = self.server.path("work").join("git");
+        self.commit_to("git", files)
+    }
+
+    pub(super) fn commit_to(&self, folder: &str, files: &[(&str, &str)]) -> String {
+        let dir = self.server.path("work").join(folder);
         let _ = fs::remove_dir_all(&dir);
         for (name, text) in files {
-            self.file(&format!("git/{name}.toml"), text);
+            self.file(&format!("{folder}/{name}.toml"), text);
         }
         format!("config apply {} {WAVES}", dir.display())
     }
@@ -129,6 +133,59 @@ fn apply_makes_the_fleet_match_a_directory_once() {
     }
     let history = site.ok("config history");
     assert!(history.contains("gateway layer of gw-1, compared with version 2\n  - http.max_batch = 5\n"), "{history}");
+}
+
+#[test]
+fn deleted_file_removes_what_the_directory_has_set_and_nothing_else() {
+    let mut site = Site::start(1, "");
+    let alerts = "[[alert]]\nname = 'warm'\nseries = 't'\nabove = 8\n\
+                  [[notify]]\nname = 'phone'\nurl = 'https://127.0.0.1:1/phone'\n";
+    let series = "[[series]]\nseries = 't'\nunit = 'K'\n[labels.gw-0]\noven = { place = 'Bonn' }\n";
+    let gateways = "[gw-0]\nname = 'North'\ngroups = ['plant']\nlabels = { line = '2' }\n";
+    site.ok(&site.commit(&[("fleet", WARN), ("alerts", alerts), ("series", series), ("gateways", gateways)]));
+    for line in [
+        "alerts set door --series door --equals open",
+        "alerts receivers set chat --url https://127.0.0.1:1/chat",
+        "devices series set p --unit bar",
+        "devices set oven --gateway gw-0 --label floor=1",
+        "gateways set gw-0 --label shift=night",
+    ] {
+        site.ok(line);
+    }
+
+    let apply = site.commit(&[("fleet", WARN)]) + " --yes";
+    site.fails(&format!("{apply} --dry-run"), 1, "gateways.toml, alerts.toml, series.toml would change");
+    site.fails(&apply, 64, "pass --force");
+    site.ok(&format!("{apply} --force"));
+    let paths = ["/v1/descriptions", "/v1/alerts/receivers", "/v1/gateways/gw-0"];
+    let [left, receivers, gateway] = paths.map(|path| site.server.get(path).unwrap());
+    let all = |list: &Value, pointer| Value::from_iter(list.as_array().unwrap().iter().map(|it| it[pointer].clone()));
+    assert_eq!((all(&left["rules"], "name"), all(&left["series"], "unit")), (json!(["door"]), json!(["bar"])));
+    assert_eq!(left["labels"], json!({ "gw-0": { "oven": { "floor": "1" } } }));
+    assert!(receivers.to_string().contains("chat") && !receivers.to_string().contains("phone"), "{receivers}");
+    assert_eq!((&gateway["name"], &gateway["labels"]), (&json!("gw-0"), &json!({ "shift": "night" })));
+    site.ok("alerts set warm --series t --above 9");
+    assert_eq!(site.ok(&apply), "the fleet matches the directory\n");
+
+    // A directory that has no kind of file in common with the first is another one.
+    site.commit(&[("series", "")]);
+    site.fails(&apply, 0, "another directory has set the layers");
+    site.commit(&[("fleet", WARN), ("series", "")]);
+    assert_eq!(site.ok(&apply), "the fleet matches the directory\n");
+    site.server.stop();
+    site.restart_and_read_topics();
+    site.commit(&[("series", "")]);
+    site.fails(&apply.replace(" --yes", ""), 64, "  - log.level = \"warn\"  (removed)\n");
+    assert!(site.ok(&apply).ends_with("1 layer changed\n"));
+    assert_eq!(site.stacks("gw-0"), ["fleet 1", ""]);
+
+    site.commit(&[("groups/north", WARN), ("series", "")]);
+    site.ok(&apply);
+    site.ok(&site.push_line(&batch(5), "--gateway gw-0"));
+    site.commit(&[("series", "")]);
+    assert!(site.ok(&apply).ends_with("1 layer changed\n"));
+    assert_eq!(site.ok(&apply), "the fleet matches the directory\n");
+    site.wait_layers("gw-0", &["gateway"]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use super::directory::earlier::items_of;
 use super::directory::secrets::sudo_hint;
 use super::plan::fleet::{Revision, has_failed, has_joined, is_assigned, name_gateways, runs_its_assignment};
 use super::plan::{Plan, next_version};
@@ -16,6 +17,7 @@ use crate::terminal::error::CliError;
 use crate::terminal::output::print;
 use crate::terminal::text::pluralize;
 use tidegate_api::descriptions::{ChangedDescriptions, DescriptionsChange};
+use tidegate_api::directories::{Directories, StoredDirectories};
 use tidegate_api::documents::StoredDocument;
 use tidegate_api::gateways::{GatewayView, PartState};
 use tidegate_api::members::{GatewayChange, ProfileChanges};
@@ -26,7 +28,7 @@ use tidegate_fleet::parts::Part;
 use tidegate_fleet::plan::RolloutPlan;
 
 pub(super) const AFTER: &str = "\
-\"tidegate config export\" writes the directory for a fleet that exists. A kind of file that is missing stays as it is.
+\"tidegate config export\" writes the directory for a fleet that exists.
 
   fleet.toml               the layer of all gateways
   groups/plant-7.toml      the layer of a group, also one that has no gateway yet
@@ -37,8 +39,9 @@ pub(super) const AFTER: &str = "\
 
 The command prints what differs, checks the result for every gateway, and waits for one rollout. Each gateway changes to
 all of its new layers in one trial, and then gets the new rules. Only those whose result changes take part. The command
-asks before it removes anything, such as a layer without a file. Running it again changes nothing, or goes on waiting, so
-a pipeline can run it on every commit.
+asks before it removes anything, such as a layer without a file. A deleted file removes what it had set; a kind of file
+that the directory never had stays as it is. Running it again changes nothing, or goes on waiting, so a pipeline can run
+it on every commit.
 
   tidegate config apply fleet/ --dry-run
   tidegate config apply fleet/ --sign ci.key --yes --reason \"$COMMIT\"
@@ -49,6 +52,9 @@ counts as right. --dry-run needs only the role viewer, and [[notify]] needs the 
 Exit codes: 0 all gateways run the directory; 1 the rollout failed, or --dry-run found differences; 2 some gateways do not
 run it yet, such as those that are offline; 64 invalid files; 75 the server is unreachable, another rollout is in the way,
 or --timeout expired.";
+
+const NEEDS_FORCE: &str = "the directory has no rule left, so this would remove all that it has set; restore \
+                           alerts.toml, or pass --force";
 
 const MATCHES: &str = "the fleet matches the directory\n";
 
@@ -68,6 +74,9 @@ pub struct Args {
     /// Remove settings and layers, and end watches, without asking
     #[arg(long)]
     yes: bool,
+    /// Also remove rules if the directory is left without any
+    #[arg(long)]
+    force: bool,
     /// File with the secret key to sign with [default: the login's, or that of `tidegate init`]
     #[arg(long, value_name = "FILE")]
     sign: Option<PathBuf>,
@@ -101,17 +110,27 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     if let Some(obstacle) = &plan.descriptions.obstacle {
         return Err(obstacle.clone());
     }
+    if plan.descriptions.removes_all_rules && !args.force {
+        return Err(CliError::usage(NEEDS_FORCE));
+    }
+    let is_new_revision = needs_new_revision(&plan);
+    let is_change = is_new_revision || !plan.changed_files().is_empty();
+    if is_change && !args.yes {
+        confirm_removals(&plan.difference, "")?;
+    }
     let run = Run { cloud: &cloud, args, waves, plan: &plan };
-    let revision = if needs_new_revision(&plan) {
-        run.roll_out_all()?
+    let revision = if is_new_revision { run.store_layers()? } else { plan.layers.stored.clone() };
+    let recorded = run.record_items(is_change)?;
+    if is_new_revision {
+        run.roll_out_all(&revision)?;
     } else {
         let receivers = run.change_at_once()?;
         if summary.is_empty() && !receivers.is_empty() {
             summary = format!("the secrets of {}", receivers.join(", "));
         }
-        run.finish_layers()?
-    };
-    run.verify(&revision)?;
+        run.finish_layers()?;
+    }
+    run.verify(&revision, &recorded)?;
     Ok(if summary.is_empty() { MATCHES.to_owned() } else { format!("{summary} changed\n") })
 }
 
@@ -119,6 +138,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
 fn check(cloud: &CloudClient, plan: &Plan) -> Result<String, CliError> {
     print(&plan.difference.text);
     print_cloud_warnings(&Vec::from_iter(plan.descriptions.obstacle.as_ref().map(ToString::to_string)));
+    if plan.descriptions.removes_all_rules {
+        print_cloud_warnings(&[NEEDS_FORCE.to_owned()]);
+    }
     let mut new_rules = plan.descriptions.new_rules.clone();
     new_rules.retain(|rule| rule.enabled && rule.when.is_about_readings());
     if !new_rules.is_empty() {
@@ -136,7 +158,8 @@ fn check(cloud: &CloudClient, plan: &Plan) -> Result<String, CliError> {
     if plan.descriptions.obstacle.is_some() {
         return Err(CliError::failed("the receivers may differ; everything else matches the directory"));
     }
-    let lacks_it = |gateway: &&GatewayView| lacks_layers(gateway, &plan.layers.stored) || lacks_rules(gateway, plan);
+    let lacks_it =
+        |gateway: &&GatewayView| lacks_layers(gateway, plan, &plan.layers.stored) || lacks_rules(gateway, plan);
     match name_gateways(plan.fleet.gateways().filter(lacks_it)) {
         None => Ok(MATCHES.to_owned()),
         Some(names) => Err(CliError::failed(lacking(&names).message)),
@@ -145,7 +168,7 @@ fn check(cloud: &CloudClient, plan: &Plan) -> Result<String, CliError> {
 
 /// Returns whether the layers, or the groups and labels that decide them, differ from all that the server is doing.
 fn needs_new_revision(plan: &Plan) -> bool {
-    if plan.directory.layers.is_empty() {
+    if !plan.layers.is_decided {
         return false;
     }
     match plan.own_rollout() {
@@ -164,23 +187,42 @@ struct Run<'r> {
 }
 
 impl Run<'_> {
-    /// Rolls out all kinds together, and returns the documents.
-    fn roll_out_all(&self) -> Result<Revision, CliError> {
-        if !self.args.yes {
-            confirm_removals(&self.plan.difference, "")?;
+    /// Tells the server what the directory sets, before anything changes, and returns its new record. For a change, this
+    /// fails if another command has begun one since the plan.
+    fn record_items(&self, is_change: bool) -> Result<Directories, CliError> {
+        let Plan { directories, directory, .. } = self.plan;
+        let mut record =
+            Directories { version: directories.version, items: directory.earlier.during_change(&items_of(directory)) };
+        if is_change || record != *directories {
+            let cloud = self.cloud.with_passing_conflicts();
+            record.version = cloud.post::<StoredDirectories>(Operation::ReplaceDirectories, &record)?.version;
         }
-        let documents = self.store_layers()?;
-        let descriptions = self.plan.descriptions.change.as_ref();
-        self.roll_out(&documents, &self.plan.profiles, descriptions)?;
-        Ok(documents)
+        Ok(record)
+    }
+
+    /// Takes what the directory no longer sets out of the server's record.
+    fn forget_earlier_items(&self, recorded: &Directories, has_reached_all: bool) {
+        let directory = &self.plan.directory;
+        let items = directory.earlier.after_change(&items_of(directory), has_reached_all);
+        if items != recorded.items {
+            // If this fails, the next command does it.
+            let record = Directories { version: recorded.version, items };
+            let _ = self.cloud.post::<StoredDirectories>(Operation::ReplaceDirectories, &record);
+        }
+    }
+
+    /// Rolls out all kinds together. A revision without any document can stage nothing, so the rest follows it.
+    fn roll_out_all(&self, documents: &Revision) -> Result<(), CliError> {
+        if documents.is_empty() {
+            self.roll_out(documents, &ProfileChanges::new(), None)?;
+            return self.change_at_once().map(drop);
+        }
+        self.roll_out(documents, &self.plan.profiles, self.plan.descriptions.change.as_ref())
     }
 
     /// Makes the changes that need no rollout. Returns the names of the receivers that they have changed.
     fn change_at_once(&self) -> Result<Vec<String>, CliError> {
         let Self { cloud, args, plan, .. } = *self;
-        if !args.yes && !plan.changed_files().is_empty() {
-            confirm_removals(&plan.difference, "")?;
-        }
         for (gateway, request) in &plan.profiles {
             let call = Operation::SetGateway.at(&[gateway]).with(RESERVE, "true");
             print_cloud_warnings(&cloud.post_asking::<GatewayChange>(call, request, args.yes)?.warnings);
@@ -192,14 +234,13 @@ impl Run<'_> {
     }
 
     /// Waits for the rollout that has these layers, or tries them again where they have failed.
-    fn finish_layers(&self) -> Result<Revision, CliError> {
-        let documents = &self.plan.layers.stored;
+    fn finish_layers(&self) -> Result<(), CliError> {
         if let Some(rollout) = self.plan.own_rollout() {
             wait_for_rollout(self.cloud, self.args, &rollout.id)?;
-        } else if !documents.is_empty() && self.plan.fleet.gateways().any(has_failed) {
-            self.roll_out(documents, &ProfileChanges::new(), None)?;
+        } else if self.plan.layers.is_decided && self.plan.fleet.gateways().any(has_failed) {
+            self.roll_out(&self.plan.layers.stored, &ProfileChanges::new(), None)?;
         }
-        Ok(documents.clone())
+        Ok(())
     }
 
     /// Signs and uploads the files that are not stored yet, all with the same version. Returns the whole revision.
@@ -247,22 +288,26 @@ impl Run<'_> {
     }
 
     /// Fails unless all gateways run `revision` and have their rules, and the server has the other files.
-    fn verify(&self, revision: &Revision) -> Result<(), CliError> {
+    fn verify(&self, revision: &Revision, recorded: &Directories) -> Result<(), CliError> {
         let Self { cloud, args, plan, .. } = *self;
         let started = Instant::now();
         let is_getting_rules = |gateway: &GatewayView| {
             let is_ahead = gateway.parts.get(&Part::Rules) == Some(&PartState::Ahead);
-            gateway.present && !is_ahead && lacks_rules(gateway, plan) && !lacks_layers(gateway, revision)
+            gateway.present && !is_ahead && lacks_rules(gateway, plan) && !lacks_layers(gateway, plan, revision)
         };
         let mut gateways = joined_gateways(cloud)?;
         while gateways.iter().any(is_getting_rules) && started.elapsed() < RULES_WAIT_MAX {
             std::thread::sleep(POLL_INTERVAL);
             gateways = joined_gateways(cloud)?;
         }
-        let names = name_gateways(gateways.iter().filter(|it| lacks_layers(it, revision) || lacks_rules(it, plan)));
-        let left =
-            if plan.directory.decides_rules() { Plan::make(cloud, &args.dir)?.changed_files() } else { Vec::new() };
-        let message = match (names, left.join(", ")) {
+        let names =
+            name_gateways(gateways.iter().filter(|it| lacks_layers(it, plan, revision) || lacks_rules(it, plan)));
+        let now = Plan::make(cloud, &args.dir)?;
+        let left = if names.is_none() { now.summary() } else { now.changed_files().join(", ") };
+        if left.is_empty() && now.fleet.running.is_none() {
+            self.forget_earlier_items(recorded, names.is_none());
+        }
+        let message = match (names, left) {
             (None, left) if left.is_empty() => return Ok(()),
             (None, left) => format!("somebody has changed {left} on the server meanwhile; --dry-run shows how"),
             (Some(names), left) if left.is_empty() => lacking(&names).message,
@@ -287,10 +332,9 @@ fn joined_gateways(cloud: &CloudClient) -> Result<Vec<GatewayView>, CliError> {
     Ok(cloud.all_gateways()?.into_iter().filter(has_joined).collect())
 }
 
-/// An empty `revision` is that of a directory without layers, which leaves them alone.
-fn lacks_layers(gateway: &GatewayView, revision: &Revision) -> bool {
+fn lacks_layers(gateway: &GatewayView, plan: &Plan, revision: &Revision) -> bool {
     let has_them = is_assigned(gateway, &gateway.groups, revision) && runs_its_assignment(gateway);
-    !revision.is_empty() && !has_them
+    plan.layers.is_decided && !has_them
 }
 
 fn lacks_rules(gateway: &GatewayView, plan: &Plan) -> bool {

@@ -8,8 +8,7 @@ use toml::{Table, Value};
 use super::difference::NAME_KEYS;
 use super::directory::secrets::variable_for;
 use super::directory::{ALERTS_FILE, GATEWAYS_FILE, SERIES_FILE, all_files, is_toml};
-use super::layers_of;
-use super::plan::fleet::{Fleet, Revision};
+use super::plan::fleet::Fleet;
 use crate::client::cloud::{CloudArgs, CloudClient, print_cloud_warnings};
 use crate::terminal::error::{CliError, EXIT_USAGE};
 use crate::terminal::text::pluralize;
@@ -18,7 +17,7 @@ use tidegate_api::documents::DocumentText;
 use tidegate_api::routes::Operation;
 use tidegate_api::rules::{FleetReceivers, ReceiverSettings};
 use tidegate_config::descriptions::{AlertsFile, DescriptionsFile};
-use tidegate_config::layers::{Layer, Place};
+use tidegate_config::layers::Place;
 use tidegate_config::secrets::{self, HIDDEN};
 
 pub(super) const AFTER: &str = "\
@@ -66,7 +65,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         )));
     }
     let mut export = Export::default();
-    for (place, sha256) in documents_of(&fleet) {
+    for (place, sha256) in fleet.documents() {
         let DocumentText { text } = cloud.get(Operation::GetDocumentText.at(&[&sha256.to_string()]))?;
         export.add_layer(&place, &text)?;
     }
@@ -80,19 +79,6 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         out.extend(export.variables.iter().map(|variable| format!("  {variable}\n")));
     }
     Ok(out)
-}
-
-/// Returns the fleet's target, and the documents that only gateways have.
-fn documents_of(fleet: &Fleet) -> Revision {
-    let mut documents = fleet.target.clone();
-    for gateway in fleet.listed.iter().filter(|gateway| gateway.assignment.is_some()) {
-        // A push to one gateway is no part of the target.
-        documents.remove(&Place::of(&Layer::Gateway, &gateway.gateway));
-        for (layer, sha256) in layers_of(gateway) {
-            documents.entry(Place::of(&layer, &gateway.gateway)).or_insert(sha256);
-        }
-    }
-    documents
 }
 
 impl Export {

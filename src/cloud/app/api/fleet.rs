@@ -13,6 +13,7 @@ use super::response::{ApiError, Query, json, json_with_summary, typed};
 use super::{ApiContext, AuthorizedRequest, Request, descriptions, names, no_handler};
 use crate::monitoring::QueryError;
 use tidegate_api::List;
+use tidegate_api::directories::StoredDirectories;
 use tidegate_api::documents::{DocumentText, StoredDeviceList, StoredDocument};
 use tidegate_api::members::SetRequest;
 use tidegate_api::requests::{Answer, AnswerText, CommandRequest, GatewayActionRequest, SentCommand};
@@ -84,6 +85,7 @@ async fn get(control: &Control, request: &AuthorizedRequest<'_>) -> Result<Respo
             let text = secrets::hidden_in(&String::from_utf8_lossy(envelope.unverified_payload()));
             Ok(json(StatusCode::OK, &DocumentText { text }))
         }
+        (Operation::GetDirectories, []) => Ok(json(StatusCode::OK, &control.rollouts.directories.current()?)),
         (Operation::ListRollouts, []) => {
             require_loaded(control, Topic::Log)?;
             Ok(json(StatusCode::OK, &List { items: control.views.rollouts() }))
@@ -132,6 +134,10 @@ async fn handle_change(
             let list = control.device_lists.upload(body, by).await?;
             let about = format!("device list of {}, version {}", list.owner, list.version);
             Ok(json_with_summary(StatusCode::CREATED, &StoredDeviceList { version: list.version }, about))
+        }
+        (Operation::ReplaceDirectories, []) => {
+            let version = control.rollouts.directories.replace(&parse_json(body)?).await?;
+            Ok(json_with_summary(StatusCode::OK, &StoredDirectories { version }, format!("version {version}")))
         }
         (Operation::SendRequest, [gateway]) => {
             let asked: GatewayActionRequest = parse_json(body)?;

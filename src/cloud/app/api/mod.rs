@@ -481,9 +481,8 @@ async fn handle(
         }
         ListGateways | GetGateway | RemoveGateway | ApproveGateway | RevokeGateway | ReplaceGateway | SetGateway
         | SendCommand | SendRequest | GetAnswer | GetAnswerText | GetDeviceList | StoreDeviceList | ListDocuments
-        | GetDocument | GetDocumentText | StoreDocument | ListRollouts | GetRollout | ActOnRollout | GetRolloutLog => {
-            Box::pin(fleet::handle(shared, authorized, bytes)).await
-        }
+        | GetDocument | GetDocumentText | StoreDocument | ListRollouts | GetRollout | ActOnRollout | GetRolloutLog
+        | GetDirectories | ReplaceDirectories => Box::pin(fleet::handle(shared, authorized, bytes)).await,
         CreateRollout => Box::pin(fleet::create_rollout(shared, request, authorized, bytes)).await,
         GetAudit => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
         ExportEvents => history::export(shared, request, authorized.query),

@@ -14,8 +14,8 @@ use tidegate_api::operators::Role;
 use tidegate_api::routes::Operation::{self, *};
 use tidegate_api::routes::{BodyKind, PATHS, Route};
 use tidegate_api::{
-    List, Page, ProblemDocument, alerts, audit, damage, descriptions, device_configs, documents, erasures, exports,
-    gateways, history, in_use, members, models, operators, replays, requests, rollouts, rules, sites, status,
+    List, Page, ProblemDocument, alerts, audit, damage, descriptions, device_configs, directories, documents, erasures,
+    exports, gateways, history, in_use, members, models, operators, replays, requests, rollouts, rules, sites, status,
 };
 use tidegate_common::openapi::{self, AddSchema, reference};
 use tidegate_fleet::artifact::envelope::WireEnvelope;
@@ -93,6 +93,11 @@ fn event_operations() -> Vec<Description> {
         Description::new(ChangeDescriptions, "Replaces the series tables, alert rules or receivers, or changes labels")
             .takes::<descriptions::DescriptionsChange>()
             .returns::<descriptions::ChangedDescriptions>(200),
+        Description::new(GetDirectories, "Returns what config apply has set from each directory")
+            .returns::<directories::Directories>(200),
+        Description::new(ReplaceDirectories, "Records what config apply sets from each directory")
+            .takes::<directories::Directories>()
+            .returns::<directories::StoredDirectories>(200),
         Description::new(ExportEvents, "Streams the stored events between two times as csv, parquet or ndjson")
             .returns_media(200, "*/*"),
         Description::new(GetExport, "Returns the progress of the export whose Location this is")

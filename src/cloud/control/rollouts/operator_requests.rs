@@ -11,11 +11,12 @@ use crate::coverage::layered::{LocalRulesChange, StackChanges};
 use crate::state::membership::record::Profile;
 use crate::state::reports::sanitize;
 use crate::state::rollout::{
-    Audience, BATCH_MAX, EventKind, EventRejection, GatewayName, MEMBERS_MAX, Progress, Revision, RolloutId, Stage,
+    Audience, BATCH_MAX, EventKind, EventRejection, GatewayName, MEMBERS_MAX, Progress, Revision, RolloutId,
+    Stage,
 };
 use crate::state::staged::check_profiles;
 use crate::state::target;
-use crate::topics::{ControlTopics, Replica, RequestError, RolloutLog, Topic};
+use crate::topics::{ControlTopics, DirectoriesTopic, Replica, RequestError, RolloutLog, Topic};
 use tidegate_api::rollouts::{ACTIONS, RolloutActionRequest, RolloutRequest};
 use tidegate_config::layers::{Layer, Place, Scope};
 use tidegate_fleet::artifact::Sha256Digest;
@@ -29,11 +30,18 @@ pub struct RolloutRequests {
     log: Arc<RolloutLog>,
     checks: Arc<DocumentChecks>,
     staging: Staging,
+    pub directories: Arc<DirectoriesTopic>,
 }
 
 impl RolloutRequests {
     pub fn new(topics: &ControlTopics, checks: Arc<DocumentChecks>) -> Self {
-        Self { replica: topics.replica.clone(), log: topics.log.clone(), checks, staging: Staging::new(topics) }
+        Self {
+            replica: topics.replica.clone(),
+            log: topics.log.clone(),
+            checks,
+            staging: Staging::new(topics),
+            directories: topics.directories.clone(),
+        }
     }
 
     /// Creates a draft rollout, enrolls its gateways, and starts it if requested. Returns whether it is new, and any

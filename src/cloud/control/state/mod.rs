@@ -45,6 +45,7 @@ use self::rollout::{
 use self::staged::{StagedChanges, StagedRecord};
 use self::trust_check::TrustCheck;
 use tidegate_api::descriptions::DescriptionsChange;
+use tidegate_api::directories::Directories;
 use tidegate_cloud_migrations as migrations;
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::assignment::GATEWAY_BYTES_MAX;
@@ -63,6 +64,7 @@ pub struct ControlState {
     pub descriptions: Descriptions,
     pub staged: StagedChanges,
     pub device_configs: DeviceConfigs,
+    pub directories: Directories,
     pub fleet: Fleet,
     pub members: Members,
     pub keys: Keys,

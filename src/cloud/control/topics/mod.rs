@@ -6,6 +6,7 @@
 mod bundle_file;
 mod descriptions;
 mod device_configs;
+mod directories;
 mod documents;
 mod erasures;
 mod error;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 pub use self::bundle_file::{BundleFile, SignedBundle};
 pub use self::descriptions::DescriptionsTopic;
 pub use self::device_configs::DeviceConfigsTopic;
+pub use self::directories::DirectoriesTopic;
 pub use self::documents::{DocumentsTopic, FetchError};
 pub use self::erasures::ErasuresTopic;
 pub use self::error::{AppendError, RequestError, SetupError};
@@ -63,6 +65,7 @@ pub struct ControlTopics {
     pub descriptions: Arc<DescriptionsTopic>,
     pub erasures: Arc<ErasuresTopic>,
     pub device_configs: Arc<DeviceConfigsTopic>,
+    pub directories: Arc<DirectoriesTopic>,
     pub operators: Arc<OperatorsTopic>,
     pub reports: Arc<ReportsTopic>,
 }
@@ -105,6 +108,7 @@ impl ControlTopics {
             keys: Arc::new(KeysTopic::new(replica.clone(), keys, config, inputs.generation)?),
             erasures: Arc::new(ErasuresTopic::open(replica.clone(), descriptions.clone(), config)),
             device_configs: Arc::new(DeviceConfigsTopic::new(replica.clone(), descriptions.clone())),
+            directories: Arc::new(DirectoriesTopic::new(replica.clone(), descriptions.clone())),
             operators: Arc::new(OperatorsTopic::open(replica.clone(), descriptions.clone(), config)),
             descriptions: Arc::new(DescriptionsTopic::new(replica.clone(), descriptions)),
             reports: Arc::new(ReportsTopic::new(replica.clone(), config, inputs.lanes, metrics)),

@@ -100,6 +100,9 @@ impl Session {
                 Ok(Some(MessageKind::Erasure)) => self.topics.erasures.apply(&entry),
                 Ok(Some(MessageKind::DeviceConfigs)) => self.topics.device_configs.apply(&entry),
                 Ok(Some(MessageKind::Operator)) => self.topics.operators.apply(&entry),
+                Ok(None) if entry.key.as_deref() == Some(super::directories::KEY) => {
+                    self.topics.directories.apply(&entry);
+                }
                 Ok(None) => self.topics.descriptions.writer.report_unusable(&entry, "its kind is unknown"),
                 Err(_) => self.topics.descriptions.record_newer_change(),
             },

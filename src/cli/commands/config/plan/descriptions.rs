@@ -3,10 +3,12 @@
 use crate::client::cloud::CloudClient;
 use crate::client::descriptions::{differences, receiver_differences, rule_differences, table_differences};
 use crate::commands::config::difference::Difference;
+use crate::commands::config::directory::earlier::{EarlierRevisions, Item};
 use crate::commands::config::directory::secrets::sudo_hint;
 use crate::commands::config::directory::{ALERTS_FILE, Directory, SERIES_FILE};
 use crate::terminal::error::{CliError, EXIT_USAGE};
 use tidegate_api::descriptions::{DescriptionsChange, DescriptionsView};
+use tidegate_api::directories::ItemKind;
 use tidegate_api::gateways::Names;
 use tidegate_api::routes::Operation;
 use tidegate_api::rules::{FleetReceivers, ReceiverSettings};
@@ -25,6 +27,8 @@ pub struct DescriptionsPlan {
     pub difference: Difference,
     /// The rules that are new or changed.
     pub new_rules: Vec<Rule>,
+    /// Whether rules go, and the directory is left without any.
+    pub removes_all_rules: bool,
     /// The reason why the change cannot be made, although a plan can be shown.
     pub obstacle: Option<CliError>,
 }
@@ -32,34 +36,45 @@ pub struct DescriptionsPlan {
 impl DescriptionsPlan {
     pub fn compare(cloud: &CloudClient, directory: &Directory) -> Result<Self, CliError> {
         let mut plan = Self::default();
-        if directory.alerts.is_none() && directory.series.is_none() {
+        let earlier = &directory.earlier;
+        if !directory.decides_rules() && !earlier.has_deleted(ItemKind::Receivers) {
             return Ok(plan);
         }
         let old: DescriptionsView = cloud.get(Operation::GetDescriptions)?;
         let names = directory.gateways.names();
         let mut change = DescriptionsChange { version: Some(old.version), ..DescriptionsChange::default() };
-        if let Some(file) = &directory.alerts {
-            let rules =
-                Vec::from_iter(file.rules.iter().map(|it| Rule { gateway: names.id_of(&it.gateway), ..it.clone() }));
-            let mut lines = rule_differences(&old.rules, &rules);
-            plan.new_rules.extend(rules.iter().filter(|rule| !old.rules.contains(rule)).cloned());
-            change.rules = (!lines.is_empty()).then_some(rules);
-            if let Some(receivers) = &file.receivers {
-                match cloud.get::<FleetReceivers>(Operation::ListReceivers) {
-                    Ok(stored) => {
-                        change.receivers = plan.compare_receivers(&stored.items, receivers, directory, &mut lines);
-                    }
-                    Err(error) if error.code == EXIT_USAGE => {
-                        plan.obstacle = Some(CliError::usage(format!("cannot compare the receivers: {error}")));
-                    }
-                    Err(error) => return Err(error),
-                }
+
+        let rules: Vec<Rule> = match &directory.alerts {
+            Some(file) => {
+                file.rules.iter().map(|it| Rule { gateway: names.id_of(&it.gateway), ..it.clone() }).collect()
             }
-            plan.add(ALERTS_FILE, &lines);
+            None => old.rules.iter().filter(|rule| !earlier.is_deleted(Item::Rule(&rule.name))).cloned().collect(),
+        };
+        let mut lines = rule_differences(&old.rules, &rules);
+        plan.removes_all_rules =
+            !lines.is_empty() && directory.alerts.as_ref().is_none_or(|file| file.rules.is_empty());
+        plan.new_rules.extend(rules.iter().filter(|rule| !old.rules.contains(rule)).cloned());
+        change.rules = (!lines.is_empty()).then_some(rules);
+        let listed = directory.alerts.as_ref().and_then(|file| file.receivers.clone());
+        if listed.is_some() || earlier.has_deleted(ItemKind::Receivers) {
+            match cloud.get::<FleetReceivers>(Operation::ListReceivers) {
+                Ok(stored) => {
+                    let wanted = listed.unwrap_or_else(|| remaining_receivers(&stored.items, earlier));
+                    change.receivers = plan.compare_receivers(&stored.items, &wanted, directory, &mut lines);
+                }
+                Err(error) if error.code == EXIT_USAGE => {
+                    plan.obstacle = Some(CliError::usage(format!("cannot compare the receivers: {error}")));
+                }
+                Err(error) => return Err(error),
+            }
         }
-        if let Some(file) = &directory.series {
-            plan.add(SERIES_FILE, &compare_series(&old, file, &names, &mut change));
-        }
+        plan.add(ALERTS_FILE, &lines);
+
+        let lines = match &directory.series {
+            Some(file) => compare_series(&old, file, &names, &mut change),
+            None => compare_series(&old, &remaining_series(&old, earlier), &Names::default(), &mut change),
+        };
+        plan.add(SERIES_FILE, &lines);
         plan.change = Some(change).filter(|change| !plan.changed.is_empty() || change.receivers.is_some());
         Ok(plan)
     }
@@ -118,6 +133,25 @@ impl DescriptionsPlan {
         let has_secret = |it: &Receiver| it.token.is_some() || it.ca.is_some() || it.url != it.without_secrets().url;
         (lines.len() > lines_before || receivers.iter().any(has_secret)).then_some(receivers)
     }
+}
+
+/// Returns the receivers that no deleted file has set.
+fn remaining_receivers(stored: &[ReceiverSettings], earlier: &EarlierRevisions) -> Vec<Receiver> {
+    let receivers = stored.iter().map(|stored| &stored.receiver);
+    receivers.filter(|receiver| !earlier.is_deleted(Item::Receiver(&receiver.name))).cloned().collect()
+}
+
+/// Returns the tables and labels that no deleted file has set.
+fn remaining_series(old: &DescriptionsView, earlier: &EarlierRevisions) -> DescriptionsFile {
+    let mut tables = old.series.clone();
+    tables.0.retain(|table| !earlier.is_deleted(Item::Table(table)));
+    let mut all_labels = old.labels.clone();
+    for (gateway, devices) in &mut all_labels {
+        for (device, labels) in devices {
+            labels.retain(|label, _| !earlier.is_deleted(Item::DeviceLabel { gateway, device, label }));
+        }
+    }
+    DescriptionsFile { tables, labels: Some(all_labels) }
 }
 
 /// Lets `receiver` keep the stored secrets whose variables are not set. Returns `false` if the server lacks one.

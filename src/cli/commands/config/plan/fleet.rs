@@ -12,7 +12,7 @@ use tidegate_api::gateways::GatewayView;
 use tidegate_api::members::Standing;
 use tidegate_api::rollouts::{RolloutView, Stage};
 use tidegate_api::routes::Operation;
-use tidegate_config::layers::Place;
+use tidegate_config::layers::{Layer, Place};
 use tidegate_fleet::artifact::Sha256Digest;
 
 /// The documents that the layers have, each named by its digest.
@@ -66,6 +66,19 @@ impl Fleet {
 
     pub fn inventory(&self) -> Inventory {
         Inventory::of(&self.listed)
+    }
+
+    /// Returns the target, and the documents that only gateways have.
+    pub fn documents(&self) -> Revision {
+        let mut documents = self.target.clone();
+        for gateway in self.listed.iter().filter(|gateway| gateway.assignment.is_some()) {
+            // A push to one gateway is no part of the target.
+            documents.remove(&Place::of(&Layer::Gateway, &gateway.gateway));
+            for (layer, sha256) in layers_of(gateway) {
+                documents.entry(Place::of(&layer, &gateway.gateway)).or_insert(sha256);
+            }
+        }
+        documents
     }
 
     /// Returns the gateways that have joined.

@@ -6,6 +6,7 @@ use super::fleet::{Fleet, Revision, has_joined, name_gateways};
 use crate::client::cloud::CloudClient;
 use crate::commands::config::difference::Difference;
 use crate::commands::config::directory::Directory;
+use crate::commands::config::directory::earlier::Item;
 use crate::commands::config::directory::layers::LayerFile;
 use crate::commands::config::preview::Documents;
 use crate::commands::config::{document_in, layers_of};
@@ -16,7 +17,9 @@ use tidegate_fleet::artifact::Sha256Digest;
 
 #[derive(Default)]
 pub struct LayerPlan {
-    /// The stored documents that say the same as a file. The other files must be signed.
+    /// Whether the directory has a say in the layers, because it has files for some, or has lost its last one.
+    pub is_decided: bool,
+    /// The stored documents that say the same as a file, or that stay without one. The other files must be signed.
     pub stored: Revision,
     pub changed: BTreeSet<Place>,
     pub difference: Difference,
@@ -34,9 +37,15 @@ struct Members<'g> {
 impl LayerPlan {
     pub fn compare(cloud: &CloudClient, fleet: &Fleet, directory: &Directory) -> Result<Self, CliError> {
         let files = &directory.layers;
-        let mut plan = Self::default();
+        let mut plan = Self { is_decided: true, ..Self::default() };
+        let is_deleted = |place: &Place| directory.earlier.is_deleted(Item::Layer(place));
         if files.is_empty() {
-            return Ok(plan);
+            plan.stored = fleet.documents();
+            let running = fleet.running.iter().flat_map(|running| running.revision.keys());
+            if !plan.stored.keys().chain(fleet.target.keys()).chain(running).any(is_deleted) {
+                return Ok(Self::default());
+            }
+            plan.stored.retain(|place, _| !is_deleted(place));
         }
         refuse_former_names(fleet, directory)?;
         let mut documents = Documents::new(cloud);
@@ -52,7 +61,9 @@ impl LayerPlan {
         }
         let targets = fleet.running.as_ref().map_or(&fleet.target, |running| &running.revision);
         documents.staying = Some(plan.stored.values().copied().collect());
-        for place in BTreeSet::from_iter(files.keys().chain(targets.keys()).chain(members.keys())) {
+        let mut places = BTreeSet::from_iter(files.keys().chain(targets.keys()).chain(members.keys()));
+        places.retain(|place| !files.is_empty() || is_deleted(place));
+        for place in places {
             let members = members.get(place).unwrap_or(&nobody);
             let target = targets.get(place).copied();
             // A revision must be able to replace a document that the server has lost.

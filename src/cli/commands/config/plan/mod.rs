@@ -18,6 +18,7 @@ use super::directory::{Directory, GATEWAYS_FILE};
 use crate::client::cloud::CloudClient;
 use crate::terminal::error::CliError;
 use crate::terminal::text::pluralize;
+use tidegate_api::directories::Directories;
 use tidegate_api::documents::DocumentPage;
 use tidegate_api::gateways::GatewayView;
 use tidegate_api::members::ProfileChanges;
@@ -26,6 +27,8 @@ use tidegate_api::routes::Operation;
 use tidegate_config::layers::Place;
 
 pub struct Plan {
+    /// The server's record of what each directory has set.
+    pub directories: Directories,
     pub fleet: Fleet,
     pub directory: Directory,
     pub layers: LayerPlan,
@@ -37,9 +40,11 @@ pub struct Plan {
 impl Plan {
     /// Fails if a file is invalid, or if a gateway could not run the result.
     pub fn make(cloud: &CloudClient, dir: &Path) -> Result<Self, CliError> {
+        // This comes first, so that its version shows whether another command has begun to change the rest.
+        let directories = cloud.get(Operation::GetDirectories)?;
         let fleet = Fleet::load(cloud)?;
         let known = fleet.inventory();
-        let directory = Directory::read(dir, &known, next_version(cloud)?)?;
+        let directory = Directory::read(dir, &known, &directories, next_version(cloud)?)?;
         // A gateway that has yet to join may still get labels from its token, unless the directory describes it.
         let mut checked = directory.listed.clone().unwrap_or_default();
         for gateway in fleet.gateways() {
@@ -49,12 +54,12 @@ impl Plan {
         }
         check_results(&directory.layers, &checked)?;
 
-        let (profiles, mut difference) = compare_profiles(&known, directory.listed.as_ref());
+        let (profiles, mut difference) = compare_profiles(&known, &directory.gateways);
         let layers = LayerPlan::compare(cloud, &fleet, &directory)?;
         let descriptions = DescriptionsPlan::compare(cloud, &directory)?;
         difference.append(&layers.difference);
         difference.append(&descriptions.difference);
-        Ok(Self { fleet, directory, layers, profiles, descriptions, difference })
+        Ok(Self { directories, fleet, directory, layers, profiles, descriptions, difference })
     }
 
     /// Names what differs, such as "3 layers, alerts.toml". It is empty if nothing does.
@@ -71,8 +76,11 @@ impl Plan {
     }
 
     pub fn warnings(&self) -> Vec<String> {
-        let Directory { layers, listed, gateways, misnamed, .. } = &self.directory;
+        let Directory { layers, listed, gateways, misnamed, earlier, .. } = &self.directory;
         let mut warnings = Vec::from_iter(layers.values().flat_map(|file| file.warnings.clone()));
+        for file in earlier.files_of_others() {
+            warnings.push(format!("another directory has set {file}, which this one leaves alone"));
+        }
         for path in misnamed {
             warnings.push(format!("{} has settings, but is not read; let its name end in .toml", path.display()));
         }
@@ -95,12 +103,13 @@ impl Plan {
     /// Returns the running rollout, if it brings these layers to each gateway that is online and lacks them.
     pub fn own_rollout(&self) -> Option<&RolloutView> {
         let revision = &self.layers.stored;
-        let rollout = self.fleet.running.as_ref().filter(|running| running.revision == *revision)?;
+        let rollout =
+            self.fleet.running.as_ref().filter(|running| self.layers.is_decided && running.revision == *revision)?;
         let is_served = |gateway: &GatewayView| {
             let groups = self.directory.gateways.0.get(&gateway.gateway).map_or(&gateway.groups, |it| &it.groups);
             !gateway.present || gateway.rollout.as_ref() == Some(&rollout.id) || is_assigned(gateway, groups, revision)
         };
-        let is_all_stored = revision.len() == self.directory.layers.len();
+        let is_all_stored = self.directory.layers.keys().all(|place| revision.contains_key(place));
         (is_all_stored && self.fleet.gateways().all(is_served)).then_some(rollout)
     }
 }
@@ -109,10 +118,10 @@ pub fn next_version(cloud: &CloudClient) -> Result<u64, CliError> {
     Ok(cloud.get::<DocumentPage>(Operation::ListDocuments.with("limit", "1"))?.version_max + 1)
 }
 
-fn compare_profiles(known: &Inventory, listed: Option<&Inventory>) -> (ProfileChanges, Difference) {
+fn compare_profiles(known: &Inventory, wanted: &Inventory) -> (ProfileChanges, Difference) {
     let mut changes = ProfileChanges::new();
     let mut difference = Difference::default();
-    for (id, new) in listed.iter().flat_map(|listed| &listed.0) {
+    for (id, new) in &wanted.0 {
         let old = known.0.get(id);
         if old == Some(new) {
             continue;
