@@ -98,8 +98,8 @@ fn removed_device_of_an_open_gateway_is_no_longer_watched() {
     }
     wait_firing(&mut store, &["warm cellar/freezer", "warm freezer", "warm kept"]);
 
-    center.run("devices remove cellar/freezer --gateway store", 0);
-    center.run("devices remove freezer --group stores", 0);
+    center.run("devices remove cellar/freezer --gateway store --yes", 0);
+    center.run("devices remove freezer --group stores --yes", 0);
     wait_firing(&mut store, &["warm kept"]);
     assert!(center.wait_ended(2).iter().all(|episode| episode["state"] == "unwatched"));
 }

@@ -39,6 +39,8 @@ fn change_that_ends_a_watch_asks_first() {
     ];
     assert_asks(&plant, unwatched, &narrowing);
     assert_asks(&plant, "the rule door no longer watches", &["devices series set door --no-value open"]);
+    let removals = ["devices remove f* --gateway press-7", "devices remove freezer-2 --group plant-7"];
+    assert_asks(&plant, "the rule warm no longer watches freezer-2 at press-7", &removals);
     let rerouting = [
         "gateways set press-7 --label place=Bnon",
         "alerts set warm --severity info",

@@ -10,11 +10,13 @@ use crate::client::cloud::{CloudAddressArgs, CloudArgs, CloudClient};
 use crate::client::devices;
 use crate::credentials::server_files::ARTIFACT_KEY;
 use crate::terminal::error::{CliError, EXIT_TEMPORARY};
+use crate::terminal::output::{confirm, print_error};
 use tidegate_api::documents::StoredDeviceList;
 use tidegate_api::gateways::{GatewayView, PartState};
 use tidegate_api::members::Standing;
 use tidegate_api::requests::{GatewayActionRequest, SentCommand};
 use tidegate_api::routes::Operation;
+use tidegate_api::rules::{CoverageView, WatchView};
 use tidegate_api::status::Status;
 use tidegate_common::event::pattern::matches;
 use tidegate_common::sys::random;
@@ -32,6 +34,8 @@ const EDIT_ATTEMPTS_MAX: usize = 30;
 const EDIT_PAUSE_MS_MAX: u64 = 300;
 /// Time for which the removal of a device waits for a gateway that is offline. The cloud allows no longer one.
 const FORGET_EXPIRES_IN: &str = "365d";
+/// Maximum number of watches that the question about a removal lists.
+const LOSSES_SHOWN: usize = 50;
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct CentralArgs {
@@ -188,6 +192,45 @@ impl CentralList {
             count += names.iter().filter(|name| matches(pattern, name)).count();
         }
         Ok(Some(count))
+    }
+
+    /// Lists the watches that end with the devices that match `pattern`, and asks first unless `yes` is set.
+    pub fn confirm_removal(&self, pattern: &str, yes: bool) -> Result<(), CliError> {
+        let mut losses = self.watches_of(pattern)?;
+        if losses.is_empty() {
+            return Ok(());
+        }
+        if losses.len() > LOSSES_SHOWN {
+            let more = losses.split_off(LOSSES_SHOWN).len();
+            losses.push(format!("and {more} more"));
+        }
+        print_error(&format!("this change needs confirmation, because after it:\n  {}\n", losses.join("\n  ")));
+        if yes || confirm("Make the change?")? {
+            return Ok(());
+        }
+        Err(CliError::usage("nothing was removed or blocked; confirm it, or pass --yes"))
+    }
+
+    fn watches_of(&self, pattern: &str) -> Result<Vec<String>, CliError> {
+        let gateways = self.gateways()?;
+        let coverage: CoverageView = match gateways.as_slice() {
+            [only] => self.cloud.get(Operation::GetCoverage.with("gateway", &only.gateway))?,
+            _ => self.cloud.get(Operation::GetCoverage)?,
+        };
+        let mut lines = Vec::new();
+        for WatchView { rule, is_local, gateway, device, .. } in &coverage.items {
+            let Some(gateway) = gateways.iter().find(|known| known.gateway == *gateway) else { continue };
+            // A local rule forgets a device only when that leaves the list.
+            let is_removed = if *is_local { device == pattern } else { matches(pattern, device) };
+            if is_removed && !device.is_empty() {
+                lines.push(format!("the rule {rule} no longer watches {device} at {}", gateway.name));
+            }
+        }
+        lines.dedup();
+        if coverage.omitted > 0 || (pattern.contains('*') && self.count_matching(pattern)?.is_none()) {
+            lines.push("devices that the server cannot list may lose their alerts".to_owned());
+        }
+        Ok(lines)
     }
 
     /// Tells this list's gateways to close the alerts of the devices that match the pattern `device`. The next event of

@@ -26,6 +26,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use edit::{DevicesText, EditError, hashes, quoted, quoted_list};
 
 use self::central::{CentralArgs, CentralList};
+use crate::client::cloud::ConfirmArgs;
 use crate::installation::service::{load_error, service_env};
 use crate::installation::standalone_files::given_or_found;
 use crate::terminal::error::{CliError, exit_code};
@@ -114,7 +115,7 @@ pub enum CredentialCommand {
     /// Allow a disabled device to connect again
     Enable(NameArgs),
     /// Remove a device, or all that match a pattern with *, and end their alerts; credentials of that name stay blocked
-    Remove(NameArgs),
+    Remove(RemoveArgs),
     /// Give a device a new token or password, which is shown only once
     Rotate(RotateArgs),
 }
@@ -137,6 +138,14 @@ pub struct NameArgs {
     name: String,
     #[command(flatten)]
     which: DevicesFileArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    device: NameArgs,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -236,7 +245,7 @@ fn manage_credentials(command: &CredentialCommand) -> Result<(), CliError> {
         | CredentialCommand::Rotate(RotateArgs { which, .. })
         | CredentialCommand::Disable(NameArgs { which, .. })
         | CredentialCommand::Enable(NameArgs { which, .. })
-        | CredentialCommand::Remove(NameArgs { which, .. }) => which,
+        | CredentialCommand::Remove(RemoveArgs { device: NameArgs { which, .. }, .. }) => which,
     };
     change(command)?;
     which.central.list(which.config.as_deref())?.map_or(Ok(()), |list| list.report_delivery())
@@ -298,8 +307,11 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn remove(NameArgs { name, which }: &NameArgs) -> Result<(), CliError> {
+fn remove(RemoveArgs { device: NameArgs { name, which }, confirm }: &RemoveArgs) -> Result<(), CliError> {
     let file = which.find()?;
+    if let DeviceStore::Central(list) = &file {
+        list.confirm_removal(name, confirm.yes)?;
+    }
     match &file {
         // A mapping can give a device a name that no list can have, such as `cellar/freezer`.
         DeviceStore::Central(list) if name.contains('*') || check_device(name).is_err() => {

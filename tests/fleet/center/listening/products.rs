@@ -203,6 +203,6 @@ fn pattern_removes_devices_and_ends_their_alerts() {
     site.server.wait_until("/v1/devices", |page| page["states"]["warning"] == 2);
 
     site.fails("devices remove water/* --gateway gw-0", 64, "no device matches");
-    site.fails("devices remove ble/* --gateway gw-0", 0, "removed 2 devices");
+    site.fails("devices remove ble/* --gateway gw-0 --yes", 0, "removed 2 devices");
     site.wait_devices(&["water"]);
 }
