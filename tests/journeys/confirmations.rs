@@ -72,3 +72,20 @@ fn change_of_layers_that_ends_a_local_watch_asks_first() {
     assert_asks(&plant, unwatched, &[&push, &rollback, "gateways set press-7 --group north"]);
     plant.ok(&format!("{rollback} --yes"));
 }
+
+#[test]
+fn siren_never_lacks_a_marker_that_the_fleet_knows() {
+    let siren = "[[alert]]\nname = 'siren'\nseries = 'temp'\nabove = -15\ntopic = 'cmnd/siren/POWER'\n";
+    let plant = Plant::start();
+    plant.push(siren);
+    let mark = "devices series set temp --device freezer-* --no-value -127 --yes";
+    let table = r#"[[series]] device = "freezer-*", series = "temp", no_value = [-127]"#;
+    plant.fails(mark, table);
+
+    plant.push(&format!("{siren}[[series]]\nseries = 'temp'\nno_value = [-127]\n"));
+    plant.ok(mark);
+    let unmarked = plant.file("unmarked.toml", siren);
+    plant.fails(&format!("config push {unmarked} {TO_GROUP} --yes"), table);
+    plant.fails(&format!("config rollback {TO_GROUP} --yes"), table);
+    plant.fails(&mark.replace("-127", "-127,85"), "no_value = [-127, 85]");
+}

@@ -1,4 +1,5 @@
-//! Refuses a change that ends a watch with status 428, unless its request has `confirm=true`.
+//! Refuses a change that ends a watch with status 428, unless its request has `confirm=true`. A change that lets
+//! a broken probe switch a siren is refused in any case.
 //!
 //! Each kind of change only says how the inputs of the coverage would differ. Revoking a gateway and aborting a rollout
 //! are for emergencies, and are never held up here.
@@ -14,6 +15,7 @@ use tidegate_api::rollouts::RolloutRequest;
 use tidegate_api::routes::CONFIRM;
 use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_control::coverage::losses::{describe_losses, may_concern_series};
+use tidegate_control::coverage::markers::new_mismatches;
 use tidegate_control::coverage::{Coverage, CoverageInputs};
 use tidegate_control::state::descriptions::ChangeOrigin;
 use tidegate_control::state::rollout::GatewayName;
@@ -28,18 +30,28 @@ pub enum Proposal<'p> {
     Rollout(&'p RolloutRequest),
 }
 
+#[derive(Clone)]
 struct Comparison {
     before: CoverageInputs,
     after: CoverageInputs,
 }
 
 pub async fn require(shared: &ApiContext, query: &Query, proposal: Proposal<'_>) -> Result<(), ApiError> {
-    if query.flag(CONFIRM)? {
+    let is_confirmed = query.flag(CONFIRM)?;
+    let may_affect_sirens = match proposal {
+        Proposal::Descriptions(change) => change.series.is_some(),
+        Proposal::Profile(..) | Proposal::Rollout(_) => true,
+        Proposal::Removal(_) => false,
+    };
+    if is_confirmed && !may_affect_sirens {
         return Ok(());
     }
-    let Some(Comparison { mut before, mut after }) = Box::pin(predict(&shared.control, proposal)).await? else {
+    let Some(comparison) = Box::pin(predict(&shared.control, proposal)).await? else { return Ok(()) };
+    Box::pin(refuse_mismatches(&shared.control, comparison.clone())).await?;
+    if is_confirmed {
         return Ok(());
-    };
+    }
+    let Comparison { mut before, mut after } = comparison;
     let losses = if may_concern_series(&before, &after) {
         let compare = move |known: CoverageInputs| {
             for inputs in [&mut before, &mut after] {
@@ -57,6 +69,41 @@ pub async fn require(shared: &ApiContext, query: &Query, proposal: Proposal<'_>)
     }
     let text = format!("this change needs confirmation, because after it:\n  {}", losses.join("\n  "));
     Err(ApiError::new(StatusCode::PRECONDITION_REQUIRED, text))
+}
+
+/// Fails if a siren would newly lack a marker of the fleet's tables.
+async fn refuse_mismatches(control: &Control, comparison: Comparison) -> Result<(), ApiError> {
+    let Comparison { mut before, mut after } = comparison;
+    if after.descriptions.tables.0.iter().all(|table| table.no_value.is_none()) {
+        return Ok(());
+    }
+    if before.descriptions.tables != after.descriptions.tables {
+        let mut assigned = before.clone();
+        let mut unused = before.clone();
+        for rules in control.rollouts.assigned_local_rules().await? {
+            rules.apply(&mut unused, &mut assigned);
+        }
+        for (id, gateway) in assigned.gateways {
+            // If the change brings other local rules, both sides have those of their layers already.
+            let (Some(old), Some(new)) = (before.gateways.get_mut(&id), after.gateways.get_mut(&id)) else { continue };
+            if old.local == new.local && old.switching == new.switching {
+                for side in [old, new] {
+                    side.local.clone_from(&gateway.local);
+                    side.switching.clone_from(&gateway.switching);
+                }
+            }
+        }
+    }
+    let describe = move || {
+        let found = new_mismatches(&before, &after);
+        let others = found.len().checked_sub(1)?;
+        let more = if others > 0 { format!("\n  and {others} more like it") } else { String::new() };
+        Some(format!("this change is refused, because after it:\n  {}{more}", found[0].describe(&after)))
+    };
+    match spawn_blocking(describe).await.map_err(QueryError::from)? {
+        Some(text) => Err(RequestError::Invalid(text).into()),
+        None => Ok(()),
+    }
 }
 
 /// Returns the flaws that the rules of `rollout` would add. They need no confirmation, because a rule may come

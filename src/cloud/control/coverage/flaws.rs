@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::markers::mismatches;
 use super::{Coverage, CoverageInputs, Misfit, RuleCoverage};
 use tidegate_api::alerts::Silence;
 use tidegate_api::rules::{Flaw, GatewayNames, NO_RECEIVER};
@@ -28,6 +29,11 @@ impl Coverage {
     pub fn flaws(&self, inputs: &CoverageInputs) -> Vec<Flaw> {
         let vocabulary = Vocabulary::of(inputs);
         let mut flaws = self.flaws_of_rules(inputs, &vocabulary);
+        // A gateway can join with a mismatch, or get one from its edge.toml.
+        let mut described = BTreeSet::new();
+        for mismatch in mismatches(inputs).into_iter().filter(|mismatch| described.insert(mismatch.rule.clone())) {
+            flaws.push(Flaw { text: mismatch.describe(inputs), rule: Some(mismatch.rule), receiver: None });
+        }
         let is_for_people = |covered: &RuleCoverage| covered.local_to.is_some() && !covered.is_switch;
         let needs_receiver =
             inputs.descriptions.rules.iter().any(|rule| rule.enabled) || self.rules.iter().any(is_for_people);

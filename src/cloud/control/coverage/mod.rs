@@ -21,6 +21,7 @@ mod fit;
 mod flaws;
 pub mod layered;
 pub mod losses;
+pub mod markers;
 pub mod preview;
 #[cfg(test)]
 mod tests;

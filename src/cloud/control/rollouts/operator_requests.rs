@@ -11,7 +11,7 @@ use crate::coverage::layered::{LocalRulesChange, StackChanges};
 use crate::state::membership::record::Profile;
 use crate::state::reports::sanitize;
 use crate::state::rollout::{
-    Audience, BATCH_MAX, EventKind, EventRejection, GatewayName, MEMBERS_MAX, Progress, Revision, RolloutId,
+    Audience, BATCH_MAX, EventKind, EventRejection, GatewayName, MEMBERS_MAX, Progress, Revision, RolloutId, Stack,
     Stage,
 };
 use crate::state::staged::check_profiles;
@@ -116,6 +116,20 @@ impl RolloutRequests {
             .replica
             .with(|state| (state.rollouts.standing_stack(gateway), state.layers().stack_with(gateway, profile)));
         self.checks.compare_rules(StackChanges::from([(stacks, vec![gateway.clone()])])).await
+    }
+
+    /// Returns the local rules in the layers that gateways are assigned, as changes from no layers. A gateway reports
+    /// them only once it runs them.
+    pub async fn assigned_local_rules(&self) -> Result<Vec<LocalRulesChange>, RequestError> {
+        self.replica.require_read(Topic::Log)?;
+        let mut changes = StackChanges::new();
+        self.replica.with(|state| {
+            for gateway in state.rollouts.assigned() {
+                let stacks = (Stack::default(), state.rollouts.standing_stack(gateway));
+                changes.entry(stacks).or_default().push(gateway.clone());
+            }
+        });
+        self.checks.compare_rules(changes).await
     }
 
     /// Checks `request`, and returns its documents and its gateways. Stores nothing.
