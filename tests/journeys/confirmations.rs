@@ -55,6 +55,10 @@ fn change_that_ends_a_watch_asks_first() {
     let (code, output) = plant.run("gateways set press-7 --group north --yes");
     assert!(code == 0 && output.contains(unwatched), "{output}");
     plant.ok("alerts remove warm");
+
+    // Nothing may hold up the answer to a theft.
+    let (code, output) = plant.run("gateways revoke press-7");
+    assert!(code == 0 && output.contains("the rule fire no longer watches temp of freezer-2"), "{output}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use super::ApiContext;
 use super::response::{ApiError, Query};
 use crate::monitoring::QueryError;
 use tidegate_api::descriptions::DescriptionsChange;
-use tidegate_api::members::SetRequest;
+use tidegate_api::members::{GatewayChange, SetRequest};
 use tidegate_api::rollouts::RolloutRequest;
 use tidegate_api::routes::CONFIRM;
 use tidegate_common::sys::blocking::spawn_blocking;
@@ -51,24 +51,43 @@ pub async fn require(shared: &ApiContext, query: &Query, proposal: Proposal<'_>)
     if is_confirmed {
         return Ok(());
     }
-    let Comparison { mut before, mut after } = comparison;
-    let losses = if may_concern_series(&before, &after) {
-        let compare = move |known: CoverageInputs| {
-            for inputs in [&mut before, &mut after] {
-                inputs.devices.clone_from(&known.devices);
-                inputs.unknown.clone_from(&known.unknown);
-            }
-            describe_losses(&before, &after)
-        };
-        shared.monitoring.with_coverage(compare).await?
-    } else {
-        spawn_blocking(move || describe_losses(&before, &after)).await.map_err(QueryError::from)?
-    };
+    let losses = losses_in(shared, comparison).await?;
     if losses.is_empty() {
         return Ok(());
     }
     let text = format!("this change needs confirmation, because after it:\n  {}", losses.join("\n  "));
     Err(ApiError::new(StatusCode::PRECONDITION_REQUIRED, text))
+}
+
+/// Runs `exclusion`, which locks `gateway` out, and then adds the watches that have ended to its warnings.
+pub async fn with_losses(
+    shared: &ApiContext,
+    gateway: &GatewayName,
+    exclusion: impl Future<Output = Result<GatewayChange, RequestError>>,
+) -> Result<GatewayChange, ApiError> {
+    let predicted = Box::pin(predict(&shared.control, Proposal::Removal(gateway))).await;
+    let mut change = exclusion.await?;
+    let losses = match predicted {
+        Ok(Some(comparison)) => losses_in(shared, comparison).await.ok(),
+        _ => None,
+    };
+    change.warnings.extend(losses.unwrap_or_else(|| vec!["cannot list the watches that this ends".to_owned()]));
+    Ok(change)
+}
+
+async fn losses_in(shared: &ApiContext, comparison: Comparison) -> Result<Vec<String>, QueryError> {
+    let Comparison { mut before, mut after } = comparison;
+    if !may_concern_series(&before, &after) {
+        return Ok(spawn_blocking(move || describe_losses(&before, &after)).await?);
+    }
+    let compare = move |known: CoverageInputs| {
+        for inputs in [&mut before, &mut after] {
+            inputs.devices.clone_from(&known.devices);
+            inputs.unknown.clone_from(&known.unknown);
+        }
+        describe_losses(&before, &after)
+    };
+    shared.monitoring.with_coverage(compare).await
 }
 
 /// Fails if a siren would newly lack a marker of the fleet's tables.

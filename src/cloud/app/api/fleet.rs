@@ -218,8 +218,14 @@ async fn change_gateway(
     let AuthorizedRequest { operation, query, by, .. } = *authorized;
     let mut changed = match operation {
         Operation::ApproveGateway => control.gateways.approve(gateway, &parse_json(body)?, by).await?,
-        Operation::RevokeGateway => control.gateways.revoke(gateway, by).await?,
-        Operation::ReplaceGateway => control.gateways.replace(gateway, &parse_json(body)?, by).await?,
+        Operation::RevokeGateway => {
+            Box::pin(confirmation::with_losses(shared, gateway, control.gateways.revoke(gateway, by))).await?
+        }
+        Operation::ReplaceGateway => {
+            let request = parse_json(body)?;
+            Box::pin(confirmation::with_losses(shared, gateway, control.gateways.replace(gateway, &request, by)))
+                .await?
+        }
         Operation::SetGateway => {
             let request: SetRequest = parse_json(body)?;
             if let Some(name) = &request.name {
