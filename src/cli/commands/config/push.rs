@@ -342,7 +342,7 @@ mod tests {
     fn goes_on(plan: RolloutPlan, failed: usize) -> bool {
         let mut state = Rollouts::default();
         let append = |state: &mut Rollouts, what: EventKind| {
-            let event = Event { at_ms: 0, by: Author::Operator { name: "anna".into() }, what };
+            let event = Event { at_ms: 0, by: Author::Operator { name: "anna".into() }, what, based_on: None };
             state.apply(&event).unwrap()
         };
         let (rollout, reason, audience) = (RolloutId::from("r"), String::new(), Audience::default());

@@ -87,7 +87,6 @@
 //! ignored. When the leader changes, the soak time up to the old leader's last event is added to the new leader's
 //! measurement, so no two clocks are ever compared.
 
-mod conflicts;
 mod decide;
 mod event;
 mod event_rejection;
