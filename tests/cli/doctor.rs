@@ -163,17 +163,7 @@ fn doctor_queries_running_gateway_without_disturbing_it() {
         let refused = (0..100).map(|_| post(address)).find(|status| status != "202");
         assert_eq!(refused.as_deref(), Some("503"), "{address}");
     }
-    // A lane with room for small events counts as accepting soon after its last refusal, so a device keeps trying.
-    let found = std::thread::scope(|scope| {
-        let doctor = scope.spawn(|| {
-            let mut runs = (0..10).map(|_| examined(dir.path(), "same", &text));
-            runs.find(|found| found.code != 0).expect("doctor finds an error")
-        });
-        while !doctor.is_finished() {
-            assert_eq!(post("127.0.0.4"), "503");
-        }
-        doctor.join().unwrap()
-    });
+    let found = examined(dir.path(), "same", &text);
     found.has("events-refused", "error", "devices get 503 responses");
     assert_eq!((found.code, edge.exited()), (1, None));
     assert_eq!(edge.terminate(Duration::from_secs(30)), Some(0));

@@ -3,7 +3,7 @@
 //! | a delivered segment stays | for | and yields when |
 //! |---|---|---|
 //! | while it is *needed* | deduplication after a restart, a failover, and followers | the budget is under pressure |
-//! | for `outbox.keep_delivered` | a server that has lost its events | also the file system is short of space |
+//! | for `outbox.keep_delivered` | a server that has lost its events | also the file system is short of space or inodes |
 //!
 //! A needed segment also stays on a file system that is too full for its deletion to help.
 //!

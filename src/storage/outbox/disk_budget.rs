@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use super::free_space::FreeSpaceCache;
-use crate::disk_space::{DiskSpace, FREE_BYTES_MIN};
+use crate::disk_space::{DiskSpace, FREE_BYTES_MIN, Inodes};
 pub use crate::preallocation::PAGE_BYTES;
 use parking_lot::{Mutex, MutexGuard};
 use tidegate_common::sys::files;
@@ -92,8 +92,17 @@ impl DiskBudget {
     /// The capacity is the budget, or what the file system allows if that is less.
     pub fn free_ratio(&self, deletable: u64) -> f64 {
         let kept = self.used().saturating_sub(deletable);
-        let left = self.left(kept, self.free().map(|free| free.saturating_add(deletable)));
+        let left = self.left_without(deletable);
         left as f64 / left.saturating_add(kept).max(1) as f64
+    }
+
+    /// Returns the bytes that commits can still use, if `deletable` bytes are deleted.
+    pub fn left_without(&self, deletable: u64) -> u64 {
+        self.left(self.used().saturating_sub(deletable), self.free().map(|free| free.saturating_add(deletable)))
+    }
+
+    pub fn inodes(&self) -> Option<Inodes> {
+        Inodes::of(&self.dir)
     }
 
     /// Returns whether the file system is nearly full, even if `deletable` bytes are deleted.
@@ -108,6 +117,7 @@ impl DiskBudget {
         let with_margin =
             |space: DiskSpace| DiskSpace { free: space.free.saturating_sub(WARNING_MARGIN_BYTES), ..space };
         DiskSpace::of(&self.dir).is_ok_and(|space| with_margin(space).is_nearly_full(self.max()))
+            || self.inodes().is_some_and(Inodes::are_short)
     }
 
     /// Returns the bytes that commits can still use, based on the cached free space of the file system.

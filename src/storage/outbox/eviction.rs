@@ -25,6 +25,7 @@ use super::loss_log::{Loss, LossReason};
 use super::metadata::{SegmentSummary, last_loss};
 use super::usage::{self, LaneUsage, Sampler, SegmentUsage, UsageSummary};
 use super::{Seq, StoredEvent, delivered, segment};
+use crate::disk_space::Inodes;
 use parking_lot::{Mutex, RwLock};
 use tidegate_common::event::record;
 use tidegate_common::sys::files;
@@ -108,6 +109,12 @@ impl Evictor {
         let lanes = self.lanes();
         let is_shared = lanes.iter().any(|lane| !policy.yields_to(&lane.policy()));
         is_shared.then(|| lanes.iter().map(|lane| lane.usage.used_by(sender)).sum())
+    }
+
+    /// Deletes delivered segments of any lane, until the file system has the inodes for a new segment of `lane`.
+    pub fn reclaim_inodes(&self, lane: &OutboxLane) {
+        let lanes = self.lanes();
+        while lane.budget.inodes().is_some_and(Inodes::are_exhausted) && delivered::reclaim_one(lanes.iter()) {}
     }
 
     /// Runs `work`, which may use the headroom. A commit that lacks space meanwhile waits, and then tries again.

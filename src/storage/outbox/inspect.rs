@@ -130,6 +130,7 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
         dead_letters: 0,
         largest_devices: lane_usage.top_devices(TOP_DEVICES, disk_bytes),
         refusing: None,
+        refused_sender: None,
         lost: loss_log.totals(),
     };
     let lost = found.last.saturating_sub(cursor.confirmed()) - status.backlog_events;

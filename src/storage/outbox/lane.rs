@@ -31,6 +31,7 @@ use super::metadata::{SegmentSummary, add_loss, write_loss_log, write_reserve, w
 use super::metrics::LaneMetrics;
 use super::raw::RawRoute;
 use super::redelivery::RedeliveryWindow;
+use super::room::RefusedAppend;
 use super::runs::Runs;
 use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
 use super::unstored::CommitInFlight;
@@ -157,6 +158,7 @@ pub struct LaneState {
     pub refusing: Option<String>,
     /// Whether the last refusal was for lack of space, and not after a failed write.
     pub lacked_space: bool,
+    pub refused_sender: Option<RefusedAppend>,
     /// Highest sequence number that the uplink has read and may have in flight; 0 if none. These events cannot be
     /// evicted.
     pub reading: Seq,
@@ -502,6 +504,7 @@ impl OutboxLane {
             dead_letters,
             largest_devices: self.usage.top_devices(TOP_DEVICES, disk_bytes),
             refusing: state.refusing.clone(),
+            refused_sender: state.refused_sender.as_ref().map(|refused| refused.reason.clone()),
             lost: state.loss_log.totals(),
         }
     }

@@ -121,6 +121,7 @@ pub fn run(
         if let Some(lane) = lanes.first() {
             delivered::yield_space(&lane.budget, &lanes);
             let room = Room::measure(&lane.budget, &lanes);
+            room.end_refusals(&lanes);
             metrics.room.set(room.ratio);
             packing.resize_with(lanes.len(), PackingSchedule::default);
             for (lane, schedule) in lanes.iter().zip(&mut packing) {

@@ -263,6 +263,8 @@ pub struct LaneStatus {
     pub largest_devices: Vec<(Box<str>, u64)>,
     /// The reason why the lane currently rejects events, if it does.
     pub refusing: Option<String>,
+    /// The reason why it has refused a sender within its share, until that append would fit. Smaller ones may fit now.
+    pub refused_sender: Option<String>,
     /// Number of acknowledged events that will never be delivered, by reason.
     pub lost: Vec<(LossReason, u64)>,
 }

@@ -5,6 +5,9 @@ use std::sync::Arc;
 use super::disk_budget::DiskBudget;
 use super::lane::OutboxLane;
 
+/// Share of the outbox's capacity below which it is nearly full.
+const RATIO_MIN: f64 = 0.2;
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Room {
     /// The fraction of the outbox's capacity that is left for new events, or that of a lane's `max_bytes` if it is
@@ -13,6 +16,17 @@ pub struct Room {
     /// The capacity is `outbox.max_bytes`, or what the file system allows if that is less.
     pub ratio: f64,
     pub is_disk_nearly_full: bool,
+    /// The number of free inodes, if they are nearly exhausted.
+    pub last_inodes: Option<u64>,
+    /// The bytes that are left for new events, apart from the lanes' own limits.
+    left_bytes: u64,
+}
+
+/// The largest append that a lane has lately refused for lack of space, although its sender was within its share.
+#[derive(Clone, Debug)]
+pub struct RefusedAppend {
+    pub reason: String,
+    pub bytes: u64,
 }
 
 impl Room {
@@ -30,6 +44,25 @@ impl Room {
         Self {
             ratio: budget.free_ratio(all_delivered).min(lane_ratio),
             is_disk_nearly_full: budget.is_disk_nearly_full(all_delivered),
+            last_inodes: budget.inodes().filter(|inodes| inodes.are_nearly_exhausted()).map(|inodes| inodes.free),
+            left_bytes: budget.left_without(all_delivered),
+        }
+    }
+
+    pub fn is_nearly_full(&self) -> bool {
+        self.ratio < RATIO_MIN
+    }
+
+    /// Forgets each [`RefusedAppend`] that would now fit twice, which also leaves its sender a share. One that does not
+    /// fit into an outbox with plenty of room is too large, and says nothing about the outbox.
+    pub(super) fn end_refusals(&self, lanes: &[Arc<OutboxLane>]) {
+        for lane in lanes {
+            let Some(bytes) = lane.state().refused_sender.as_ref().map(|refused| refused.bytes) else { continue };
+            let (used, delivered) = used_and_delivered_bytes(lane);
+            let lane_left = lane.bytes_max().map_or(u64::MAX, |max| max.saturating_sub(used - delivered));
+            if !self.is_nearly_full() || self.left_bytes.min(lane_left) >= 2 * bytes {
+                lane.state().refused_sender = None;
+            }
         }
     }
 }

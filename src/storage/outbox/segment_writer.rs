@@ -20,10 +20,13 @@ use super::disk_budget::OutOfSpace;
 use super::lane::{CachedBlock, OutboxLane, SegmentInfo};
 use super::maintenance;
 use super::metadata::SegmentSummary;
+use super::room::RefusedAppend;
 use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment, SPARE};
-use super::{AppendError, Seq};
+use super::{AppendError, Seq, usage};
+use crate::disk_space::{INODES_REMEDY, Inodes};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
+use tidegate_config::edge::OnFull;
 
 /// Minimum time after a failed commit before the disk is tried again.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -70,30 +73,52 @@ impl SegmentWriter {
             .lane
             .reserve(needed, self.reserved, sender)
             .or_else(|_| self.lane.settings.evictor.reserve(&self.lane, needed, self.reserved, sender));
-        match reserved {
-            Ok(()) => {
-                self.reserved += needed;
-                Ok(())
+        reserved.map_err(|short| self.refuse(needed, sender, short))?;
+        self.reserved += needed;
+        Ok(())
+    }
+
+    /// Notes in the lane's state that `needed` bytes did not fit, unless that is the sender's own doing.
+    fn refuse(&self, needed: u64, sender: Option<&str>, short: OutOfSpace) -> AppendError {
+        if !sender.is_some_and(|sender| self.is_over_share(sender, needed, &short)) {
+            let mut state = self.lane.state();
+            if sender.is_some() {
+                let bytes = state.refused_sender.as_ref().map_or(needed, |earlier| earlier.bytes.max(needed));
+                state.refused_sender = Some(RefusedAppend { reason: short.reason.clone(), bytes });
             }
-            Err(OutOfSpace { reason, share: true, .. }) => {
-                let sender = sender.unwrap_or_default();
-                if self.lane.log_throttle.should_log(&format!("{sender} has used up its share")) {
-                    tracing::warn!(
-                        lane = self.lane.name,
-                        sender,
-                        reason,
-                        "rejecting events from a sender that has used up its share of the disk"
-                    );
-                }
-                Err(AppendError::OverShare { lane: self.lane.name.clone(), reason })
-            }
-            Err(OutOfSpace { reason, .. }) => {
-                let mut state = self.lane.state();
-                state.refusing = Some(reason.clone());
+            if !short.share {
+                state.refusing = Some(short.reason.clone());
                 state.lacked_space = true;
-                Err(AppendError::Full { lane: self.lane.name.clone(), reason })
             }
         }
+        let lane = self.lane.name.clone();
+        if !short.share {
+            return AppendError::Full { lane, reason: short.reason };
+        }
+        let sender = sender.unwrap_or_default();
+        if self.lane.log_throttle.should_log(&format!("{sender} has used up its share")) {
+            tracing::warn!(
+                lane,
+                sender,
+                reason = short.reason,
+                "rejecting events from a sender that has used up its share of the disk"
+            );
+        }
+        AppendError::OverShare { lane, reason: short.reason }
+    }
+
+    /// A sender that holds less than it asks for has not filled the outbox. Nor does a share matter once the outbox has
+    /// no room for anybody.
+    fn is_over_share(&self, sender: &str, needed: u64, short: &OutOfSpace) -> bool {
+        let policy = self.lane.policy();
+        let held = if short.lane_limit {
+            (policy.on_full == OnFull::Refuse).then(|| self.lane.usage.used_by(sender))
+        } else {
+            self.lane.settings.evictor.used_by(sender, &policy)
+        };
+        let Some(held) = held.filter(|held| *held >= needed) else { return false };
+        let left = needed.saturating_sub(short.missing);
+        short.share || (left > 2 * APPEND_OVERHEAD_BYTES && usage::missing(held + needed, left) > 0)
     }
 
     /// Writes and flushes `blocks`, then makes them visible to readers. After an error, no reader ever sees them.
@@ -193,6 +218,7 @@ impl SegmentWriter {
 
     fn open_next(&mut self, first: Seq) -> io::Result<()> {
         let settings = &self.lane.settings;
+        settings.evictor.reclaim_inodes(&self.lane);
         self.lane.reserve_numbers(first + EVENTS_MAX)?;
         self.lane.mark_used()?;
         // Hold the lock until the segment is renamed, because maintenance creates the next one at the same path.
@@ -277,8 +303,13 @@ impl SegmentWriter {
 
     fn fail(&mut self, error: &io::Error) -> AppendError {
         let is_full = files::is_full(error);
-        let remedy = if is_full { "free up disk space" } else { "check the disk with dmesg, and repair or replace it" };
-        let reason = format!("{error}; {remedy}");
+        let reason = if !is_full {
+            format!("{error}; check the disk with dmesg, and repair or replace it")
+        } else if self.lane.budget.inodes().is_some_and(Inodes::are_exhausted) {
+            format!("the file system of gateway.data_dir has no free inodes; {INODES_REMEDY}")
+        } else {
+            format!("{error}; free up disk space")
+        };
         if self.lane.log_throttle.should_log(&reason) {
             tracing::error!(
                 lane = self.lane.name,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::finding::Finding;
 use tidegate_common::sys::machine::FileSystem;
 use tidegate_common::sys::{files, quarantine};
-use tidegate_storage::disk_space::{DiskSpace, FREE_BYTES_MIN};
+use tidegate_storage::disk_space::{DiskSpace, FREE_BYTES_MIN, INODES_REMEDY, Inodes};
 
 const NAME: &str = "disk";
 
@@ -56,7 +56,9 @@ pub fn check(target: &DiskTarget) -> Vec<Finding> {
         }
         Err(e) => {
             let what = format!("cannot write and sync in {}: {e}", existing_dir.display());
-            let remedy = if files::is_full(&e) {
+            let remedy = if files::is_full(&e) && Inodes::of(&existing_dir).is_some_and(Inodes::are_exhausted) {
+                INODES_REMEDY.to_owned()
+            } else if files::is_full(&e) {
                 format!("free up space, or change {}", target.key)
             } else {
                 format!("look for disk errors with dmesg; unmount, fsck and mount the disk, or change {}", target.key)
@@ -103,6 +105,10 @@ fn check_free_space(target: &DiskTarget, existing_dir: &Path) -> Finding {
     let remedy = "delete unneeded files; find them with: du -xh / | sort -h | tail";
     if free < FREE_BYTES_MIN {
         return Finding::error("space", format!("{dir}: only {} free", mib(free)), "no events are accepted", remedy);
+    }
+    if let Some(inodes) = Inodes::of(existing_dir).filter(|inodes| inodes.are_nearly_exhausted()) {
+        let what = format!("{dir}: only {} of {} inodes are free", inodes.free, inodes.total);
+        return Finding::warning("space", what, "a disk without inodes accepts no events", INODES_REMEDY);
     }
     let needed = target.budget.map_or(ENOUGH_BYTES, |(max, _)| max.saturating_sub(used).min(ENOUGH_BYTES));
     if space.is_nearly_full(needed) {

@@ -24,6 +24,7 @@ use tidegate_common::sys::{files, quarantine, watchdog};
 use tidegate_config::{EPISODES_LANE, RAW_LANE};
 use tidegate_fleet::health::Health;
 use tidegate_fleet::problem::{Problem, ProblemCode, Severity};
+use tidegate_storage::disk_space::INODES_REMEDY;
 use tidegate_storage::outbox::LaneStatus;
 use tokio::sync::watch;
 
@@ -38,8 +39,6 @@ const EXPIRY_WARNING_S: i64 = 21 * 86_400;
 const BACKLOG_AGE_MS_MAX: i64 = 6 * 3_600_000;
 /// Time for which the commands may be down while the control link is up.
 const COMMANDS_DOWN_MAX: Duration = Duration::from_secs(60);
-/// Share of the outbox's capacity that must be left for new events.
-const ROOM_MIN: f64 = 0.2;
 /// Time for which a write may wait for the disk.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Minimum time between two heartbeats that a failed disk causes. An outbox at its limit may fail and recover often.
@@ -88,7 +87,7 @@ impl DiskWatch {
     /// Gives the alert rules the events that hang, and causes a heartbeat when storing stops. Call it every few seconds.
     pub(super) fn check(&mut self, gateway: &HttpContext) {
         gateway.outbox.pass_on_hanging_events();
-        let is_refusing = |lane: &LaneStatus| lane.refusing.is_some() && is_for_devices(lane);
+        let is_refusing = |lane: &LaneStatus| refusal(lane).is_some() && is_for_devices(lane);
         let is_failing = is_disk_hanging() || gateway.outbox.status().iter().any(is_refusing);
         let was_failing = std::mem::replace(&mut self.was_failing, is_failing);
         if is_failing && !was_failing && self.reported_at.is_none_or(|at| at.elapsed() > URGENT_REPORT_PAUSE) {
@@ -373,7 +372,7 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
     let name = &lane.lane;
     let mut found = Vec::new();
     let about = |what: &str| format!("Lane {name} {what}");
-    if let Some(why) = &lane.refusing {
+    if let Some(why) = refusal(lane) {
         let summary = about("is rejecting events");
         found.push(if is_for_devices(lane) {
             let detail = format!("devices get 503 responses, and must keep their events: {why}");
@@ -404,6 +403,11 @@ fn lane_problems(vitals: &Vitals, lane: &LaneStatus, link: &LinkStatus, now_ms: 
         found.push(Problem::warning(ProblemCode::DeadLetters, about("has dead letters"), detail));
     }
     found.into_iter().map(|problem| problem.about(name)).collect()
+}
+
+/// Returns why `lane` refuses every sender, or one that is within its share.
+fn refusal(lane: &LaneStatus) -> Option<&String> {
+    lane.refusing.as_ref().or(lane.refused_sender.as_ref().filter(|_| is_for_devices(lane)))
 }
 
 /// Returns whether devices depend on `lane`. Heartbeats stand in for episodes, and ordinary lanes for the raw one.
@@ -470,7 +474,10 @@ fn disk_problems(gateway: &HttpContext, free_bytes: Option<u64>) -> Vec<Problem>
             "The disk is nearly full",
             format!("{} MiB are free", free >> 20),
         ));
-    } else if room.ratio < ROOM_MIN {
+    } else if let Some(free) = room.last_inodes {
+        let detail = format!("{free} are free; {INODES_REMEDY}");
+        found.push(Problem::warning(ProblemCode::DiskFull, "The disk is running out of inodes", detail));
+    } else if room.is_nearly_full() {
         let detail = format!(
             "{:.0}% is left for new events; the limit is outbox.max_bytes, a lane's max_bytes or the disk",
             room.ratio * 100.0

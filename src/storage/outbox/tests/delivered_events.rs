@@ -1,6 +1,9 @@
 //! Delivered events stay for a week, and yield to everything else.
 
+use std::process::Command;
+
 use super::*;
+use crate::testing::Mount;
 
 const DAY_MS: i64 = 86_400_000;
 const START_MS: i64 = 1_800_000_000_000;
@@ -133,4 +136,31 @@ async fn only_a_failover_resends_old_events_after_a_restart() {
     reader.rewind();
     assert_eq!(reader.read_start(), 1);
     assert_eq!(kept(&outbox, "a", 1, 6).await.len(), 6);
+}
+
+#[tokio::test]
+#[ignore = "needs root and mounts"]
+async fn delivered_events_yield_their_inodes_before_any_event_is_refused() {
+    let mount = Mount::tmpfs(1 << 30);
+    assert!(Command::new("mount").args(["-o", "remount,nr_inodes=300"]).arg(mount.path()).status().unwrap().success());
+    let (_, mut config) = small_config(&["a"]);
+    config.gateway.data_dir = mount.path().join("data");
+    let outbox = open(&config);
+    deliver(&outbox, "a", 14).await;
+    assert_eq!(kept(&outbox, "a", 1, 1).await, [1]);
+    let mut fillers = (0..).map(|number| mount.path().join(number.to_string()));
+    while fs::write(fillers.next().unwrap(), "").is_ok() {}
+
+    append(&outbox, "a", 3).await;
+    let writer = outbox.writer("a").unwrap();
+    let refusal = loop {
+        if let Err(error) = writer.append(vec![ours(vec![7; EVENT_BYTES])]).await {
+            break error.to_string();
+        }
+    };
+    assert!(refusal.contains("no free inodes"), "{refusal}");
+    assert!(kept(&outbox, "a", 1, 12).await.is_empty());
+    assert!(outbox.room().last_inodes.is_some());
+    let last = outbox.status()[0].last;
+    assert_eq!(read_all(&mut outbox.reader("a").unwrap(), 15).await.len() as u64, last - 14);
 }

@@ -237,6 +237,29 @@ async fn flooding_sender_leaves_outbox_capacity_for_others() {
     assert!(loud.append(of_device("loud", 50)).await.is_ok(), "what it held is delivered");
 }
 
+#[tokio::test]
+async fn only_the_refusal_of_a_sender_within_its_share_is_reported_until_it_would_fit() {
+    let (_dir, config) = small(OnFull::Refuse);
+    let outbox = open(&config);
+    let [loud, quiet] = ["loud", "quiet"].map(|name| outbox.writer("a").unwrap().sent_by(name));
+    let large = || vec![ours(vec![7; 900_000])];
+    let refusals = || {
+        outbox.room().end_refusals(&outbox.0.lanes());
+        let status = outbox.status().remove(0);
+        (status.refusing.is_some(), status.refused_sender.is_some())
+    };
+    flood(&loud, "loud").await;
+    assert_matches!(loud.append(large()).await, Err(AppendError::Full { .. }));
+    assert_eq!(refusals(), (false, false));
+
+    assert_matches!(quiet.append(large()).await, Err(AppendError::Full { .. }));
+    quiet.append(of_device("quiet", 1)).await.unwrap();
+    assert_eq!(refusals(), (false, true), "a small event that fits ends nothing");
+
+    outbox.reader("a").unwrap().confirm(outbox.status()[0].last);
+    assert_eq!(refusals(), (false, false));
+}
+
 /// Senders get a fair share of a lane's limit, as they do of the disk.
 #[tokio::test]
 async fn flooding_sender_cannot_use_up_the_size_limit_of_a_lane() {
