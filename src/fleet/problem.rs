@@ -62,6 +62,7 @@ pub enum ProblemCode {
     BacklogOld,
     BackupStopped,
     BridgeDown,
+    BridgeSilent,
     BridgeWarning,
     CertificateExpiry,
     ClientsDenied,

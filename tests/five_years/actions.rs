@@ -52,11 +52,8 @@ for = "20s"
 const SERIES: &str = "[[series]]\nseries = \"value\"\nsilent_after = \"25h\"\n";
 
 /// Documents that pass the cloud's checks, but with which a gateway cannot work.
-const BAD_DOCUMENTS: [&str; 3] = [
-    "[uplink]\npulsar = [\"pulsar://127.0.0.1:1\"]\n",
-    "[[bridge]]\nname = \"gone\"\nurl = \"mqtt://127.0.0.1:1\"\n",
-    "[[lane]]\nname = \"misspelled\"\n",
-];
+const BAD_DOCUMENTS: [&str; 2] =
+    ["[uplink]\npulsar = [\"pulsar://127.0.0.1:1\"]\n", "[[lane]]\nname = \"misspelled\"\n"];
 
 /// Shell commands that make a release crash, or keep it from delivering.
 const BAD_RELEASES: [&str; 2] = ["exit 3", "export TIDEGATE_UPLINK_TENANT=elsewhere"];

@@ -62,6 +62,9 @@ section! {
         on_change: bool = false, key(Flag);
         /// Maximum time between events while nothing changes, or while nothing can be read.
         heartbeat: Duration = Duration::from_secs(600), key(Time(Duration::from_millis(10), DAY));
+        /// Whether the device may be switched off, as an inverter is at night. While it does not answer, it has no
+        /// values, and that is a problem only after 25 hours.
+        may_sleep: bool = false, key(Flag);
         /// Number of unused addresses between two values that one read may include. Many devices refuse to read an
         /// address that they do not have.
         max_gap: u16 = 0, key(Count(0, REGISTERS_MAX));

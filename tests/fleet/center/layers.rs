@@ -115,8 +115,9 @@ fn new_bridge_takes_no_message_before_its_mappings_apply() {
 #[test]
 fn a_document_whose_bridge_or_lane_does_not_work_is_reverted_without_a_trace() {
     let mut site = Site::start(1, "trial_timeout = \"8s\"");
-    let bridge = "[[bridge]]\nname = \"site\"\nurl = \"mqtt://127.0.0.1:1\"\ntopics = [\"#\"]\n";
-    site.fails(&site.push_line(bridge, "--gateway gw-0"), 1, "bridge site: ");
+    let broker = Gateway::builder().mqtt("").sections("[identity]\nmode = 'required'\n").start();
+    let bridge = format!("[[bridge]]\nname = 'site'\nurl = 'mqtt://{}'\ntopics = ['#']\n", broker.mqtt);
+    site.fails(&site.push_line(&bridge, "--gateway gw-0"), 1, "rejected the connection");
     site.fails(&site.push_line("[[lane]]\nname = \"telemtry\"\n", "--gateway gw-0"), 1, "lane telemtry");
     site.gateways[0].wait_status("to be healthy", |status| {
         status["lanes"].as_array().unwrap().len() == 1 && status["problems"] == serde_json::json!([])

@@ -1,11 +1,44 @@
 //! Modbus devices that are set up and read from the center.
 
 use super::Site;
+use crate::support::gateway::Gateway;
 use crate::support::modbus::ModbusDevice;
+use crate::support::ports::free_port;
 
 #[test]
 #[ignore = "needs pymodbus"]
-fn pushed_modbus_device_is_committed_only_after_a_read() {
+fn only_a_device_that_answered_before_fails_a_trial_by_its_silence() {
+    let (mut site, device) = (Site::start(1, "trial_timeout = \"10s\""), ModbusDevice::with_quirk("tcp", "none"));
+    let off = format!("127.0.0.1:{}", free_port());
+    let document = |meter_url: &str, address: u16| {
+        let values = format!("values = [{{ name = 'p', address = {address} }}]");
+        format!(
+            "[[modbus]]\nname = 'meter'\nurl = '{meter_url}'\n{values}\n\
+             [[modbus]]\nname = 'inverter'\nurl = 'tcp://{off}'\n{values}\n\
+             [[bridge]]\nname = 'site'\nurl = 'mqtt://{off}'\ntopics = ['{address}']\n"
+        )
+    };
+    // The first push adds the tables of those that are off, and the second changes them.
+    for address in [7, 8] {
+        site.ok(&site.push_line(&document(&device.url, address), "--gateway gw-0"));
+    }
+    let moved = site.push_line(&document(&format!("tcp://{off}"), 8), "--gateway gw-0");
+    site.fails(&moved, 1, "modbus meter: holding 8: cannot connect");
+
+    site.gateways[0].stop();
+    site.gateways[0] = Gateway::builder().hardware("spare").join(&site.ok("gateways replace gw-0")).start();
+    site.gateways[0].wait_status("to poll with a committed document", |status| {
+        status["downlink"]["committed"]["sha256"].is_string() && status["modbus"]["meter"]["answering"] == true
+    });
+    site.wait_gateway("gw-0", |gateway| {
+        let problems = gateway["health"]["problems"].to_string();
+        problems.contains("inverter: holding 8") && problems.contains("bridge-down")
+    });
+}
+
+#[test]
+#[ignore = "needs pymodbus"]
+fn document_is_reverted_if_a_new_modbus_device_refuses_its_registers() {
     let (site, device) = (Site::start(1, "trial_timeout = \"20s\""), ModbusDevice::start("pymodbus", "tcp", &[]));
     let read = format!("devices modbus read {} 300 --gateway gw-0", device.url);
     site.fails(&read, 1, "no [[modbus]] has the name or url");
@@ -36,12 +69,10 @@ fn modbus_device_refuses_commands_and_has_its_unit_in_charts() {
     assert_eq!(send(&site, "meter", "early").0, 0);
 
     // A document that is reverted costs no command.
-    let unreachable =
-        "[[modbus]]\nname = \"meter\"\nurl = \"tcp://127.0.0.1:1\"\nvalues = [{ name = \"p\", address = 7 }]";
-    site.fails(&site.push_line(unreachable, "--gateway gw-0"), 1, "cannot connect");
+    let table = device.table("meter", "values = [{ name = \"p\", address = 7, unit = \"W\" }]");
+    site.fails(&site.push_line(&format!("{table}[[lane]]\nname = 'telemtry'"), "--gateway gw-0"), 1, "lane telemtry");
     assert!(waiting(&site).contains("early"));
 
-    let table = device.table("meter", "values = [{ name = \"p\", address = 7, unit = \"W\" }]");
     site.ok(&site.push_line(&table, "--gateway gw-0"));
     let chart = site.server.wait_until("/v1/series?device=meter&name=p", |chart| chart["series"][0].is_object());
     assert_eq!(chart["series"][0]["unit"], "W", "{chart}");

@@ -335,12 +335,12 @@ fn ways_in() -> Vec<Entry> {
         document(
             "bridge-to-nowhere",
             |_| "[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:9\"\ntopics = [\"#\"]\n".into(),
-            Becomes::Tried(&["unhealthy"]),
+            Becomes::Tried(&["committed"]),
         ),
         document(
             "bridge-to-a-mute-host",
             |p| format!("[[bridge]]\nname = \"old\"\nurl = \"mqtt://{}\"\ntopics = [\"#\"]\n", p.taken),
-            Becomes::Tried(&["unhealthy"]),
+            Becomes::Tried(&["committed"]),
         ),
         message(
             "bridge-to-itself",

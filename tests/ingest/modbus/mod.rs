@@ -1,6 +1,7 @@
 //! Polls pymodbus and libmodbus over TCP and a pseudo-terminal.
 
 mod quirks;
+mod sleep;
 mod values;
 
 use std::collections::BTreeSet;

@@ -43,6 +43,31 @@ async fn changed_filters_hold_after_broker_is_killed_before_its_save() {
     }
 }
 
+#[test]
+#[ignore = "needs mosquitto"]
+fn bridge_is_a_problem_until_its_topics_have_had_a_message() {
+    let broker = Mosquitto::start();
+    let mut gateway = start_bridge(&broker.url(), "topics = [\"plant/#\"]", "");
+    let is_silent = |gateway: &Gateway| gateway.status()["problems"].to_string().contains("bridge-silent");
+    gateway.wait_connected();
+    assert!(is_silent(&gateway));
+    broker.publish(&["-t", "plant/oven", "-m", "1", "-q", "1"]);
+    gateway.wait_stored(1);
+    assert!(!is_silent(&gateway));
+
+    let saved = gateway.data_dir().join("silences");
+    gateway.process.wait_for("to save the first message", PATIENCE, |_| saved.exists());
+    gateway.kill_and_restart();
+    gateway.wait_connected();
+    assert!(!is_silent(&gateway), "rare messages are no problem after a restart");
+
+    gateway.stop();
+    gateway.edit_config("plant/#", "plnat/#");
+    gateway.start_again();
+    gateway.wait_connected();
+    assert!(is_silent(&gateway));
+}
+
 /// A broker has such a session if it lost the old one, and its answer to the next CONNECT did not arrive.
 #[tokio::test]
 #[ignore = "needs mosquitto"]

@@ -29,6 +29,11 @@ pub enum BridgeError {
 }
 
 impl BridgeError {
+    /// Returns whether the bridge's settings are at fault. A broker that is switched off causes none of these errors.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::Password { .. } | Self::Tls(_) | Self::Handshake { .. } | Self::Rejected { .. })
+    }
+
     /// Returns the value of the `class` metric label.
     pub fn class(&self) -> &'static str {
         match self {

@@ -132,6 +132,10 @@ impl BridgeManager {
     fn start(&self, tasks: &Tasks, bridge: &Bridge, config: &EdgeConfig) {
         let report =
             status::BridgeReporter::new(&bridge.name, self.statuses.clone(), self.clock.clone(), &self.metrics);
+        if !bridge.topics.is_empty() {
+            let subscription = format!("{} at {}", bridge.topics.join(", "), bridge.url);
+            self.statuses.update(&bridge.name, |status| status.subscription = Some(subscription));
+        }
         // Neither channel can overflow, because `run` limits unstored messages to `in_flight`.
         let capacity = usize::from(bridge.in_flight);
         let (jobs, queue) = mpsc::channel(capacity);

@@ -34,6 +34,12 @@ pub struct BridgeStatus {
     pub waiting: Option<String>,
     /// A non-fatal problem that needs the operator's attention.
     pub warning: Option<String>,
+    /// Whether the last attempt to connect has failed because of the login, or of a certificate.
+    #[serde(skip)]
+    pub refuses_table: bool,
+    /// The topics and the broker, for people. `None` while the bridge has no topics.
+    #[serde(skip)]
+    pub subscription: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -118,6 +124,7 @@ impl BridgeReporter {
     /// Records a connection error. Consecutive identical errors are logged as a warning only once.
     pub fn failed(&self, error: &BridgeError) {
         let text = error.to_string();
+        self.bridges.update(&self.name, |b| b.refuses_table = error.is_refusal());
         if self.error(&text) {
             tracing::warn!(
                 bridge = self.name,

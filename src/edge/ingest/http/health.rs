@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::delivery::{DeliveryWatch, EventCounts};
+use super::silences::{SLEEP_MAX, Silences};
 use super::{HttpContext, admin};
+use crate::bridge::BridgeStatus;
 use crate::listeners::ListenerFaults;
 use crate::losses::Losses;
-use crate::modbus::ModbusDevices;
+use crate::modbus::{ModbusDevices, ModbusStatus};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tidegate_analytics::alerts::Alerts;
@@ -65,6 +67,7 @@ pub struct Vitals {
     onsets: Arc<Mutex<Onsets>>,
     deliveries: Arc<Mutex<BTreeMap<String, DeliveryWatch>>>,
     losses: Losses,
+    silences: Silences,
     credentials: CredentialExpiries,
 }
 
@@ -127,6 +130,7 @@ impl Vitals {
             fallback,
             listener_faults,
             losses,
+            silences: Silences::open(data_dir),
             credentials,
             ..Self::default()
         }
@@ -502,24 +506,14 @@ fn quarantine_problem(data_dir: &Path) -> Option<Problem> {
 fn device_problems(gateway: &HttpContext) -> Vec<Problem> {
     let vitals = &gateway.vitals;
     let mut found = Vec::new();
-    for (name, bridge) in gateway.bridges.snapshot() {
-        if let Some(why) = bridge.last_error.as_ref().filter(|_| !bridge.connected) {
-            found.push(
-                Problem::error(ProblemCode::BridgeDown, format!("Bridge {name} is not connected"), why).about(&name),
-            );
-        }
-        let warning = |why| {
-            Problem::warning(ProblemCode::BridgeWarning, format!("Bridge {name} needs attention"), why).about(&name)
-        };
-        found.extend(bridge.waiting.or(bridge.warning).map(warning));
+    let bridges = gateway.bridges.snapshot();
+    let modbus = gateway.modbus.as_ref().map(ModbusDevices::statuses).unwrap_or_default();
+    vitals.silences.update(&bridges, &modbus);
+    for (name, bridge) in &bridges {
+        found.extend(bridge_problems(name, bridge, &vitals.silences));
     }
     found.extend(gateway.upstream.hub_problems());
-    let modbus = gateway.modbus.as_ref().map(ModbusDevices::statuses).unwrap_or_default();
-    let mut failing = modbus.iter().filter_map(|(name, status)| Some(format!("{name}: {}", status.problem.as_ref()?)));
-    if let Some(first) = failing.next() {
-        let title = format!("Values of {} are missing", count(1 + failing.count() as u64, "Modbus device"));
-        found.push(Problem::warning(ProblemCode::ModbusIncomplete, title, first));
-    }
+    found.extend(modbus_problem(&modbus, &vitals.silences));
     for (model, error) in vitals.inference.iter().flat_map(Inference::problems) {
         found.push(
             Problem::warning(ProblemCode::ModelNotScoring, format!("Model {model} is not scoring"), error.to_string())
@@ -543,6 +537,41 @@ fn device_problems(gateway: &HttpContext) -> Vec<Problem> {
         found.push(Problem::warning(ProblemCode::ClientsDenied, "Clients are being denied", reasons.join(", ")));
     }
     found
+}
+
+fn bridge_problems(name: &str, bridge: &BridgeStatus, silences: &Silences) -> Vec<Problem> {
+    let mut found = Vec::new();
+    if let Some(why) = bridge.last_error.as_ref().filter(|_| !bridge.connected) {
+        found.push(Problem::error(ProblemCode::BridgeDown, format!("Bridge {name} is not connected"), why));
+    }
+    if let Some(why) = bridge.waiting.as_ref().or(bridge.warning.as_ref()) {
+        found.push(Problem::warning(ProblemCode::BridgeWarning, format!("Bridge {name} needs attention"), why));
+    }
+    if found.is_empty()
+        && let Some(subscription) = silences.unheard_subscription(name, bridge)
+    {
+        let detail = format!("it subscribes to {subscription}; check these topics, and that its user may read them");
+        found.push(Problem::warning(
+            ProblemCode::BridgeSilent,
+            format!("Bridge {name} has had no message yet"),
+            detail,
+        ));
+    }
+    found.into_iter().map(|problem| problem.about(name)).collect()
+}
+
+fn modbus_problem(devices: &BTreeMap<String, ModbusStatus>, silences: &Silences) -> Option<Problem> {
+    let mut failures = Vec::new();
+    for (name, device) in devices {
+        let Some(problem) = &device.problem else { continue };
+        if !device.is_asleep {
+            failures.push(format!("{name}: {problem}"));
+        } else if silences.has_overslept(name, device) {
+            failures.push(format!("{name} has slept for over {} hours: {problem}", SLEEP_MAX.as_secs() / 3600));
+        }
+    }
+    let summary = format!("Values of {} are missing", count(failures.len() as u64, "Modbus device"));
+    Some(Problem::warning(ProblemCode::ModbusIncomplete, summary, failures.first()?))
 }
 
 /// Returns the file of each certificate that the gateway shows, and its expiry in Unix seconds.

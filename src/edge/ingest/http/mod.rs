@@ -32,6 +32,7 @@ pub mod paths;
 mod problem;
 mod repoll;
 mod routes;
+mod silences;
 mod stall_guard;
 mod timer;
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 use tidegate_config::modbus::Span;
 use tidegate_config::units::format_duration;
 
-/// The exceptions for a read of an address, or of a count, that the device does not have.
+/// The exceptions for a read of a table, an address or a count that the device does not have.
+const ILLEGAL_FUNCTION: u8 = 1;
 const ILLEGAL_ADDRESS: u8 = 2;
 const ILLEGAL_COUNT: u8 = 3;
 
@@ -89,6 +90,21 @@ impl ReadError {
         matches!(self, Self::Exception(ILLEGAL_ADDRESS | ILLEGAL_COUNT))
     }
 
+    /// Returns whether the unit says that the request is wrong, and not that it is busy or has failed.
+    pub fn is_wrong_request(&self) -> bool {
+        self.is_refused_span() || *self == Self::Exception(ILLEGAL_FUNCTION)
+    }
+
+    /// Returns whether a unit that is switched off fails in this way, with or without its converter.
+    pub fn may_be_off(&self) -> bool {
+        match self {
+            Self::Unreachable(OpenError::Connect { .. }) | Self::Closed | Self::Unanswered => true,
+            Self::Exception(NO_PATH) => true,
+            Self::Paused(cause) => cause.may_be_off(),
+            other => other.is_silence(),
+        }
+    }
+
     /// Returns whether nothing at all came from the unit.
     pub fn is_silence(&self) -> bool {
         matches!(self, Self::Timeout(_) | Self::FirstTimeout(_) | Self::Exception(NO_REPLY))
@@ -162,7 +178,7 @@ fn serial_remedy(cause: &SystemError) -> &'static str {
 
 fn exception_meaning(code: u8) -> &'static str {
     match code {
-        1 => "the device cannot read this table",
+        ILLEGAL_FUNCTION => "the device cannot read this table",
         ILLEGAL_ADDRESS => "no such address; the first one is 0",
         ILLEGAL_COUNT => "the device refuses this count; lower max_registers",
         4 => "the device has failed",

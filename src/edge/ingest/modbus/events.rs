@@ -32,10 +32,15 @@ const UNITS: &str = "tgunits";
 const UNITS_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The result of reading all values of a device once.
+#[derive(Default)]
 pub(super) struct Poll {
     /// In the order of `modbus.values`. `None` is a value that could not be read.
     pub values: Vec<Option<Json>>,
     pub problems: Vec<String>,
+    /// Whether the device has called one of the reads wrong.
+    pub has_wrong_request: bool,
+    /// Whether the device has `may_sleep`, and has answered no read.
+    pub is_asleep: bool,
     /// The time for which a failed read has held the line.
     pub wasted: Option<Duration>,
     /// When the last read ended, in Unix milliseconds.
@@ -122,7 +127,7 @@ impl EventWriter {
     fn event(&self, poll: &Poll, indexes_with_unit: &[usize]) -> Event {
         let config = &self.device.config;
         let mut extensions = Vec::new();
-        if !poll.problems.is_empty() {
+        if !poll.problems.is_empty() && !poll.is_asleep {
             extensions.push(error_extension(&poll.problems.join("; ")));
         }
         if !indexes_with_unit.is_empty() {

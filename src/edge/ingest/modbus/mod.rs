@@ -57,6 +57,15 @@ pub struct ModbusStatus {
     pub reads: u64,
     /// The first problem of the last poll.
     pub problem: Option<String>,
+    /// Whether the device has answered the last poll, and lacks registers that its table names.
+    #[serde(skip)]
+    pub refuses_table: bool,
+    /// Whether the device has `may_sleep`, and has not answered the last poll.
+    #[serde(skip)]
+    pub is_asleep: bool,
+    /// When the device first fell asleep after its last value.
+    #[serde(skip)]
+    pub sleep_start: Option<Instant>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

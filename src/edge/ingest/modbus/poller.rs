@@ -144,7 +144,7 @@ impl Poller {
     /// Reads the blocks until the device fails to answer, and arranges them for the next poll.
     async fn read_blocks(&mut self, line: &mut Line) -> Poll {
         let config = &self.device.config;
-        let mut poll = Poll { values: vec![None; config.values.len()], problems: Vec::new(), wasted: None, time_ms: 0 };
+        let mut poll = Poll { values: vec![None; config.values.len()], ..Poll::default() };
         let mut unread = VecDeque::from(std::mem::take(&mut self.blocks));
         while let Some(block) = unread.pop_front() {
             let asked_at = Instant::now();
@@ -161,9 +161,12 @@ impl Poller {
                 }
                 Err(error) if error.is_refusal() => {
                     poll.problems.push(format!("{}: {error}", describe(config, &block)));
+                    poll.has_wrong_request |= error.is_wrong_request();
                     self.blocks.push(block);
                 }
                 Err(error) => {
+                    let has_answered = poll.has_value() || !poll.problems.is_empty();
+                    poll.is_asleep = config.may_sleep && !has_answered && error.may_be_off();
                     poll.problems.push(format!("{}: {error}", block.span));
                     if !matches!(error, ReadError::Unreachable(_)) {
                         poll.wasted = Some(asked_at.elapsed());
@@ -199,7 +202,7 @@ impl Poller {
     /// Updates the status, the metrics and the log.
     fn report(&self, poll: &Poll) {
         self.metrics.polls.inc();
-        if !poll.problems.is_empty() {
+        if !poll.problems.is_empty() && !poll.is_asleep {
             self.metrics.incomplete.inc();
             losses::record(LossKind::ModbusIncompletePolls, "", 1);
         }
@@ -211,6 +214,8 @@ impl Poller {
         let device = &self.device.config.name;
         let mut status = self.device.status();
         match (&status.problem, &problem) {
+            (None, Some(reason)) if poll.is_asleep => tracing::debug!(device, reason, "a Modbus device sleeps"),
+            (Some(_), None) if status.is_asleep => tracing::debug!(device, "a Modbus device has woken up"),
             (None, Some(reason)) if self.log.should_log("failed") => {
                 tracing::warn!(device, reason, "a Modbus poll is incomplete; the missing values count as unknown");
             }
@@ -221,8 +226,13 @@ impl Poller {
         }
         status.problem = problem;
         status.answering = poll.has_value();
+        status.refuses_table = poll.has_wrong_request;
+        status.is_asleep = poll.is_asleep;
         if status.answering {
             status.reads += 1;
+            status.sleep_start = None;
+        } else if status.is_asleep {
+            status.sleep_start.get_or_insert_with(Instant::now);
         }
     }
 }

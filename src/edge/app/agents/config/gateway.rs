@@ -26,9 +26,18 @@ use tidegate_uplink::{AddressAllowlist, LinkUser};
 
 pub const PROBE_TYPE: &str = "tidegate.probe";
 
-/// A check of the Modbus devices, bridges and models that a document switches on. `Ok(false)` means that no event has
-/// shown yet whether they work.
-pub type FeatureCheck = Box<dyn Fn() -> Result<bool, FeatureError> + Send>;
+/// A check of the Modbus devices, bridges and models that a document switches on.
+pub type FeatureCheck = Box<dyn Fn() -> Result<FeatureState, FeatureError> + Send>;
+
+/// The state of features that have not failed. The one that waits for the most comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FeatureState {
+    /// The first poll of a new device, or the first attempt of a new bridge, has not ended.
+    AwaitingAnswer,
+    /// No event has shown yet whether a model scores.
+    AwaitingEvent,
+    Working,
+}
 
 /// A read of Modbus registers in flight.
 pub type ModbusRead = BoxFuture<'static, Result<Vec<u16>, Box<dyn Error + Send + Sync>>>;
@@ -136,7 +145,7 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Returns the check of what the configuration on trial adds to `committed`. The models in `coming` are still being
     /// downloaded, and get a trial of their own.
     fn check_features(&self, _committed: &EdgeConfig, _coming: &[ModelName]) -> FeatureCheck {
-        Box::new(|| Ok(true))
+        Box::new(|| Ok(FeatureState::Working))
     }
 
     /// Returns the authenticator, which holds the device lists from the cloud.

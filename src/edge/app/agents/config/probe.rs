@@ -18,8 +18,8 @@
 //!   would accept events too, and they would end up there (`running_edge`).
 //! - *Ingest.* Devices that worked before must not be locked out (`device_access`).
 //!
-//! A document must also do what it says: each bridge that it adds or changes must connect, each such Modbus device
-//! must give a value, and each such model with an active version must load and score the events that it gets.
+//! A document must also do what it says. It must break no bridge or Modbus device (`running_edge::sources`), and
+//! each model with an active version that it adds or changes must load and score the events that it gets.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::device_access::{AccessCounts, DeviceAccess, LockoutError};
-use super::gateway::{FeatureCheck, FeatureError, PROBE_TYPE, ProbeRequest, Reconfigurable};
+use super::gateway::{FeatureCheck, FeatureError, FeatureState, PROBE_TYPE, ProbeRequest, Reconfigurable};
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::sys::event_ids;
 use tidegate_common::sys::tasks::Tasks;
@@ -162,8 +162,9 @@ async fn watch_features(check: FeatureCheck, within: Duration, expects_events: b
     loop {
         let is_last_attempt = Instant::now() >= deadline;
         match check() {
-            Ok(has_seen_event) if has_seen_event || !expects_events || is_last_attempt => return Ok(()),
-            Err(error) if is_last_attempt => return Err(error),
+            Ok(FeatureState::Working) => return Ok(()),
+            Ok(FeatureState::AwaitingEvent) if !expects_events => return Ok(()),
+            result if is_last_attempt => return result.map(drop),
             _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }

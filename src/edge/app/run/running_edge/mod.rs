@@ -2,9 +2,11 @@
 //! instead of being applied.
 
 mod probe;
+mod sources;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,9 +14,10 @@ use tokio::sync::watch;
 use tokio::task::JoinError;
 
 use self::probe::{LaneReceiptMark, ProbeRun};
+use self::sources::{Source, Sources};
 use crate::agents::config::device_access::{AccessCounts, DeviceAccess};
 use crate::agents::config::gateway::{
-    FeatureCheck, FeatureError, ModbusRead, PROBE_TYPE, ProbeRequest, Reconfigurable,
+    FeatureCheck, FeatureError, FeatureState, ModbusRead, PROBE_TYPE, ProbeRequest, Reconfigurable,
 };
 use tidegate_analytics::alerts::Alerts;
 use tidegate_analytics::inference::Inference;
@@ -36,7 +39,7 @@ use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::request::RunRange;
 use tidegate_fleet::report;
 use tidegate_identity::{Authenticator, IdentityError};
-use tidegate_ingest::bridge::{BridgeManager, BridgeStatuses};
+use tidegate_ingest::bridge::BridgeManager;
 use tidegate_ingest::http_settings::Settings;
 use tidegate_ingest::listeners::{ListenError, Listeners};
 use tidegate_ingest::modbus::ModbusDevices;
@@ -95,12 +98,18 @@ pub struct RunningEdge {
     pub config: EdgeConfig,
     /// Addresses that events may be sent to.
     pub allowlist: AddressAllowlist,
-    /// The full configuration on trial while parts of it are deferred; see [`RunningEdge::apply_provisionally`].
-    pub on_trial: Option<EdgeConfig>,
+    pub on_trial: Option<ConfigOnTrial>,
     /// Number of probe events appended to the outbox.
     pub probes: Arc<AtomicU64>,
     /// Whether the last change failed halfway, so that `config` does not fully describe what is in effect.
     pub partly_applied: bool,
+}
+
+pub struct ConfigOnTrial {
+    /// The full configuration, of which parts are deferred; see [`RunningEdge::apply_provisionally`].
+    config: EdgeConfig,
+    /// The Modbus devices and bridges that it changes, and that worked before.
+    worked: BTreeSet<Source>,
 }
 
 impl RunningEdge {
@@ -122,6 +131,10 @@ impl RunningEdge {
     async fn configure_uplink(&mut self) -> Result<(), ReconfigureError> {
         let allowed = self.allowlist.clone();
         Ok(self.uplink.configure(&self.uplink_tasks, &self.config, allowed, &self.outbox).await?)
+    }
+
+    fn sources(&self) -> Sources {
+        Sources { modbus: self.modbus.clone(), bridges: self.bridges.statuses() }
     }
 
     /// Exports the expiry of the client certificates presented to Pulsar and to bridged brokers.
@@ -190,7 +203,7 @@ impl RunningEdge {
     ) -> Result<Changes, ReconfigureError> {
         let mut changes = Changes::between(&self.config, &new);
         // The lanes that only a reverted document had have never been given an event.
-        for lane in self.on_trial.iter().flat_map(|tried| &tried.lanes) {
+        for lane in self.on_trial.iter().flat_map(|tried| &tried.config.lanes) {
             if self.config.lanes.iter().chain(&new.lanes).chain(tried_lanes).all(|kept| kept.name != lane.name) {
                 self.outbox.retire(&lane.name);
                 changes.lanes = true;
@@ -253,7 +266,7 @@ impl Reconfigurable for RunningEdge {
     }
 
     fn desired_config(&self) -> &EdgeConfig {
-        self.on_trial.as_ref().unwrap_or(&self.config)
+        self.on_trial.as_ref().map_or(&self.config, |tried| &tried.config)
     }
 
     fn incarnation(&self) -> &str {
@@ -332,12 +345,16 @@ impl Reconfigurable for RunningEdge {
         let earlier_listeners = self.config.listeners();
         Uplink::check(&new.uplink)?;
         self.open_lanes(&new).await?;
+        let worked = match &self.on_trial {
+            Some(tried) => tried.worked.clone(),
+            None => self.sources().working(&self.config, &new).await,
+        };
         let new_listeners = new.listeners();
         let closes_mqtt = earlier_listeners.iter().any(|it| !it.protocol.is_http() && !new_listeners.contains(it));
         let moves_clients = closes_mqtt && self.broker.counts().connections > 0;
         self.listeners.hold_new_mqtt(changes.mappings && !moves_clients);
         self.reconfigure(provisional_config(&self.config, &new), self.allowlist.clone(), &new.lanes).await?;
-        self.on_trial = Some(new);
+        self.on_trial = Some(ConfigOnTrial { config: new, worked });
         let mut faults = self.listeners.faults().snapshot().into_iter();
         match faults.find(|(listener, _)| !earlier_listeners.contains(listener)) {
             Some((_, error)) => Err(ReconfigureError::Listener(error)),
@@ -348,9 +365,9 @@ impl Reconfigurable for RunningEdge {
     /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`
     /// addresses.
     async fn switch_uplink(&mut self, allowed: AddressAllowlist) -> Result<(), ReconfigureError> {
-        let Some(new) = &self.on_trial else { return Ok(()) };
+        let Some(tried) = &self.on_trial else { return Ok(()) };
         self.partly_applied = true;
-        self.config.uplink = new.uplink.clone();
+        self.config.uplink = tried.config.uplink.clone();
         self.allowlist = allowed;
         self.configure_uplink().await?;
         self.export_certificates();
@@ -360,7 +377,7 @@ impl Reconfigurable for RunningEdge {
 
     async fn commit(&mut self) -> Result<(), ReconfigureError> {
         match self.on_trial.take() {
-            Some(new) => self.apply(new, self.allowlist.clone()).await.map(drop),
+            Some(tried) => self.apply(tried.config, self.allowlist.clone()).await.map(drop),
             None => Ok(()),
         }
     }
@@ -400,10 +417,8 @@ impl Reconfigurable for RunningEdge {
 
     fn check_features(&self, committed: &EdgeConfig, coming: &[ModelName]) -> FeatureCheck {
         let config = self.desired_config();
-        let devices = changed_sections(&config.modbus, &committed.modbus);
-        let devices: Vec<String> = devices.map(|device| device.name.clone()).collect();
-        let bridges = changed_sections(&config.bridges, &committed.bridges);
-        let bridges: Vec<String> = bridges.map(|bridge| bridge.name.clone()).collect();
+        let worked = self.on_trial.as_ref().map(|tried| tried.worked.clone()).unwrap_or_default();
+        let expectations = sources::expectations(config, committed, &worked);
         let models = changed_sections(&config.inferences, &committed.inferences);
         // A table may come before its model's first version, unless that ends the scoring by another model.
         let is_active = |section: &InferenceTable| self.inference.has_active_version(&section.model);
@@ -413,14 +428,9 @@ impl Reconfigurable for RunningEdge {
         });
         let mut models: Vec<String> = models.map(|section| section.model.clone()).collect();
         models.retain(|model| coming.iter().all(|name| name.as_str() != model));
-        let modbus = self.modbus.clone();
-        let statuses = self.bridges.statuses();
+        let sources = self.sources();
         let inference = self.inference.clone();
-        Box::new(move || {
-            check_modbus(&modbus, &devices)?;
-            check_bridges(&statuses, &bridges)?;
-            check_models(&inference, &models)
-        })
+        Box::new(move || Ok(sources.check(&expectations)?.min(check_models(&inference, &models)?)))
     }
 
     fn authenticator(&self) -> Option<Authenticator> {
@@ -531,29 +541,11 @@ fn changed_sections<'c, T: PartialEq>(new: &'c [T], committed: &'c [T]) -> impl 
     new.iter().filter(|section| !committed.contains(section))
 }
 
-fn check_modbus(modbus: &ModbusDevices, devices: &[String]) -> Result<(), FeatureError> {
-    for (name, status) in modbus.statuses() {
-        if devices.contains(&name) && status.reads == 0 {
-            return Err(FeatureError::Modbus { name, problem: status.problem });
-        }
-    }
-    Ok(())
-}
-
-fn check_bridges(statuses: &BridgeStatuses, bridges: &[String]) -> Result<(), FeatureError> {
-    for (name, status) in statuses.snapshot() {
-        if bridges.contains(&name) && !status.connected {
-            return Err(FeatureError::Bridge { name, problem: status.last_error });
-        }
-    }
-    Ok(())
-}
-
-/// Returns whether each of the `models` has scored an event.
-fn check_models(inference: &Inference, models: &[String]) -> Result<bool, FeatureError> {
+/// Checks that each of the `models` has scored an event.
+fn check_models(inference: &Inference, models: &[String]) -> Result<FeatureState, FeatureError> {
     let mut have_scored = true;
     for name in models {
         have_scored &= inference.has_scored(name).map_err(|error| FeatureError::Model { name: name.clone(), error })?;
     }
-    Ok(have_scored)
+    Ok(if have_scored { FeatureState::Working } else { FeatureState::AwaitingEvent })
 }
