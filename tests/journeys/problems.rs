@@ -4,6 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tidegate_support::binary;
+use tidegate_support::process::run;
 use tidegate_support::receiver::Receiver;
 use tidegate_support::running_time::RunningTime;
 use tidegate_support::server::Server;
@@ -45,6 +47,36 @@ fn stopped_backup_shows_alike_in_api_doctor_gauge_and_critical_alert() {
     fs::rename(&unmounted, &backup).unwrap();
     phone.wait_line("RESOLVED unhealthy: this problem is over: \"the backup has stopped");
     assert!(!server.metrics().contains("backup-stopped"));
+}
+
+#[test]
+fn certificate_that_ends_tomorrow_is_notified_until_it_is_replaced() {
+    let mut server = Server::init();
+    let phone = Receiver::answering(|_| "200 OK");
+    server.succeed(&words(&format!("alerts receivers set phone --url {} --format text", phone.url)));
+    server.succeed(&words("alerts set unhealthy --for 0s"));
+    // Without the CA's key beside it, the server cannot renew its certificate.
+    let elsewhere = tempfile::tempdir().unwrap();
+    let [own, other] = [server.path("cloud"), elsewhere.path().to_owned()];
+    for name in ["ca.pem", "ca.key", "server.pem", "server.key"] {
+        fs::copy(own.join(name), other.join(name)).unwrap();
+    }
+    fs::remove_file(own.join("ca.key")).unwrap();
+    let install = |days: u32| {
+        let names = "--name localhost --name 127.0.0.1";
+        let (code, _, error) =
+            run(binary(), &words(&format!("keys server {names} --dir {} --days {days}", other.display())));
+        assert_eq!(code, 0, "{error}");
+        for name in ["server.key", "server.pem"] {
+            fs::copy(other.join(name), own.join(name)).unwrap();
+        }
+    };
+
+    install(1);
+    assert!(phone.wait_line("server.pem expires within two days").contains("unhealthy"));
+    server.wait_until("/v1/status", |status| list(status, "problems").any(|it| it["code"] == "certificate-expiry"));
+    install(90);
+    phone.wait_line("RESOLVED unhealthy: this problem is over: \"the certificate");
 }
 
 #[test]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::credentials::CredentialChecks;
 use self::forecasts::DiskForecasts;
 use self::gauge::ProblemCollector;
 use self::survey::{Onset, Survey};
@@ -35,6 +36,7 @@ use tidegate_store::sinks::bucket;
 use tidegate_store::{compaction, retention};
 use tidegate_topics::lock_watch::{self, LockedTopics};
 
+mod credentials;
 mod forecasts;
 mod gauge;
 mod survey;
@@ -64,6 +66,7 @@ pub(crate) struct ServerProblems {
     started_ms: i64,
     locked_topics: watch::Receiver<LockedTopics>,
     forecasts: DiskForecasts,
+    credentials: CredentialChecks,
     /// The result of the last [`Self::check_control`].
     control: Mutex<Option<ControlStatus>>,
     /// The running time at which each problem began, by its ID.
@@ -86,12 +89,14 @@ impl ServerProblems {
             started_ms: clock.running_ms(),
             locked_topics: lock_watch::start(tasks, config),
             forecasts: DiskForecasts::new(config),
+            credentials: CredentialChecks::new(config),
             control: Mutex::default(),
             starts: Mutex::default(),
         });
         problems.repeat(tasks, "disk forecasts", |problems| {
             problems.forecasts.update(problems.parts.history.as_deref(), problems.clock.unix_ms());
         });
+        problems.repeat(tasks, "credentials", |problems| problems.credentials.update(&problems.clock));
         problems.repeat(tasks, "problems", |problems| {
             problems.check_control();
             // A problem gets its start even if nobody asks.
@@ -112,6 +117,7 @@ impl ServerProblems {
             self.add_upkeep(&mut survey, of_sink);
         }
         self.forecasts.add_to(&mut survey);
+        self.credentials.add_to(&mut survey);
         self.add_damage(&mut survey);
         self.add_history(&mut survey);
         self.add_backup(&mut survey);
