@@ -1,5 +1,5 @@
-//! Checks the server's certificates and its token, which stop working at a date, and the files that it reads again
-//! while it runs. Without this, a fault in them shows only once every gateway or operator is locked out.
+//! Checks the server's certificates and its token, which stop working at a date, and the TLS files that it reads
+//! again while it runs. Otherwise a fault in them shows only once every gateway is locked out.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 use super::survey::{Onset, Survey};
-use crate::api::operators;
 use tidegate_cloud_config::{CloudConfig, Sink};
 use tidegate_common::security::certificates::{self, Expiry};
 use tidegate_common::security::server::{self, Tls};
@@ -22,7 +21,6 @@ const WARNING_S: i64 = 21 * DAY_S;
 const CRITICAL_S: i64 = 2 * DAY_S;
 
 const TOKEN_SUBJECT: &str = "pulsar";
-const OPERATORS_KEY: &str = "control.operators_file";
 
 pub struct CredentialChecks {
     /// The files of each port with TLS, by the name of its section.
@@ -31,7 +29,6 @@ pub struct CredentialChecks {
     own_files: BTreeSet<PathBuf>,
     ca_files: BTreeSet<PathBuf>,
     token: Credentials,
-    operators_file: Option<PathBuf>,
     /// `None` until the first check has ended.
     found: Mutex<Option<Vec<Problem>>>,
 }
@@ -71,7 +68,6 @@ impl CredentialChecks {
             own_files,
             // The embedded broker's token is made at each start.
             token: if config.is_embedded { Credentials::None } else { Credentials::from(&config.pulsar) },
-            operators_file: config.control.operators_file.clone(),
             found: Mutex::default(),
         }
     }
@@ -97,11 +93,6 @@ impl CredentialChecks {
                 );
             }
         }
-        if let Some(Err(error)) = self.operators_file.as_ref().map(|file| operators::listed(file, &Default::default()))
-        {
-            let summary = "some operators cannot log in";
-            found.push(Problem::warning(ProblemCode::FileNotApplied, summary, error.to_string()).about(OPERATORS_KEY));
-        }
         *self.found.lock() = Some(found);
     }
 
@@ -119,8 +110,8 @@ impl CredentialChecks {
             survey.add_unknown(&ProblemCode::CertificateExpiry, &file.display().to_string());
         }
         survey.add_unknown(&ProblemCode::TokenExpiry, TOKEN_SUBJECT);
-        for subject in self.ports.iter().map(|(section, _)| *section).chain([OPERATORS_KEY]) {
-            survey.add_unknown(&ProblemCode::FileNotApplied, subject);
+        for (section, _) in &self.ports {
+            survey.add_unknown(&ProblemCode::FileNotApplied, section);
         }
     }
 
@@ -186,12 +177,8 @@ mod tests {
         assert_eq!(ids(&config, 20), ["warning token-expiry: pulsar"]);
         assert_eq!(ids(&config, 1), ["error token-expiry: pulsar"]);
 
-        config.control.operators_file = file("operators.toml", "anna = ");
         config.tls.certificate_file = file("server.pem", "half a file");
         config.tls.key_file = file("server.key", "");
-        assert_eq!(
-            ids(&config, 21),
-            ["warning file-not-applied: tls", "warning file-not-applied: control.operators_file"]
-        );
+        assert_eq!(ids(&config, 21), ["warning file-not-applied: tls"]);
     }
 }
