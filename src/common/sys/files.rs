@@ -322,26 +322,35 @@ impl LockHolder {
 /// Linux continues each read of `/proc/locks` at a line number. So a line is missed whenever another process releases a
 /// lock between two reads.
 fn holder_pid(file: &fs::Metadata) -> Option<u32> {
-    let inode = format!(":{}", file.ino());
-    let exact = format!("{:02x}:{:02x}{inode}", rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
-    let mut on_any_device = None;
     for _ in 0..LOCK_TABLE_READS {
         // With room to spare, one read returns a whole page of lines.
         let mut locks = String::with_capacity(64 << 10);
         File::open("/proc/locks").ok()?.read_to_string(&mut locks).ok()?;
-        if let Some(pid) = pid_in(&locks, &exact) {
+        if let Some(pid) = holder_in(&locks, file) {
             return Some(pid);
         }
-        on_any_device = on_any_device.or(pid_in(&locks, &inode));
     }
-    // On btrfs and overlayfs, `stat` gives another device than the table.
-    on_any_device
+    None
 }
 
-/// Finds the PID that holds a lock in `/proc/locks`, whose lines look like `1: FLOCK  ADVISORY  WRITE 708 08:01:1176 0
+/// On btrfs and overlayfs, `stat` gives another device than the table `locks`. The inode's number alone may be that of
+/// any file on another disk or subvolume, so such a process counts only if it is seen to have `file` open.
+fn holder_in(locks: &str, file: &fs::Metadata) -> Option<u32> {
+    let inode = format!(":{}", file.ino());
+    let exact = format!("{:02x}:{:02x}{inode}", rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
+    pids_in(locks, &exact).next().or_else(|| pids_in(locks, &inode).find(|pid| has_open(*pid, file)))
+}
+
+fn has_open(pid: u32, file: &fs::Metadata) -> bool {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let mut open_files = descriptors.filter_map(|descriptor| fs::metadata(descriptor.path()).ok());
+    open_files.any(|open| (open.dev(), open.ino()) == (file.dev(), file.ino()))
+}
+
+/// Finds each PID that holds a lock in `/proc/locks`, whose lines look like `1: FLOCK  ADVISORY  WRITE 708 08:01:1176 0
 /// EOF` (proc_locks(5)). `file_suffix` is the end of the column with device and inode.
-fn pid_in(locks: &str, file_suffix: &str) -> Option<u32> {
-    let mut found = locks.lines().filter_map(|line| {
+fn pids_in(locks: &str, file_suffix: &str) -> impl Iterator<Item = u32> {
+    locks.lines().filter_map(move |line| {
         let mut words = line.split_whitespace().skip(1);
         let kind = words.next()?;
         let mode = words.nth(1)?;
@@ -350,8 +359,7 @@ fn pid_in(locks: &str, file_suffix: &str) -> Option<u32> {
         let same = kind == "FLOCK" && mode == "WRITE" && file.ends_with(file_suffix);
         // PID 0 stands for a process in another container.
         same.then(|| pid.parse().ok().filter(|pid| *pid > 0)).flatten()
-    });
-    found.next()
+    })
 }
 
 fn parent_of(path: &Path) -> PathBuf {
@@ -441,8 +449,19 @@ mod tests {
         assert_eq!(LockHolder::of(dir.path()).unwrap(), LockHolder::Nobody);
         let locks = "1: POSIX  ADVISORY  WRITE 7 08:01:42 0 EOF\n2: -> FLOCK  ADVISORY  WRITE 8 08:01:42 0 EOF\n\
                      3: FLOCK  ADVISORY  WRITE 708 08:01:42 0 EOF\n4: FLOCK  ADVISORY  WRITE 0 08:01:43 0 EOF\n";
-        assert_eq!([":42", "08:01:42"].map(|file| pid_in(locks, file)), [Some(708); 2]);
-        assert_eq!([":43", ":2", "08:02:42"].map(|file| pid_in(locks, file)), [None; 3]);
+        assert_eq!([":42", "08:01:42"].map(|file| pids_in(locks, file).next()), [Some(708); 2]);
+        assert_eq!([":43", ":2", "08:02:42"].map(|file| pids_in(locks, file).next()), [None; 3]);
+    }
+
+    #[test]
+    fn lock_on_another_file_with_the_same_inode_number_names_no_holder() {
+        let lock = tempfile::tempfile().unwrap();
+        let file = lock.metadata().unwrap();
+        // The table names another device than `stat`, as on btrfs.
+        let line = |pid: u32| format!("1: FLOCK  ADVISORY  WRITE {pid} fff:fff:{} 0 EOF\n", file.ino());
+        let stranger = line(std::os::unix::process::parent_id());
+        assert_eq!(holder_in(&stranger, &file), None);
+        assert_eq!(holder_in(&(stranger + &line(std::process::id())), &file), Some(std::process::id()));
     }
 
     #[test]
