@@ -72,6 +72,7 @@ pub enum ProblemCode {
     ClusterFailing,
     CommandsDown,
     CompactionFailing,
+    ConfigMissing,
     ControlFailing,
     Damage,
     DamageHealed,

@@ -250,7 +250,8 @@ fn aborted_revision_leaves_nothing_behind() {
     let mut site = Site::start(1, "trial_timeout = \"24s\"");
     let apply = site.commit(&[("fleet", WARN)]);
     site.ok(&apply);
-    let bridge = "[[bridge]]\nname = \"site\"\nurl = \"mqtt://127.0.0.1:1\"\ntopics = [\"#\"]\n";
+    let broker = Gateway::builder().mqtt("").sections("[identity]\nmode = 'required'\n").start();
+    let bridge = &format!("[[bridge]]\nname = 'site'\nurl = 'mqtt://{}'\ntopics = ['#']\n", broker.mqtt);
     site.commit(&[("fleet", &format!("{WARN}{}", batch(7))), ("groups/north", &batch(2)), ("gateways/gw-0", bridge)]);
     site.fails(&apply, 1, "bridge site: ");
     site.wait_layers("gw-0", &["fleet"]);

@@ -123,6 +123,11 @@ pub(super) fn problems(state: &ControlState, gateway: &GatewayName, now_ms: u64,
         let problem = Problem::warning(ProblemCode::ClockWrong, "The clocks of gateway and server differ", detail);
         problems.push(Problem { lasted_s: reported.clocks_differ_since_ms.map(seconds_since), ..problem });
     }
+    let has_documents = state.rollouts.assignment(gateway).is_some_and(|assigned| assigned.target.is_some());
+    if let Some(failure) = reported.failure_without_document().filter(|_| has_documents) {
+        let summary = "It runs without its pushed configuration";
+        problems.push(Problem::error(ProblemCode::ConfigMissing, summary, &failure.reason));
+    }
     if let Err(error) = state.layers().next_change(gateway) {
         problems.push(Problem::warning(
             ProblemCode::LayerBlocked,

@@ -15,7 +15,7 @@ use crate::state::rollout::{
     VerdictModel,
 };
 use tidegate_fleet::assignment_number::AssignmentNumber;
-use tidegate_fleet::report::MODELS_NOT_STORED;
+use tidegate_fleet::report::{MODELS_NOT_STORED, Outcome};
 
 /// Delay before the desired configuration and models are resent to a gateway that is online but has not received them.
 const RESEND_DELAY: Duration = Duration::from_secs(60);
@@ -27,6 +27,9 @@ const RESEND_DELAY: Duration = Duration::from_secs(60);
 const LOST_RESEND_DELAY: Duration = Duration::from_secs(120);
 
 const LOST_RESEND_DELAY_MAX: Duration = Duration::from_secs(3600);
+
+/// Time after a failure at which a gateway without any document tries its documents again, in milliseconds.
+const RETRY_AFTER_MS: u64 = 15 * 60_000;
 
 /// Grace period before a gateway that keeps rejecting an update is marked as failed. It starts at the first rejection.
 const SECOND_REJECTION_AFTER: Duration = Duration::from_secs(30);
@@ -111,7 +114,8 @@ impl ReportProcessor {
             let has_right_layers = self.follow_layers(state, &gateway, reported, is_online(reported), &mut missing);
             if has_right_layers
                 && is_current
-                && let Some(stack) = lost_document(state, &gateway, reported)
+                && let Some(stack) =
+                    lost_document(state, &gateway, reported).or_else(|| retry(state, &gateway, reported))
             {
                 missing.stacks.entry(stack).or_default().push(gateway.clone());
             }
@@ -301,7 +305,20 @@ fn is_recovering(state: &ControlState, gateway: &GatewayName, reported: &Reporte
     let rollouts = &state.rollouts;
     let is_in_document_rollout = rollouts.rollout_of(gateway).is_some() && rollouts.model_of(gateway).is_none();
     let is_decided = !rollouts.is_outstanding(gateway) && !is_in_document_rollout;
-    is_decided && reported.decided.as_ref().is_some_and(|decided| decided.is_temporary())
+    let is_temporary = reported.decided.as_ref().is_some_and(|decided| decided.is_temporary());
+    is_decided && (is_temporary || reported.has_lost_everything(state.documents.trust().epoch()))
+}
+
+/// Returns the documents to assign again to a gateway that has none, because their trial has failed.
+///
+/// Its local configuration is no state to stay in, and the cause may have passed. After a fallback, the gateway decides.
+fn retry(state: &ControlState, gateway: &GatewayName, reported: &ReportedState) -> Option<Stack> {
+    let failure = reported.failure_without_document().filter(|failure| failure.outcome != Outcome::Fallback)?;
+    let assignment = state.rollouts.assignment(gateway).filter(|assigned| assigned.target.is_some())?;
+    let is_current = failure.at() == AssignmentNumber::new(state.documents.trust().epoch(), assignment.number);
+    // The server's clock may have been set back meanwhile.
+    let is_due = reported.last_seen_ms.abs_diff(failure.received_ms) >= RETRY_AFTER_MS;
+    (is_current && is_due && state.rollouts.rollout_of(gateway).is_none()).then_some(assignment.stack)
 }
 
 /// Returns whether a verdict on a model counts. A gateway that cannot store models reports all of them as failed, and

@@ -255,6 +255,40 @@ fn wiped_gateway_gets_last_good_document_when_newest_fails_again() {
 }
 
 #[test]
+fn replacement_keeps_trying_its_newest_document_and_has_a_problem_meanwhile() {
+    const PAUSE_MS: u64 = 15 * 60_000;
+    let mut leader = TestLeader::new();
+    leader.memory.last_caught_up_at = Some(Instant::now());
+    let press = GatewayName::from("press-7");
+    let newest = TargetDigest([2; 32]);
+    assigned(&mut leader, TargetDigest([1; 32]), Verdict::Success);
+    let mut number = assigned(&mut leader, newest, Verdict::Success);
+    let has_problem =
+        |leader: &TestLeader| leader.state.fleet.get(&press).unwrap().failure_without_document().is_some();
+    let mut now_ms = 1;
+    for (seq, outcome) in [(1, Outcome::Reverted), (2, Outcome::Refused), (3, Outcome::Reverted)] {
+        leader.hear("press-7", now_ms, OWN, decided(seq, number, outcome, "unhealthy"));
+        leader.due().into_iter().for_each(|reported| leader.decide(reported));
+        leader.hear("press-7", now_ms + PAUSE_MS - 1, OWN, present());
+        assert_eq!(leader.due(), []);
+        now_ms += PAUSE_MS;
+        leader.hear("press-7", now_ms, OWN, present());
+        let again = EventKind::Assigned { gateways: vec![press.clone()], target: Some(newest).into() };
+        assert_eq!(leader.due(), std::slice::from_ref(&again));
+        leader.decide(again);
+        leader.hear("press-7", now_ms, OWN, present());
+        assert_eq!((leader.due(), has_problem(&leader)), (vec![], true));
+        number = leader.state.rollouts.assignment(&press).unwrap().number;
+    }
+    let runs = RunningConfig { epoch: 0, number, sha256: Some(artifact(newest)) };
+    leader.hear("press-7", now_ms, runs, decided(4, number, Outcome::Committed, ""));
+    leader.due().into_iter().for_each(|reported| leader.decide(reported));
+    leader.hear("press-7", now_ms + PAUSE_MS, runs, present());
+    assert_eq!((leader.due(), has_problem(&leader)), (vec![], false));
+    assert_eq!(leader.state.rollouts.standing_stack(&press).digest(), Some(newest));
+}
+
+#[test]
 fn gateway_back_on_local_configuration_is_not_reassigned_superseded_documents() {
     let away = |leader: &mut TestLeader, document| {
         leader.request(

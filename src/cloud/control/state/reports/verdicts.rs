@@ -83,6 +83,12 @@ impl ReportedState {
         })
     }
 
+    /// Returns the failure after which the gateway runs only its local configuration.
+    pub fn failure_without_document(&self) -> Option<&AssignmentResult> {
+        let failure = self.decided.as_ref().filter(|decided| verdict(decided.outcome) == Some(Verdict::Failure))?;
+        (self.committed.sha256.is_none() || failure.is_temporary()).then_some(failure)
+    }
+
     /// Returns whether the gateway's committed assignment has the content of `assigned`, whatever its number.
     pub fn has_content_of(&self, assigned: &Assignment) -> bool {
         let number = self.committed.assignment_number();
