@@ -8,6 +8,7 @@ use crate::ages::Dated;
 
 /// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + waiting + accepted +
 /// missing + kept + expired. A gateway's raw events form a stream of the lane `_raw`, as of its last heartbeat.
+/// The MQTT messages that it has acknowledged and refused form one of the lane `_refused`, where held ones wait.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(rename = "Audit"))]
 pub struct AuditResponse {
@@ -110,6 +111,9 @@ pub struct StreamView {
     /// Lost events, broken down by reason.
     pub lost: BTreeMap<Box<str>, u64>,
     pub runs: Vec<RunSummary>,
+    /// In the lane `_refused`, the sender of the newest held message, unless it is anonymous.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newest_sender: Option<String>,
     /// `None` until an event has arrived.
     #[cfg_attr(feature = "testing", schemars(extend("format" = "date-time")))]
     pub first_at: Option<String>,

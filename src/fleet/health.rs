@@ -7,6 +7,7 @@ use crate::device_configs::SetStatus;
 use crate::parts::{self, Stamps};
 use crate::problem::{Problem, ProblemCode};
 use crate::raw::RawStatus;
+use crate::refused::RefusedStatus;
 use tidegate_common::sys::text::shorten;
 
 /// Maximum number of problems in a heartbeat. The most severe ones are kept, and the last counts the others.
@@ -61,6 +62,9 @@ pub struct Health {
     /// Only if the gateway has ever had a `[[summary]]` table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub raw: Option<RawStatus>,
+    /// Only if the gateway holds an acknowledged message, or has dropped one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused: Option<RefusedStatus>,
     /// A heartbeat leaves this out while it has not changed. The cloud shows the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<AlertStatus>,
@@ -89,6 +93,7 @@ impl Health {
         if let Some(version) = &mut self.bundle {
             bound(version, VERSION_BYTES_MAX);
         }
+        self.refused = self.refused.map(RefusedStatus::bounded);
         self.parts = self.parts.map(parts::bounded);
         self.alerts = self.alerts.map(AlertStatus::bounded);
         self.device_configs = self.device_configs.map(SetStatus::bounded);
@@ -101,6 +106,7 @@ impl Health {
         let problems: usize = self.problems.iter().map(text_bytes).sum();
         problems
             + 128 * (2 + self.problems.len())
+            + self.refused.as_ref().map_or(0, RefusedStatus::bytes)
             + self.alerts.as_ref().map_or(0, AlertStatus::bytes)
             + self.device_configs.as_ref().map_or(0, SetStatus::bytes)
     }

@@ -22,6 +22,7 @@ pub mod plan;
 pub mod problem;
 pub mod raw;
 pub mod reason;
+pub mod refused;
 pub mod release;
 pub mod report;
 pub mod self_test;

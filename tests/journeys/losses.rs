@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use tidegate_support::gateway::post_event;
+use serde_json::json;
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
+use tidegate_support::gateway::{Gateway, post_event};
 use tidegate_support::mosquitto::Mosquitto;
 use tidegate_support::mqtt::Options;
 
@@ -66,4 +69,58 @@ async fn rejected_data_is_notified_after_an_outage_and_a_kill() {
 
     phone.wait_line("press-7: HTTP requests with events were not stored: the gateway rejected 5 ");
     phone.wait_line("press-7: MQTT messages were not stored: the gateway rejected 1 ");
+}
+
+#[tokio::test]
+async fn refused_messages_are_held_until_they_are_allowed() {
+    const CLOSED: &str = "[identity]\nmode = 'required'\nsubscribe = ['plant/#']\n";
+    const ALLOWED: &str = "publish = ['plant/#']\n[[mapping]]\ntopic = 'plant/{device}'\ntype = 'power'\n";
+    let mut plant = Plant::start();
+    plant.push(CLOSED);
+    let token = plant.ok("devices add plug --group plant-7 --wait");
+    let login =
+        |client| Options { user: Some("plug".into()), password: Some(token.clone().into()), ..Options::v311(client) };
+    let mut display = plant.gateway.client(login("display").stays()).await;
+    display.subscribe("plant/#", 1).await;
+    let mut plug = plant.gateway.client(login("plug")).await;
+    plug.publish_and_wait("$SYS/reserved", "1").await;
+    plug.publish_and_wait("never/allowed", "1").await;
+    for number in 0..20 {
+        plug.publish_and_wait("plant/plug", json!({ "n": number }).to_string()).await;
+    }
+    plant.gateway.kill9();
+    let killed_ms = Clock::system().unix_ms();
+    plant.gateway.start_again();
+    plant.wait_output("audit", "press-7 _refused 22 0 1 invalid 21 0 0");
+    plant.fails("audit", "21 acknowledged messages were refused, and are held");
+
+    plant.push(&format!("{CLOSED}{ALLOWED}"));
+    let events = plant.wait_events("plug", 20);
+    for (number, event) in events.iter().enumerate() {
+        assert_eq!((&event["data"]["n"], &event["type"]), (&json!(number), &json!("power")), "{event}");
+        assert!(event.to_string().contains(r#""tgheld":"true""#), "{event}");
+        assert!(Timestamp::parse(event["time"].as_str().unwrap()).unwrap().unix_ms() <= killed_ms, "{event}");
+    }
+    // A start also brings the next report forward.
+    plant.gateway.kill9();
+    plant.gateway.start_again();
+    let mut display = plant.gateway.client(login("display").stays()).await;
+    plant.gateway.client(login("plug")).await.publish_and_wait("plant/plug", "live").await;
+    assert_eq!(display.next().await.payload(), b"live");
+
+    plant.wait_output("audit", "press-7 _refused 2 0 1 invalid 1 0 0");
+    plant.ok("audit press-7 --accept --reason mistyped");
+    plant.wait_success("audit");
+    assert!(plant.ok("audit").contains("press-7 has acknowledged 1 MQTT message(s) that it has then dropped"));
+    assert_eq!(plant.wait_events("plug", 21).len(), 21);
+}
+
+#[tokio::test]
+async fn message_that_a_bridge_rejects_counts_in_the_audit() {
+    let old_broker = Gateway::builder().mqtt("").start();
+    let bridge = format!("[[bridge]]\nname = 'old'\nurl = 'mqtt://{}'\ntopics = ['plant/#']\n", old_broker.mqtt);
+    let plant = Plant::with(&format!("{bridge}[[mapping]]\ntopic = 'plant/#'\npayload = 'cloudevents'\n"));
+    wait(|| plant.gateway.data_dir().join("bridges/old").exists(), |is_subscribed| *is_subscribed);
+    old_broker.client(Options::v311("oven")).await.publish_and_wait("plant/oven", "no event").await;
+    plant.wait_output("audit", "press-7 _refused 1 0 1 bridged");
 }

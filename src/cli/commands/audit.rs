@@ -16,6 +16,7 @@ use tidegate_api::audit::{
 use tidegate_api::call::Call;
 use tidegate_api::damage::REPAIR;
 use tidegate_api::routes::Operation;
+use tidegate_fleet::refused::REFUSED_LANE;
 
 pub const AFTER: &str = "\
   tidegate audit
@@ -33,6 +34,9 @@ A stream is one lane of one gateway. Each of its acknowledged events is in one o
   MISSING    none of these; for a moment, also an event in flight to the sink
   KEPT       a raw event, which stays on the gateway because of a [[summary]] table
   EXPIRED    a raw event that has yielded its space there before anybody fetched it
+
+The lane _refused has the MQTT messages that a gateway has acknowledged and refused. WAITING ones are held until they are
+allowed. LOST ones are evicted (by newer ones), too-large, invalid, bridged (rejected by a bridge) or damaged.
 
 AS OF is the age of that report. The audit lacks the events that an offline gateway has accepted since then.
 
@@ -69,7 +73,7 @@ pub struct AuditArgs {
     /// Sink to audit [default: the first one in the server's configuration]
     #[arg(long)]
     sink: Option<String>,
-    /// Stop expecting the events that are missing now, and reset the count of unchecked ones
+    /// Stop expecting the events that are missing or held now, and reset the count of unchecked ones
     #[arg(long)]
     accept: bool,
     /// Stop expecting any events of the streams and remove them from the audit, until they get a new event
@@ -107,6 +111,7 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         }
         print(&render(&audit));
         print(&audit.forged.iter().map(forgery_warning).collect::<String>());
+        print(&audit.streams.iter().filter_map(drop_warning).collect::<String>());
     }
     if !audit.problems.is_empty() {
         let problems = audit.problems.join("\n  ");
@@ -127,7 +132,7 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         let message = format!("the audit knows no events of {gateway}; check its name with `tidegate gateways list`");
         return Err(CliError::usage(message));
     }
-    verdict(&audit.totals.counters)?;
+    verdict(&audit.totals.counters, held_messages(&audit))?;
     require_online(&audit.offline)?;
     require_events(&audit.totals)
 }
@@ -175,7 +180,13 @@ fn describe_unheard(unheard: &[UnheardGateway]) -> String {
     )
 }
 
-fn verdict(totals: &Counters) -> Result<(), CliError> {
+fn held_messages(audit: &AuditResponse) -> u64 {
+    let refused = audit.streams.iter().filter(|stream| stream.lane == REFUSED_LANE);
+    refused.map(|stream| stream.counters.waiting).fold(0, u64::saturating_add)
+}
+
+/// `held` is the number of refused messages among the waiting events.
+fn verdict(totals: &Counters, held: u64) -> Result<(), CliError> {
     let Counters { missing, unchecked, waiting, .. } = *totals;
     if missing > 0 {
         return Err(CliError::failed(format!(
@@ -189,6 +200,13 @@ fn verdict(totals: &Counters) -> Result<(), CliError> {
             "at least {unchecked} events were not checked, because the audit has too many streams, runs or gaps; \
              remove unused streams with --close, then run {ACCEPT}"
         )));
+    }
+    if held > 0 {
+        let message = format!(
+            "{held} acknowledged messages were refused, and are held on gateways; allow them with `tidegate devices \
+             listen`, or if nobody needs them, run {ACCEPT}"
+        );
+        return Err(CliError { code: EXIT_WAITING, message });
     }
     if waiting > 0 {
         let message =
@@ -256,6 +274,7 @@ fn row(stream: &StreamView, has_raw: bool) -> Vec<String> {
     if counters.unchecked > 0 {
         notes.push(format!("{} unchecked", counters.unchecked));
     }
+    notes.extend(stream.newest_sender.iter().map(|sender| format!("the newest is from {sender}")));
     // One run without an end is normal: the current one.
     if counters.unknown_ends > 1 {
         notes.push(format!("end of {} earlier run(s) unknown", counters.unknown_ends - 1));
@@ -292,6 +311,13 @@ fn gaps(run: &RunSummary) -> Option<String> {
     let ranges = run.missing_ranges.iter().take(GAPS_MAX).map(range).collect::<Vec<_>>().join(",");
     let more = if run.missing_ranges.len() > GAPS_MAX { ",…" } else { "" };
     Some(format!("missing {ranges}{more} of run {}", run.run))
+}
+
+fn drop_warning(stream: &StreamView) -> Option<String> {
+    let dropped = stream.counters.reported_lost;
+    (stream.lane == REFUSED_LANE && dropped > 0).then(|| {
+        format!("warning: {} has acknowledged {dropped} MQTT message(s) that it has then dropped\n", stream.gateway)
+    })
 }
 
 fn forgery_warning(ForgedEvents { gateway, lane, reason, advice, events }: &ForgedEvents) -> String {
@@ -334,7 +360,7 @@ mod tests {
     #[test]
     fn audit_passes_only_if_everything_is_checked_and_stored() {
         let code = |missing, unchecked, waiting| {
-            verdict(&Counters { missing, unchecked, waiting, ..Counters::default() }).err().map(|e| e.code)
+            verdict(&Counters { missing, unchecked, waiting, ..Counters::default() }, 0).err().map(|e| e.code)
         };
         assert_eq!([code(0, 0, 0), code(1, 0, 5), code(0, 1, 5), code(0, 0, 5)], [None, Some(1), Some(1), Some(2)]);
     }

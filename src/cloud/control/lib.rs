@@ -52,6 +52,7 @@ use self::joining::approval::KeyApprovals;
 use self::joining::gateway_changes::GatewayChanges;
 use self::joining::operators::FleetOperators;
 use self::joining::permissions::Permissions;
+use self::joining::refused::RefusedMessages;
 use self::joining::restores::UnheardGateways;
 use self::joining::tokens::JoinTokens;
 use self::joining::{JoinSecrets, Joining, tag_secrets};
@@ -92,6 +93,7 @@ pub struct Control {
     pub approvals: Arc<KeyApprovals>,
     pub gateways: Arc<GatewayChanges>,
     pub unheard: Arc<UnheardGateways>,
+    pub refused: Arc<RefusedMessages>,
     keys: Arc<topics::KeysTopic>,
     pub documents: Arc<DocumentUploads>,
     pub rollouts: Arc<RolloutRequests>,
@@ -170,6 +172,7 @@ impl Control {
             gateways: Arc::new(GatewayChanges::new(&topics, secrets, permissions, approvals.clone(), lanes)),
             approvals,
             unheard,
+            refused: Arc::new(RefusedMessages::new(&topics)),
             keys: topics.keys.clone(),
             documents: Arc::new(DocumentUploads::new(&topics, checks.clone())),
             rollouts: Arc::new(RolloutRequests::new(&topics, checks)),

@@ -16,8 +16,12 @@ pub const TOPIC_EXTENSION: &str = "mqtttopic";
 /// of pointers. These fields give no readings.
 pub const USED_FIELDS: &str = "tgusedfields";
 
+/// Name of the extension attribute that marks the event of a message that was refused at first, and held.
+pub const HELD: &str = "tgheld";
+
 /// Attributes that only the gateway sets.
-const GATEWAY_ATTRIBUTES: [&str; 24] = [
+const GATEWAY_ATTRIBUTES: [&str; 25] = [
+    HELD,
     TOPIC_EXTENSION,
     USED_FIELDS,
     IMPORTED,

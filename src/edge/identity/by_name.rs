@@ -108,6 +108,16 @@ impl Authenticator {
         }
     }
 
+    /// Returns `true` if a message that `owner` was not allowed to publish on `topic` may be stored now.
+    ///
+    /// The permissions of an unlisted device with a JWT are unknown without its token, so it must be listed first.
+    pub fn may_release(&self, owner: &str, topic: &str) -> bool {
+        match self.state().current_access(owner) {
+            CurrentAccess::Denied | CurrentAccess::ByToken => false,
+            CurrentAccess::Granted(rights, _) => may_publish(owner, &rights, false, &self.0.topics, topic),
+        }
+    }
+
     /// Returns the names of all listed devices, or `None` while the devices file cannot be read.
     pub fn listed_devices(&self) -> Option<BTreeSet<String>> {
         let state = self.state();
@@ -254,6 +264,8 @@ mod tests {
         write("").unwrap();
         gate.set(&config).unwrap();
         assert!(gate.may_publish("signed", "lines/3") && !gate.may_publish("signed", COMMAND));
+        assert!(!gate.may_release("signed", "lines/3"), "its token may have been the reason for the refusal");
+        assert!(gate.may_release("press", "devices/press/x") && !gate.may_release("press", "lines/3"));
         assert!(gate.is_still_valid("signed", COMMAND) && gate.may_command("signed"));
         assert!(!gate.is_still_valid("boss", COMMAND) && !gate.may_command("boss"), "no operator any more");
         config.mode = Some(IdentityMode::Open);

@@ -36,7 +36,7 @@ pub struct BrokerEffects {
     pub published: Vec<LastWill>,
     /// Actions that this connection was denied, for the audit log.
     pub denied: Vec<DeniedOperation>,
-    /// Messages of this connection that were dropped because of their topic, for the log and the metrics.
+    /// Messages of this connection that were refused because of their topic, for the log and the metrics.
     pub refused: Vec<RefusedPublish>,
     /// Wills that were suppressed because their owner lost permission.
     pub withheld: Vec<WithheldWill>,
@@ -120,7 +120,7 @@ pub struct WithheldWill {
     pub topic: Arc<str>,
 }
 
-/// A message that was dropped because of its topic. An MQTT 3.1.1 client gets a normal acknowledgment for it.
+/// A message that was refused because of its topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RefusedPublish {
     pub topic: Arc<str>,
@@ -158,6 +158,18 @@ pub enum PublishOutcome {
         ///
         /// The intent record must be written (not synced) before the outbox append.
         name: Option<EventId>,
+    },
+    /// A message from an MQTT 3.1.1 client that was refused for good. No subscriber gets it.
+    ///
+    /// The client cannot be told, and takes the acknowledgment for a success. So the caller first holds or counts the
+    /// message on disk, and then passes a permanent failure to [`Broker::stored`](super::Broker::stored).
+    Refused {
+        /// The payload of an oversized message is empty.
+        message: Arc<AppMessage>,
+        /// As in [`Self::New`].
+        name: Option<EventId>,
+        /// The reason code that MQTT 5.0 would have.
+        reason: ReasonCode,
     },
     /// The caller has nothing to store, because the message was rejected or is a QoS 2 duplicate. The broker generates
     /// the acknowledgment itself.

@@ -340,7 +340,7 @@ impl Broker {
         now: Millis,
         connection: ConnectionId,
         publish: Publish,
-    ) -> (Option<Arc<str>>, BrokerEffects) {
+    ) -> (Option<Arc<str>>, PublishOutcome, BrokerEffects) {
         self.publish_handler().publish_oversized(now, connection, publish)
     }
 

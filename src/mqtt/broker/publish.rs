@@ -70,16 +70,16 @@ impl PublishHandler<'_> {
         now: Millis,
         connection: ConnectionId,
         publish: Publish,
-    ) -> (Option<Arc<str>>, BrokerEffects) {
+    ) -> (Option<Arc<str>>, PublishOutcome, BrokerEffects) {
         let mut effects = BrokerEffects::default();
-        let Some(slot) = self.sessions.slot_of(connection) else { return (None, effects) };
+        let Some(slot) = self.sessions.slot_of(connection) else { return (None, PublishOutcome::Answered, effects) };
         let topic = self.resolve_topic(now, slot, &publish, &mut effects);
-        if let Some(topic) = &topic {
-            let publish = Publish { topic: topic.clone(), properties: None, ..publish };
-            self.handle_publish(now, slot, publish, Some(ReasonCode::QUOTA_EXCEEDED), &mut effects);
-        }
+        let published = topic.clone().and_then(|topic| {
+            let publish = Publish { topic, properties: None, ..publish };
+            self.handle_publish(now, slot, publish, Some(ReasonCode::QUOTA_EXCEEDED), &mut effects)
+        });
         self.sessions.update_usage(slot);
-        (topic, effects)
+        (topic, published.unwrap_or(PublishOutcome::Answered), effects)
     }
 
     /// Returns `true` if this QoS 2 packet retransmits a message that was being saved when a disconnect or crash
@@ -135,6 +135,13 @@ impl PublishHandler<'_> {
             return None;
         }
         if let Some(reason) = rejection.or(refusal.map(|(reason, _)| reason)) {
+            let connection = self.sessions.table.get(slot).and_then(|session| session.connection.as_ref());
+            let is_v311 = connection.is_some_and(|connection| connection.version == Version::V311);
+            if is_v311 && (packet_id.is_some() || refusal.is_some()) {
+                let message = Arc::new(message(now, topic, publish));
+                self.sessions.counts.dropped.not_allowed += u64::from(refusal.is_some());
+                return self.defer_refusal(now, slot, packet_id.map(|id| (id, digest)), message, reason, effects);
+            }
             let stage = Stage::Rejected(StoreFailure::permanent(reason));
             match packet_id {
                 Some(id) => self.decline(now, slot, id, publish.qos, stage, effects),
@@ -151,6 +158,33 @@ impl PublishHandler<'_> {
         };
         let arrival = PublishMeta { packet_id, dup, digest };
         Some(self.accept_publish(now, slot, arrival, message, effects))
+    }
+
+    /// Leaves a refused message to the caller, and lets its acknowledgment wait. `packet` is its ID and its digest.
+    fn defer_refusal(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        packet: Option<(PacketId, u64)>,
+        message: Arc<AppMessage>,
+        reason: ReasonCode,
+        effects: &mut BrokerEffects,
+    ) -> Option<PublishOutcome> {
+        let mut name = None;
+        if let Some((id, digest)) = packet {
+            let inbound = &mut self.sessions.table.get_mut(slot)?.inbound;
+            if inbound.get_mut(id).is_some_and(|incoming| incoming.in_outbox) {
+                // An earlier transmission was still allowed.
+                self.decline(now, slot, id, message.qos, Stage::Stored, effects);
+                return None;
+            }
+            if message.qos == QoS::ExactlyOnce {
+                name = self.record_intent(slot, id, digest, None, effects);
+            } else {
+                inbound.put_unanswered(IncomingPublish::new(id, message.qos, Stage::Storing, digest));
+            }
+        }
+        Some(PublishOutcome::Refused { message, name, reason })
     }
 
     /// Returns the topic of a PUBLISH, resolving or registering its topic alias (MQTT 5.0 §3.3.2.3.4).
@@ -382,7 +416,7 @@ impl PublishHandler<'_> {
             }
             return PublishOutcome::New { message, name: None };
         }
-        let name = self.record_intent(slot, packet_id, digest, &message, effects);
+        let name = self.record_intent(slot, packet_id, digest, Some(message.clone()), effects);
         let incoming = self.sessions.table.get_mut(slot).and_then(|session| session.inbound.get_mut(packet_id));
         if let Some(incoming) = incoming.filter(|incoming| incoming.in_outbox) {
             incoming.stage = Stage::Stored;
@@ -416,13 +450,13 @@ impl PublishHandler<'_> {
     }
 
     /// Assigns a deduplication ID to an incoming QoS 2 message of a persistent session. A retransmission gets the same
-    /// ID, so it is not stored twice.
+    /// ID, so it is not stored twice. Subscribers get `message` once it is stored.
     fn record_intent(
         &mut self,
         slot: Slot,
         packet_id: PacketId,
         digest: u64,
-        message: &Arc<AppMessage>,
+        message: Option<Arc<AppMessage>>,
         effects: &mut BrokerEffects,
     ) -> Option<EventId> {
         let session = self.sessions.table.get_mut(slot)?;
@@ -440,7 +474,6 @@ impl PublishHandler<'_> {
             None => None,
         };
         let new = IncomingPublish::new(packet_id, QoS::ExactlyOnce, Stage::Storing, digest);
-        let message = Some(message.clone());
         session.inbound.put_unanswered(IncomingPublish { event_number, is_retry, in_outbox, message, ..new });
         event_number.map(|number| EventId { session: session.id, number })
     }
@@ -526,7 +559,7 @@ impl PublishHandler<'_> {
             let sent_before = incoming.is_retry;
             let rejection = match (stage, connection.version) {
                 // MQTT 3.1.1 has no negative acknowledgment, so permanent failures are acknowledged. The caller has
-                // counted them.
+                // held or counted them.
                 (Stage::Rejected(failure), Version::V311) if failure.is_permanent => None,
                 (Stage::Rejected(failure), Version::V311) => {
                     // An acknowledgment would lose the message. Disconnect, so that the client sends it again.

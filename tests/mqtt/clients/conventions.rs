@@ -97,7 +97,8 @@ fn gateway_logs_and_counts_mqtt_3_messages_that_it_acknowledges_but_drops() {
             "",
         );
         gateway.wait_metric(&format!("tidegate_mqtt_refused_total{{reason=\"{reason}\"}}"), 1.0);
-        gateway.wait_metric("tidegate_mqtt_messages_total{qos=\"1\",fate=\"lost\"}", 1.0);
+        let fate = if why == "may not publish" { "held" } else { "lost" };
+        gateway.wait_metric(&format!("tidegate_mqtt_messages_total{{qos=\"1\",fate=\"{fate}\"}}"), 1.0);
         let start = &topic[..topic.len().min(40)];
         let is_logged = |line: &str| line.contains(why) && line.contains(start);
         gateway.process.wait_for("to log the message", PATIENCE, |p| p.log().lines().any(is_logged));

@@ -187,8 +187,10 @@ async fn gateway_acknowledges_and_drops_invalid_mqtt_3_publish_and_stays_connect
     client.publish_and_wait("devices/d/r", "good").await;
     assert_eq!(server.last("telemetry"), 1);
     for (line, count) in [
-        ("messages_total{qos=\"1\",fate=\"lost\"}", 3.0),
-        ("messages_total{qos=\"2\",fate=\"lost\"}", 3.0),
+        ("messages_total{qos=\"1\",fate=\"lost\"}", 2.0),
+        ("messages_total{qos=\"2\",fate=\"lost\"}", 2.0),
+        ("messages_total{qos=\"1\",fate=\"held\"}", 1.0),
+        ("messages_total{qos=\"2\",fate=\"held\"}", 1.0),
         ("refused_total{reason=\"too-large\"}", 2.0),
         ("refused_total{reason=\"unfit\"}", 4.0),
     ] {

@@ -15,6 +15,7 @@ use tidegate_config::EdgeConfig;
 use tidegate_identity::Authenticator as Identities;
 use tidegate_ingest::Router;
 use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_ingest::mqtt::refused::RefusedMessages;
 use tidegate_ingest::mqtt::transport::TransportKind;
 use tidegate_ingest::mqtt::{self, MqttContext, SharedBroker};
 use tidegate_ingest::port::Port;
@@ -54,6 +55,7 @@ impl MqttServer {
         let around = MqttContext {
             config: &config,
             broker: hub.clone(),
+            refused: RefusedMessages::open(&config, outbox.codec(), &clock, journals.of("refused")),
             forwarder: EventForwarder::new(&config, &router, clock),
             commands,
             outbox: outbox.clone(),

@@ -17,8 +17,10 @@ use tidegate_audit::{AuditAction, OTHERS, Summary, gateway_of};
 use tidegate_cloud_config::Sink;
 use tidegate_common::event::Timestamp;
 use tidegate_config::RAW_LANE;
+use tidegate_control::joining::refused::GatewayRefusals;
 use tidegate_control::{RequestError, Topic};
 use tidegate_fleet::raw::RawStatus;
+use tidegate_fleet::refused::REFUSED_LANE;
 use tidegate_store::lane_monitor::{GatewayPattern, LaneMonitor, LaneStatus, blocking_problem};
 use tidegate_store::stored::loss;
 
@@ -69,14 +71,22 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, ApiEr
         closed_gateways.remove(gateway_of(name));
     }
     let is_expected = |name: &str| is_selected(name) && !closed_gateways.contains(name);
-    let raw = if query.get("lane").is_none() { raw_streams(shared, is_expected, &mut totals) } else { Vec::new() };
+    let (refused, raw) = match query.get("lane") {
+        None => (refused_streams(shared, is_expected, &mut totals), raw_streams(shared, is_expected, &mut totals)),
+        Some(_) => Default::default(),
+    };
     if limit.is_some() {
         // The sort is stable, so streams with equal counts stay ordered by name.
         all.sort_by_key(|(.., summary)| Reverse((summary.unchecked > 0, summary.missing, summary.waiting)));
     }
     let left_out = totals.streams.saturating_sub(limit.unwrap_or(STREAMS_MAX));
     let views = all.into_iter().map(|(name, lane, summary)| stream_view(&name, lane, summary));
-    let mut streams: Vec<_> = views.chain(raw).take(limit.unwrap_or(STREAMS_MAX)).collect();
+    let mut streams: Vec<_> = views.collect();
+    // A limit must not hide the refused messages behind streams that lack nothing.
+    let lacks_events = |stream: &StreamView| stream.counters.unchecked > 0 || stream.counters.missing > 0;
+    let at = if limit.is_some() { streams.partition_point(lacks_events) } else { streams.len() };
+    streams.splice(at..at, refused);
+    let mut streams: Vec<_> = streams.into_iter().chain(raw).take(limit.unwrap_or(STREAMS_MAX)).collect();
     shared.control.views.date_backlogs(&mut streams);
     let offline = shared.control.views.offline(is_expected);
     let unheard = shared.control.unheard.list(is_selected);
@@ -119,6 +129,27 @@ fn raw_streams(shared: &ApiContext, is_selected: impl Fn(&str) -> bool, totals: 
         }
         totals.streams += 1;
         add_raw_counters(&mut totals.counters, &raw);
+        streams.push(stream);
+    }
+    streams
+}
+
+/// Returns a stream for each selected gateway that holds or has dropped acknowledged messages, and adds them to `totals`.
+///
+/// A message that has become an event counts in its lane instead.
+fn refused_streams(shared: &ApiContext, is_selected: impl Fn(&str) -> bool, totals: &mut Totals) -> Vec<StreamView> {
+    let mut streams = Vec::new();
+    for GatewayRefusals { gateway, status, is_accepted } in shared.control.refused.list(is_selected) {
+        let mut stream = StreamView { gateway: gateway.to_string(), lane: REFUSED_LANE.into(), ..Default::default() };
+        let add = |total: &mut u64, events: u64| *total = total.saturating_add(events);
+        for counters in [&mut stream.counters, &mut totals.counters] {
+            add(&mut counters.acknowledged, status.held.saturating_add(status.dropped_total()));
+            add(&mut counters.reported_lost, status.dropped_total());
+            add(if is_accepted { &mut counters.accepted } else { &mut counters.waiting }, status.held);
+        }
+        stream.lost = status.dropped.into_iter().map(|(reason, count)| (reason.into(), count)).collect();
+        stream.newest_sender = Some(status.newest_sender).filter(|sender| !sender.is_empty());
+        totals.streams += 1;
         streams.push(stream);
     }
     streams
@@ -179,6 +210,12 @@ pub async fn handle_action(
     }
     let pattern = GatewayPattern(gateway.clone());
     let unheard = shared.control.unheard.accept(|name| pattern.matches(name), by).await.map_err(RequestError::from)?;
+    if lane.is_none() {
+        let accepted = shared.control.refused.accept(|name| pattern.matches(name), by).await;
+        let (gateways, held) = accepted.map_err(RequestError::from)?;
+        streams += gateways;
+        events = events.saturating_add(held);
+    }
     if streams == 0 && unheard == 0 {
         return Err(ApiError::not_found(format!("no open stream of {gateway:?}; `tidegate audit` lists the streams")));
     }
@@ -248,5 +285,6 @@ fn stream_view(name: &str, topic_lane: &str, summary: Summary) -> StreamView {
         last_at: at(summary.last_ms),
         lost: summary.lost_reasons.into_iter().collect(),
         runs: summary.runs,
+        newest_sender: None,
     }
 }

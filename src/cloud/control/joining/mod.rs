@@ -15,6 +15,7 @@ pub mod gateway_changes;
 pub mod operators;
 pub(super) mod permissions;
 mod rate_limits;
+pub mod refused;
 pub mod restores;
 pub mod seal;
 mod secrets;

@@ -105,7 +105,7 @@ impl KeysTopic {
     /// Records that nobody waits any longer for `gateways` to report after a restore.
     pub async fn account_for(&self, gateways: &[GatewayName], by: &str) -> Result<(), AppendError> {
         for batch in gateways.chunks(BATCH_MAX) {
-            self.offer(by, Change::Accounted { gateways: batch.to_vec() }).await?;
+            self.offer(by, Change::Accounted { gateways: batch.to_vec(), held: Default::default() }).await?;
         }
         Ok(())
     }

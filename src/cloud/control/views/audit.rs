@@ -6,6 +6,7 @@ use crate::state::{ControlState, time};
 use tidegate_api::ages::Dated;
 use tidegate_api::audit::{OfflineGateway, OfflineGateways, StreamView};
 use tidegate_config::RAW_LANE;
+use tidegate_fleet::refused::REFUSED_LANE;
 
 /// Maximum number of offline gateways that an audit names.
 const OFFLINE_NAMED_MAX: usize = 20;
@@ -13,8 +14,9 @@ const OFFLINE_NAMED_MAX: usize = 20;
 /// Returns the events that wait in `stream`, as of the report that has told of them.
 pub(super) fn backlog(state: &ControlState, stream: &StreamView, now_ms: u64, present_ms: u64) -> Option<Dated<u64>> {
     let reported = state.fleet.get(&GatewayName::from(stream.gateway.as_str()))?;
-    // The report of a stop has the progress of the lanes, but not the raw events.
-    let at_ms = if reported.stopped && stream.lane != RAW_LANE { reported.last_seen_ms } else { reported.present_ms };
+    // The report of a stop has the progress of the lanes, but neither the raw events nor the refused messages.
+    let is_lane = ![RAW_LANE, REFUSED_LANE].contains(&stream.lane.as_str());
+    let at_ms = if reported.stopped && is_lane { reported.last_seen_ms } else { reported.present_ms };
     let is_current = reported.is_online(now_ms, present_ms);
     (at_ms > 0).then(|| Dated { value: stream.counters.waiting, at: time(at_ms), is_current })
 }

@@ -37,6 +37,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_downlink::agent::Status;
 use tidegate_downlink::link::{self, Link};
+use tidegate_fleet::health::Health;
 use tidegate_identity::Authenticator;
 use tidegate_ingest::bridge::BridgeManager;
 use tidegate_ingest::http::health::{self, CredentialExpiries, Vitals};
@@ -47,6 +48,7 @@ use tidegate_ingest::losses::{LossSources, Losses};
 use tidegate_ingest::modbus::ModbusDevices;
 use tidegate_ingest::mqtt::event_forwarder::EventForwarder;
 use tidegate_ingest::mqtt::local_publisher::LocalPublisher;
+use tidegate_ingest::mqtt::refused::{self, RefusedMessages, ReleaseContext};
 use tidegate_ingest::mqtt::{MqttContext, MqttServer, SharedBroker};
 use tidegate_ingest::router::Router;
 use tidegate_membership::{InProcessCloud, Membership, MembershipContext};
@@ -144,11 +146,17 @@ pub struct Gateway {
     uplink: Tasks,
     links: Links,
     membership: Membership,
+    stores: Stores,
+}
+
+/// The parts that write to disk when the gateway stops.
+struct Stores {
     outbox: Outbox,
     commands: Commands,
     state_store: StateStore,
     broker: SharedBroker,
     forwarder: EventForwarder,
+    refused: RefusedMessages,
     losses: Losses,
 }
 
@@ -165,7 +173,7 @@ impl Gateway {
 
     /// Returns a function that formats the current status for the service manager.
     pub fn status_line(&self) -> impl Fn() -> String + Send + use<> {
-        let outbox = self.outbox.clone();
+        let outbox = self.stores.outbox.clone();
         let links = self.links.clone();
         move || status_line::edge_line(&outbox.status(), &links.snapshot(), links.membership())
     }
@@ -175,15 +183,22 @@ impl Gateway {
     pub async fn stop(&self) -> bool {
         let has_ingest_stopped = self.ingest.stop(STOP_INGEST_MAX).await;
         let has_uplink_stopped = self.uplink.stop(STOP_UPLINK_MAX).await;
+        self.stores.close().await;
+        has_ingest_stopped && has_uplink_stopped
+    }
+}
+
+impl Stores {
+    async fn close(&self) {
         self.forwarder.last_values().save().await;
         self.forwarder.sparkplug().save().await;
         self.forwarder.hubs().save().await;
         self.losses.close().await;
         self.commands.close().await;
         self.state_store.close().await;
+        self.refused.close().await;
         self.broker.close().await;
         self.outbox.close().await;
-        has_ingest_stopped && has_uplink_stopped
     }
 }
 
@@ -201,7 +216,7 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
     let components = Components::open(&config, &clock, &metrics, &ingest, &authenticator)?;
     let Components { outbox, router, commands, state_store, broker, forwarder, local, inference, .. } = components;
-    let Components { bridges, modbus, alerts, journals, .. } = components;
+    let Components { bridges, modbus, alerts, journals, refused, .. } = components;
     refusals::start(&ingest, Side::Edge, &config.gateway.data_dir, &metrics);
     let links = Links::default();
     let uplink = Tasks::new();
@@ -231,21 +246,23 @@ async fn start(prepared: PreparedGateway) -> Result<Gateway, AppError> {
         probes: Arc::default(),
         partly_applied: false,
     };
-    let mqtt_context = mqtt_context(&config, &edge, &commands, tls.clone());
+    let mqtt_context = mqtt_context(&config, &edge, &commands, &refused, tls.clone());
     edge.start().await.map_err(setup)?;
     log_started(&config, http);
     let http_context = http_context(&edge, &commands, &state_store, local, tls, journals, &metrics);
     let losses = http_context.vitals.losses().clone();
     let serve = edge.listeners.starter();
     // The config agent starts before the listeners, so that a ready gateway shows its committed configuration.
-    let context = agent_context(edge, &source, &http_context, own_cloud);
+    let context = agent_context(edge, &source, &http_context, &refused, own_cloud);
     let membership = context.membership.clone();
     plan.start_agents(source, context, &metrics, hang_up)?;
+    refused.start(&ingest, release_context(&mqtt_context, &http_context));
     watch_routes(&uplink);
     note_good_start(&ingest, &config.gateway.data_dir);
     inference.wait_until_loaded().await;
     serve(start_servers(&ingest, mqtt_context, http_context));
-    Ok(Gateway { http, ingest, uplink, links, membership, outbox, commands, state_store, broker, forwarder, losses })
+    let stores = Stores { outbox, commands, state_store, broker, forwarder, refused, losses };
+    Ok(Gateway { http, ingest, uplink, links, membership, stores })
 }
 
 fn summaries(
@@ -352,6 +369,7 @@ fn mqtt_context<'c>(
     config: &'c EdgeConfig,
     edge: &RunningEdge,
     commands: &Commands,
+    refused: &RefusedMessages,
     tls: Option<ServerTls>,
 ) -> MqttContext<'c> {
     MqttContext {
@@ -359,11 +377,21 @@ fn mqtt_context<'c>(
         broker: edge.broker.clone(),
         forwarder: edge.forwarder.clone(),
         commands: commands.clone(),
+        refused: refused.clone(),
         outbox: edge.outbox.clone(),
         links: edge.uplink.links().clone(),
         authenticator: edge.authenticator.clone(),
         tls,
         http: edge.http.clone(),
+    }
+}
+
+fn release_context(mqtt: &MqttContext<'_>, http: &HttpContext) -> ReleaseContext {
+    ReleaseContext {
+        gateway: http.gateway.clone(),
+        forwarder: mqtt.forwarder.clone(),
+        authenticator: mqtt.authenticator.clone(),
+        downlink: http.downlink.clone(),
     }
 }
 
@@ -375,11 +403,13 @@ fn agent_context(
     mut edge: RunningEdge,
     source: &ConfigInput,
     gateway: &HttpContext,
+    refused: &RefusedMessages,
     own_cloud: Option<Arc<dyn InProcessCloud>>,
 ) -> AgentContext<RunningEdge> {
     let HttpContext { downlink: status, clock, commands, ref metrics, .. } = gateway.clone();
     let gateway = gateway.clone();
-    let health = Box::new(move || health::check(&gateway));
+    let refused = refused.clone();
+    let health = Box::new(move || Health { refused: refused.status(), ..health::check(&gateway) });
     let multiplexer = edge.uplink.multiplexer(&edge.uplink_tasks);
     let (link, link_events) =
         Link::start(&edge.uplink_tasks, multiplexer, clock.clone(), link::ControlLinkMetrics::new(metrics));
@@ -412,6 +442,7 @@ struct Components {
     state_store: StateStore,
     broker: SharedBroker,
     forwarder: EventForwarder,
+    refused: RefusedMessages,
     local: LocalPublisher,
     bridges: BridgeManager,
     modbus: ModbusDevices,
@@ -437,6 +468,7 @@ impl Components {
         let state_store = StateStore::open(config, clock, journals.of("state")).map_err(unavailable)?;
         let broker = SharedBroker::open(config, clock, &journals, authenticator).map_err(unavailable)?;
         let forwarder = EventForwarder::new(config, &router, clock.clone());
+        let refused = RefusedMessages::open(config, outbox.codec(), clock, journals.of(refused::JOURNAL));
         let local = LocalPublisher::new(broker.clone(), config);
         let bridges = BridgeManager::new(forwarder.clone(), local.clone(), clock.clone(), metrics);
         let modbus = ModbusDevices::new(&config.gateway.id, router.clone(), commands.clone(), clock.clone(), metrics);
@@ -472,6 +504,7 @@ impl Components {
             state_store,
             broker,
             forwarder,
+            refused,
             local,
             bridges,
             modbus,

@@ -14,6 +14,7 @@ use super::status::BridgeReporter;
 use super::window::MessageTicket;
 use crate::mqtt::event_forwarder::{EventForwarder, ForwardError, MessageEvents, MessageOrigin};
 use crate::mqtt::local_publisher::LocalPublisher;
+use crate::mqtt::refused;
 use crate::retained::{Age, Arrival, ReplayDetector};
 use tidegate_common::event::Event;
 use tidegate_decode::permits::INLINE_COST_MAX;
@@ -206,6 +207,7 @@ impl BridgeWriter {
         in_flight.unacknowledged += jobs.iter().filter(|job| job.message.qos != QoS::AtMostOnce).count();
         let rules = self.upstream.rules();
         let mut cost_since_yield = 0_usize;
+        let mut rejected = 0;
         for mut job in jobs.drain(..) {
             if lanes.iter().map(|lane| lane.batch.bytes()).sum::<usize>() >= ROUND_BYTES_MAX {
                 in_flight.postponed.push(job);
@@ -223,10 +225,12 @@ impl BridgeWriter {
                 Ok(None) => done.push(job),
                 Err(refused) => {
                     self.report.rejected(&job.message.topic, &refused.text);
+                    rejected += u64::from(job.message.qos != QoS::AtMostOnce);
                     done.push(job);
                 }
             }
         }
+        refused::count_bridged(rejected).await;
         self.finish(&done).await;
         lanes.into_iter().filter(|lane| !lane.batch.is_empty()).for_each(|lane| in_flight.submit(lane));
         // The other half of `bridge.in_flight` takes the messages that arrive during the commit.

@@ -17,6 +17,7 @@ pub enum LossKind {
     MqttUnstoredWills,
     JournalDamaged,
     MqttDiscarded,
+    MqttHeld,
     HttpUnfitPosts,
     SparkplugGaps,
     /// Counts only during an outage of the control link. Otherwise the center sees the cause while it lasts.
@@ -101,6 +102,14 @@ impl LossKind {
                 ProblemCode::DataRejected,
                 "MQTT messages were not stored".to_owned(),
                 format!("the gateway rejected {count} for good; \"tidegate devices listen\" shows whose, and why"),
+            ),
+            Self::MqttHeld => (
+                ProblemCode::DataRejected,
+                "MQTT messages were refused".to_owned(),
+                format!(
+                    "the gateway has held {count}, to store them once they are allowed; \"tidegate devices listen\" \
+                     shows whose, and why"
+                ),
             ),
             Self::HttpUnfitPosts => (
                 ProblemCode::DataRejected,

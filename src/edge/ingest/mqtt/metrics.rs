@@ -60,7 +60,7 @@ const TYPES: [&str; 16] = [
 ];
 
 /// Values of the `fate` label, in the order of the [`MessageOutcome`] variants.
-const OUTCOMES: [&str; 4] = ["upstream", "local", "refused", "lost"];
+const OUTCOMES: [&str; 5] = ["upstream", "local", "refused", "lost", "held"];
 
 /// Histogram buckets in seconds, from a commit on a fast disk up to a stalled disk.
 const ACK_BUCKETS_S: [f64; 13] = [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0, 30.0];
@@ -76,6 +76,8 @@ pub enum MessageOutcome {
     Rejected(ForwardErrorKind),
     /// Acknowledged but not stored: the message can never be accepted, and MQTT 3.1.1 has no negative acknowledgment.
     Lost(ForwardErrorKind),
+    /// Refused for the given reason, and held on disk until it is allowed.
+    Held(ForwardErrorKind),
 }
 
 impl MessageOutcome {
@@ -83,7 +85,7 @@ impl MessageOutcome {
     fn is_discarded(self, qos: QoS) -> bool {
         use ForwardErrorKind::{Invalid, Subject, TooLarge, Topic};
         match self {
-            Self::Forwarded | Self::Local => false,
+            Self::Forwarded | Self::Local | Self::Held(_) => false,
             Self::Lost(_) | Self::Rejected(Invalid | TooLarge | Subject | Topic) => true,
             Self::Rejected(_) => qos == QoS::AtMostOnce,
         }
@@ -176,6 +178,11 @@ impl MqttMetrics {
                 self.0.refused[why as usize].inc_by(n);
                 if matches!(outcome, MessageOutcome::Rejected(_)) { 2 } else { 3 }
             }
+            MessageOutcome::Held(why) => {
+                self.0.refused[why as usize].inc_by(n);
+                losses::record(LossKind::MqttHeld, "", n);
+                4
+            }
         };
         self.0.outcomes[qos as usize][at].inc_by(n);
         if outcome.is_discarded(qos) {
@@ -191,7 +198,7 @@ impl MqttMetrics {
         }
     }
 
-    fn count_discarded(&self, n: u64) {
+    pub fn count_discarded(&self, n: u64) {
         self.0.registered.discarded.inc_by(n);
         losses::record(LossKind::MqttDiscarded, "", n);
     }

@@ -25,6 +25,7 @@ mod forward_error;
 pub mod listener;
 pub mod local_publisher;
 pub mod metrics;
+pub mod refused;
 pub mod session_store;
 pub mod shared_broker;
 mod signal;
@@ -91,6 +92,7 @@ pub struct MqttServerState {
     pub forwarder: event_forwarder::EventForwarder,
     /// Receives the command results that devices publish over MQTT.
     pub commands: Commands,
+    pub refused: refused::RefusedMessages,
     pub authenticator: Authenticator,
     /// The server certificate, if TLS is configured.
     pub tls: Option<ServerTls>,
@@ -119,6 +121,7 @@ pub struct MqttContext<'a> {
     pub forwarder: event_forwarder::EventForwarder,
     /// Receives the command results that devices publish over MQTT.
     pub commands: Commands,
+    pub refused: refused::RefusedMessages,
     /// Supplies each lane's backlog for the `$SYS` topics. Not used for storing events.
     pub outbox: Outbox,
     /// Supplies the uplink state of each lane for `$SYS`.
@@ -132,7 +135,8 @@ pub struct MqttContext<'a> {
 impl MqttServerState {
     /// Creates the shared state and starts the broker's background tasks.
     fn new(context: MqttContext<'_>, tasks: &Tasks, metrics: &Metrics) -> Arc<Self> {
-        let MqttContext { config, broker, forwarder, commands, outbox, links, authenticator, tls, http } = context;
+        let MqttContext { config, broker, forwarder, commands, refused, outbox, links, authenticator, tls, http } =
+            context;
         broker.resolve(&forwarder, &outbox.take_recovered_ids());
         let counters = metrics::MqttMetrics::new(metrics);
         let work = shared_broker::BackgroundContext {
@@ -148,6 +152,7 @@ impl MqttServerState {
             broker,
             forwarder,
             commands,
+            refused,
             authenticator,
             tls,
             mqtt: config.mqtt.clone(),

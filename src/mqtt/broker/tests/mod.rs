@@ -259,6 +259,9 @@ impl Site {
         let mut replies = reaction.replies;
         if matches!(published, PublishOutcome::New { .. }) && qos != AtMostOnce {
             replies.extend(self.stored(from, &[(id, Ok(()))]).replies);
+        } else if matches!(published, PublishOutcome::Refused { .. }) && qos != AtMostOnce {
+            assert!(replies.is_empty(), "a refused message is acknowledged before it is held");
+            replies.extend(self.stored(from, &[(id, unfit())]).replies);
         }
         match (qos, &replies[..]) {
             (AtLeastOnce, [Packet::Puback(ack)]) if ack.packet_id == id => Some(ack.reason),

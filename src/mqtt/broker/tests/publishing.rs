@@ -485,7 +485,7 @@ fn oversized_publish_is_answered_in_order_and_not_delivered() {
         let a = site.connect(Connect { version, ..lasting("a") });
         site.subscribe(a, vec![filter("#", AtMostOnce)]);
         let large = |site: &mut Site, publish: Publish| {
-            let (topic, reaction) = site.broker.publish_oversized(site.now, a, publish);
+            let (topic, _, reaction) = site.broker.publish_oversized(site.now, a, publish);
             (topic.unwrap(), site.shell(reaction).replies)
         };
         let (first, _) = site.publish(a, Publish { packet_id: Some(pid(1)), ..message("first", AtLeastOnce, "x") });
@@ -495,7 +495,11 @@ fn oversized_publish_is_answered_in_order_and_not_delivered() {
             assert_eq!(large(&mut site, publish), ("t".into(), vec![]), "it waits for the first");
         }
         assert_eq!(large(&mut site, message("t", AtMostOnce, "")), ("t".into(), vec![]));
-        let reaction = site.stored(a, &[(pid(1), Ok(()))]);
+        let mut reaction = site.stored(a, &[(pid(1), Ok(()))]);
+        if version == Version::V311 {
+            assert_eq!(reaction.replies.len(), 1, "the others wait until they are counted");
+            reaction.replies.extend(site.stored(a, &[(pid(2), unfit()), (pid(3), unfit())]).replies);
+        }
         let expected = [
             Packet::Puback(ack(pid(1))),
             Packet::Puback(outbound::ack(pid(2), reason)),
@@ -514,9 +518,9 @@ fn oversized_publish_still_registers_its_topic_alias() {
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("t", AtMostOnce)]);
     let alias = |publish| with(publish, |p| p.topic_alias = NonZeroU16::new(1));
-    let (topic, _) = site.broker.publish_oversized(site.now, a, alias(message("t", AtLeastOnce, "")));
+    let (topic, ..) = site.broker.publish_oversized(site.now, a, alias(message("t", AtLeastOnce, "")));
     assert_eq!(topic.as_deref(), Some("t"));
-    let (topic, _) = site.broker.publish_oversized(site.now, a, alias(message("", AtMostOnce, "")));
+    let (topic, ..) = site.broker.publish_oversized(site.now, a, alias(message("", AtMostOnce, "")));
     assert_eq!(topic.as_deref(), Some("t"));
     site.publish(a, alias(message("", AtMostOnce, "2")));
     assert_eq!(site.payloads(a), ["2"]);

@@ -87,6 +87,7 @@ pub struct Members {
     /// The number of IDs that have joined each shard.
     shards: BTreeMap<Shard, usize>,
     unheard: BTreeMap<GatewayName, UnheardMachine>,
+    accepted_held: BTreeMap<GatewayName, String>,
     /// The time of the backup that was restored last, in Unix milliseconds.
     backup_ms: Option<u64>,
     /// The effects of the record that is being applied.
@@ -155,7 +156,8 @@ impl Members {
                     self.unheard.entry(name.clone()).or_insert(UnheardMachine { key, backup_ms });
                 }
             }
-            Change::Accounted { gateways } => {
+            Change::Accounted { gateways, held } => {
+                self.accepted_held.extend(held);
                 for name in &gateways {
                     self.unheard.remove(name);
                 }
@@ -166,6 +168,11 @@ impl Members {
 
     pub fn get(&self, gateway: &GatewayName) -> Option<&Gateway> {
         self.gateways.get(gateway)
+    }
+
+    /// Returns the ID of the newest message that `gateway` held when an operator last accepted that.
+    pub fn accepted_held(&self, gateway: &GatewayName) -> Option<&str> {
+        self.accepted_held.get(gateway).map(String::as_str)
     }
 
     /// Returns the ID of the gateway that an operator has given `name`.

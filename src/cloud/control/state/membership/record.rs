@@ -107,6 +107,9 @@ pub enum Change {
     /// These gateways have reported since a restore, or an operator no longer waits for that.
     Accounted {
         gateways: Vec<GatewayName>,
+        /// An operator no longer waits for the messages that these gateways hold. Each has the ID of its newest one.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        held: BTreeMap<GatewayName, String>,
     },
     /// Takes the place of a record that the topic has lost.
     RevokedAgain(Box<Revocation>),

@@ -10,6 +10,7 @@ use tidegate_fleet::device_configs::SetStatus;
 use tidegate_fleet::health::Health;
 use tidegate_fleet::parts::Stamps;
 use tidegate_fleet::raw::RawStatus;
+use tidegate_fleet::refused::RefusedStatus;
 use tidegate_fleet::report::{FetchProgress, LaneBacklog, LaneProgress, ModelStatus};
 
 /// Maximum time between two checks for changes.
@@ -36,6 +37,7 @@ pub struct Summary {
     condition: Condition,
     positions: Vec<LanePosition>,
     raw: Option<RawStatus>,
+    refused: Option<RefusedStatus>,
     progress_interval: Duration,
 }
 
@@ -47,6 +49,7 @@ struct Condition {
     is_signed: bool,
     backlogs: Vec<BacklogLevel>,
     lost_events: u64,
+    holds_messages: bool,
     downloads: Vec<FetchProgress>,
     problems: Vec<String>,
     parts: Option<Stamps>,
@@ -99,6 +102,7 @@ impl Summary {
             is_signed,
             backlogs: backlogs.iter().map(backlog).collect(),
             lost_events: progress.iter().flat_map(|lane| &lane.losses).map(|loss| loss.events).sum(),
+            holds_messages: false,
             problems: Vec::new(),
             parts: None,
             device_configs: None,
@@ -114,6 +118,7 @@ impl Summary {
             condition,
             positions: progress.iter().map(position).collect(),
             raw: None,
+            refused: None,
             progress_interval: uplink.progress_interval(),
         }
     }
@@ -125,6 +130,8 @@ impl Summary {
         self.condition.parts.clone_from(&health.parts);
         self.condition.device_configs.clone_from(&health.device_configs);
         self.raw = health.raw;
+        self.refused.clone_from(&health.refused);
+        self.condition.holds_messages = health.refused.as_ref().is_some_and(|refused| refused.held > 0);
         self.condition.trial_waits = health.trial_waits;
         self.condition.undelivered_alerts = health.alerts.as_ref().map(AlertOutline::of).filter(|it| !it.is_delivered);
         self
@@ -235,7 +242,8 @@ impl Heartbeats {
         if summary.condition != sent.condition || ends_before_next_check(summary.condition.heartbeat_interval) {
             return true;
         }
-        let has_progressed = summary.positions != sent.positions || summary.raw != sent.raw;
+        let has_progressed =
+            summary.positions != sent.positions || summary.raw != sent.raw || summary.refused != sent.refused;
         if has_progressed && ends_before_next_check(summary.progress_interval) {
             return true;
         }

@@ -23,6 +23,7 @@ use super::status::BridgeReporter;
 use super::store::StoreJob;
 use super::subscriptions::{SessionFilters, SubscriptionRecord, Subscriptions};
 use super::window::{AckWindow, ArrivalKind, MessageTicket};
+use crate::mqtt::refused;
 use tidegate_common::net::{Failure, Outage, ProxyRule, Retry, RetrySchedule};
 use tidegate_common::sys::blocking::spawn_blocking;
 use tidegate_common::sys::random;
@@ -407,12 +408,15 @@ impl BridgeSession {
     /// Drops an oversized message and schedules its acknowledgment in arrival order.
     fn reject_oversized(&mut self, delivery: &IncomingPublish, bytes: usize) {
         let IncomingPublish { handle, dup, message } = delivery;
+        let is_wanted = self.subscriptions.admit(&message.topic);
         if let Some(handle) = *handle
             && let ArrivalKind::New(ticket) = self.window.arrived(handle, *dup, digest(message))
         {
+            // The count is written at once, but this task must not wait for its sync.
+            drop(refused::count_bridged(u64::from(is_wanted)));
             self.window.stored(ticket);
         }
-        if !self.subscriptions.admit(&message.topic) {
+        if !is_wanted {
             return;
         }
         let why =

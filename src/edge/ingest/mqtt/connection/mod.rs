@@ -11,6 +11,7 @@ mod appends;
 mod closing;
 mod command_results;
 mod final_read;
+mod holding;
 mod late_appends;
 mod opening;
 mod output;
@@ -41,6 +42,7 @@ use appends::{AppendOutcome, InFlightAppends};
 use closing::ClosingState;
 use command_results::{CommandResultStored, InFlightResults};
 use final_read::{FinalRead, Socket};
+use holding::{InFlightRefusals, RefusalsSaved};
 use output::Output;
 use reading::{CostlyMessages, ThrottledInput};
 use tidegate_common::observe::limit::Limit;
@@ -70,6 +72,8 @@ struct Connection {
     guard: Option<ConnectionGuard>,
     revoked: Pin<Box<WaitForCancellationFutureOwned>>,
     origin: MessageOrigin,
+    /// The hash of an anonymous client's user name, or empty.
+    user_hash: Box<str>,
     /// Keep-alive timeout: 1.5 times the client's keep-alive interval, or `None` if disabled.
     keep_alive_timeout: Option<Duration>,
     /// Time of the last read from the client.
@@ -86,6 +90,7 @@ struct Connection {
     costly: Option<Box<CostlyMessages>>,
     appends: InFlightAppends,
     results: InFlightResults,
+    unsaved: InFlightRefusals,
     /// Memory reserved for messages that are not acknowledged yet.
     ///
     /// Acknowledgments are sent in order, so this includes stored messages that are waiting for earlier ones.
@@ -120,6 +125,7 @@ enum Input {
     Revoked,
     AppendFinished(AppendOutcome),
     CommandResultStored(CommandResultStored),
+    RefusalsSaved(RefusalsSaved),
     Durable(Result<(), JournalError>),
     Written(io::Result<()>),
     Deliver,
@@ -162,6 +168,9 @@ impl Connection {
         }
         if let Poll::Ready(stored) = self.results.poll(cx) {
             return Poll::Ready(Input::CommandResultStored(stored));
+        }
+        if let Poll::Ready(saved) = self.unsaved.poll(cx) {
+            return Poll::Ready(Input::RefusalsSaved(saved));
         }
         if let Poll::Ready(result) = self.poll_durable(cx) {
             return Poll::Ready(Input::Durable(result));
@@ -247,7 +256,7 @@ impl Connection {
     }
 
     fn has_capacity(&self) -> bool {
-        let is_free = self.journal_capacity.is_none() && !self.is_out_of_memory;
+        let is_free = self.journal_capacity.is_none() && !self.is_out_of_memory && self.unsaved.has_capacity();
         is_free && self.appends.has_capacity() && self.results.has_capacity() && self.output.has_capacity()
     }
 
@@ -267,6 +276,7 @@ impl Connection {
             }
             Input::AppendFinished(outcome) => self.handle_append_outcome(outcome),
             Input::CommandResultStored(stored) => self.handle_command_result(stored),
+            Input::RefusalsSaved(saved) => self.handle_refusals_saved(saved),
             Input::Durable(Ok(())) => self.output.release(self.handle.journal().durable_now()),
             // The journal records that the deferred replies confirm are not durable, and may never be.
             Input::Durable(Err(e)) => {
@@ -446,6 +456,7 @@ impl Connection {
         }
         let finished = self.appends.has_only_deferred()
             && self.results.is_empty()
+            && self.unsaved.is_empty()
             && (self.write_closed || self.output.waits_for().is_none());
         let is_delayed = !self.write_closed && end.is_delayed();
         if (!finished || is_delayed) && !late {

@@ -15,11 +15,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::appends::InFlightAppends;
 use super::command_results::InFlightResults;
 use super::final_read::FINAL_READ_MAX;
+use super::holding::InFlightRefusals;
 use super::output::Output;
 use super::{Connection, TIMER_IDLE, closing, reading, replies};
 use crate::memory_budget::MemoryReservation;
 use crate::mqtt::MqttServerState;
-use crate::mqtt::shared_broker::ConnectionEffects;
+use crate::mqtt::shared_broker::{ConnectionEffects, ConnectionHandle};
 use crate::mqtt::transport::{Transport, TransportKind};
 use crate::mqtt::websocket;
 use crate::port::Port;
@@ -140,11 +141,7 @@ async fn handshake(
         return Err(error);
     }
     let user_hash = anonymous_user_hash(&connect, &identity);
-    let handle = shared.broker.register_connection();
-    let who = ClientIdentity { owner: identity.name().into(), rules: Arc::new(identity.clone()) };
-    // Stay well below the connect timeout, or the client would be cut off, reconnect and wait again.
-    let max_wait = PREVIOUS_MAX.min(shared.mqtt.connect_timeout / 2);
-    let effects = handle.connect(connect, who, Instant::now() + max_wait).await;
+    let (handle, effects) = register(&shared, connect, &identity).await;
     let Some(connack) = accepted(&effects) else {
         let (answer, error) = rejected(&shared, &identity, &client, effects);
         send_refusal(&mut pending.stream, answer, version).await;
@@ -153,10 +150,11 @@ async fn handshake(
     let client = connack.assigned_client_id.clone().unwrap_or(client);
     let keep_alive_s = connack.server_keep_alive_s.unwrap_or(requested_keep_alive_s);
     let PendingConnection { stream, decoder, input, .. } = pending;
-    let origin = shared.forwarder.origin(identity.name(), &client).with_user_hash(user_hash);
+    let origin = shared.forwarder.origin(identity.name(), &client).with_user_hash(user_hash.clone());
     let mut connection = Box::new(Connection {
         unacked_reservation: shared.inbound.reserve_for(identity.sender()),
         origin: origin.authorized_by(&shared.authenticator, &identity, version),
+        user_hash: user_hash.into(),
         handle,
         stream,
         decoder,
@@ -173,6 +171,7 @@ async fn handshake(
         undecoded: false,
         appends: InFlightAppends::default(),
         results: InFlightResults::default(),
+        unsaved: InFlightRefusals::default(),
         is_out_of_memory: false,
         output: Output::new(version, packet_max, &shared.outbound),
         required_position: None,
@@ -190,6 +189,20 @@ async fn handshake(
     });
     start(&mut connection, effects);
     Ok(connection)
+}
+
+/// Registers the connection with the broker, and passes its CONNECT on.
+async fn register(
+    shared: &MqttServerState,
+    connect: Connect,
+    identity: &Identity,
+) -> (ConnectionHandle, ConnectionEffects) {
+    let handle = shared.broker.register_connection();
+    let who = ClientIdentity { owner: identity.name().into(), rules: Arc::new(identity.clone()) };
+    // Stay well below the connect timeout, or the client would be cut off, reconnect and wait again.
+    let max_wait = PREVIOUS_MAX.min(shared.mqtt.connect_timeout / 2);
+    let effects = handle.connect(connect, who, Instant::now() + max_wait).await;
+    (handle, effects)
 }
 
 /// Sends the CONNACK, and handles the packets that arrived together with the CONNECT.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::Connection;
 use super::appends::AppendBatch;
+use super::holding::RefusalBatch;
 use crate::memory_budget::MemoryReservation;
 use crate::mqtt::event_forwarder::{ForwardError, ForwardErrorKind, ForwardingRules, MessageEvents};
 use crate::mqtt::metrics::MessageOutcome;
@@ -114,6 +115,8 @@ struct AcceptedMessage {
     name: Option<EventId>,
     qos: QoS,
     id: Option<PacketId>,
+    /// Set if the broker has refused the message, and cannot tell its sender.
+    refusal: Option<ReasonCode>,
 }
 
 /// Messages that the broker has accepted, and that must wait for a decode permit to become events.
@@ -382,7 +385,9 @@ impl Connection {
                         let qos = publish.qos;
                         let id = publish.packet_id;
                         let why = ForwardError::oversized(bytes, packet_max);
-                        if let Some(topic) = broker.publish_oversized(*publish) {
+                        let (topic, published) = broker.publish_oversized(*publish);
+                        new.extend(accepted_message(published, qos, id));
+                        if let Some(topic) = topic {
                             refused.extend(id.map(|id| (id, why.text.clone())));
                             oversized.push((topic, qos, id, why));
                         }
@@ -398,15 +403,19 @@ impl Connection {
             }
             new
         });
-        for wait in over_quota {
-            self.shared.authenticator.record_denied_action(&self.identity, &DeniedAction::Quota(wait));
-        }
+        self.audit_over_quota(over_quota);
         for (topic, qos, id, why) in &oversized {
             self.count_rejected(topic, *qos, *id, why);
         }
         self.forward_accepted(new, effects, now);
         if disconnected {
             self.end(ReasonCode::SUCCESS, "");
+        }
+    }
+
+    fn audit_over_quota(&self, exceeded: Vec<QuotaExceeded>) {
+        for wait in exceeded {
+            self.shared.authenticator.record_denied_action(&self.identity, &DeniedAction::Quota(wait));
         }
     }
 
@@ -456,7 +465,12 @@ impl Connection {
         let mut done: Vec<(PacketId, Result<(), StoreFailure>)> = Vec::new();
         let mut batches: Vec<AppendBatch> = Vec::new();
         let expected_bytes = new.iter().map(|new| new.message.payload.len() + ATTRIBUTES_BYTES).sum();
-        for AcceptedMessage { message, name, qos, id } in new {
+        let mut refusals = RefusalBatch::default();
+        for AcceptedMessage { message, name, qos, id, refusal } in new {
+            if let Some(reason) = refusal {
+                self.add_refused(&mut refusals, &message, id, name, reason);
+                continue;
+            }
             if self.results.try_start(&self.shared.commands, &message, qos, id) {
                 continue;
             }
@@ -489,6 +503,9 @@ impl Connection {
                     self.shared.counters.count_outcome(qos, MessageOutcome::Local, 1);
                     done.extend(id.map(|id| (id, Ok(()))));
                 }
+                Err(refused) if self.is_untold(&refused) => {
+                    self.add_unstorable(&mut refusals, &message, id, name, &refused);
+                }
                 Err(refused) => {
                     self.count_rejected(&message.topic, qos, id, &refused);
                     done.extend(id.map(|id| (id, Err(refused.to_store_failure()))));
@@ -499,6 +516,7 @@ impl Connection {
         if !done.is_empty() {
             self.stored(&done);
         }
+        self.save_refusals(refusals);
         batches.retain(|load| !load.batch.is_empty());
         for mut load in batches {
             load.batch.shrink();
@@ -534,7 +552,10 @@ fn grows(packet: &Packet) -> bool {
 
 fn accepted_message(published: PublishOutcome, qos: QoS, id: Option<PacketId>) -> Option<AcceptedMessage> {
     match published {
-        PublishOutcome::New { message, name } => Some(AcceptedMessage { message, name, qos, id }),
+        PublishOutcome::New { message, name } => Some(AcceptedMessage { message, name, qos, id, refusal: None }),
+        PublishOutcome::Refused { message, name, reason } => {
+            Some(AcceptedMessage { message, name, qos, id, refusal: Some(reason) })
+        }
         PublishOutcome::Answered | PublishOutcome::Pending => None,
     }
 }

@@ -3,14 +3,17 @@
 use super::Connection;
 use super::appends::AppendOutcome;
 use super::command_results::CommandResultStored;
+use super::holding::{RefusalBatch, RefusalsSaved};
 use crate::mqtt::MqttServerState;
 use crate::mqtt::event_forwarder::{ForwardError as Refusal, ForwardErrorKind};
 use crate::mqtt::metrics::MessageOutcome;
+use crate::mqtt::refused::{Disposal, HeldMessage};
 use crate::mqtt::shared_broker::ConnectionEffects;
 use crate::traffic::Outcome;
+use tidegate_common::sys::event_ids;
 use tidegate_identity::{Authenticator, DeniedAction, Identity};
 use tidegate_mqtt::broker::record::AppMessage;
-use tidegate_mqtt::broker::{DeniedOperation, RefusedPublish, StoreFailure};
+use tidegate_mqtt::broker::{Authority as _, DeniedOperation, EventId, RefusedPublish, StoreFailure};
 use tidegate_mqtt::packet::{Packet, PacketId, QoS, ReasonCode, Version};
 
 /// Estimated memory per unacknowledged message, in bytes: the broker's state plus a possible reason string.
@@ -181,6 +184,11 @@ impl Connection {
         }
         let Some(id) = id else { return };
         if let Err(refused) = &result {
+            if self.is_untold(refused) {
+                let mut refusals = RefusalBatch::default();
+                refusals.add_dropped(Some(id), refused.kind);
+                return self.save_refusals(refusals);
+            }
             self.reason_strings.push((id, refused.text.clone()));
         }
         self.stored(&[(id, result.map_err(|refused| refused.to_store_failure()))]);
@@ -204,26 +212,27 @@ impl Connection {
         refused.report(&self.identity, 1);
         let is_permanent = refused.to_store_failure().is_permanent;
         if is_permanent {
-            let client = self.origin.client();
-            let why = &refused.text;
-            let topic: String = topic.chars().take(TOPIC_CHARS_MAX).collect();
-            self.shared.authenticator.record_denied_action(
-                &self.identity,
-                &DeniedAction::Event(&format!("client {client:?}, topic {topic:?}: {why}")),
-            );
-            if self.shared.dropped.should_log(&format!("{client} {topic}")) {
-                tracing::warn!(
-                    client,
-                    topic,
-                    why,
-                    "dropped a message that can never be stored (for example, because it is too large)"
-                );
-            }
+            let line = "dropped a message that can never be stored (for example, because it is too large)";
+            self.log_rejected(topic, refused, line);
         }
         self.count_unstored(qos, refused.kind, is_permanent && id.is_some());
     }
 
-    /// Counts and logs a message that the broker dropped because of its topic.
+    /// Writes `line` to the log, and the rejection to the audit log.
+    fn log_rejected(&self, topic: &str, refused: &Refusal, line: &str) {
+        let client = self.origin.client();
+        let why = &refused.text;
+        let topic: String = topic.chars().take(TOPIC_CHARS_MAX).collect();
+        self.shared.authenticator.record_denied_action(
+            &self.identity,
+            &DeniedAction::Event(&format!("client {client:?}, topic {topic:?}: {why}")),
+        );
+        if self.shared.dropped.should_log(&format!("{client} {topic}")) {
+            tracing::warn!(client, topic, why, "{line}");
+        }
+    }
+
+    /// Counts and logs a message that the broker refused because of its topic.
     fn count_refused_topic(&self, message: &RefusedPublish) {
         let client = self.origin.client();
         let why = message.why;
@@ -234,14 +243,17 @@ impl Connection {
                 client,
                 topic,
                 why,
-                "dropped an MQTT message because publishing to its topic is not allowed"
+                "refused an MQTT message because publishing to its topic is not allowed"
             );
         }
         let rules = self.shared.forwarder.rules();
         if rules.tap().wants(&message.topic) {
             rules.tap().record(self.origin.to_sampled(), &message.topic, &message.payload, Outcome::Refused(why));
         }
-        self.count_unstored(message.qos, ForwardErrorKind::Topic, message.qos != QoS::AtMostOnce);
+        // In MQTT 3.1.1, the message counts once it is held or dropped.
+        if self.decoder.version() != Some(Version::V311) {
+            self.count_unstored(message.qos, ForwardErrorKind::Topic, false);
+        }
     }
 
     /// Updates the metrics for a message that was not stored in the outbox.
@@ -252,5 +264,116 @@ impl Connection {
         let is_lost = is_answered && self.decoder.version() == Some(Version::V311);
         let outcome = if is_lost { MessageOutcome::Lost(kind) } else { MessageOutcome::Rejected(kind) };
         self.shared.counters.count_outcome(qos, outcome, 1);
+    }
+
+    /// Adds a message that the broker has refused with `reason`.
+    pub(super) fn add_refused(
+        &self,
+        batch: &mut RefusalBatch,
+        message: &AppMessage,
+        id: Option<PacketId>,
+        name: Option<EventId>,
+        reason: ReasonCode,
+    ) {
+        // Commands and their results only make sense at once.
+        let is_about_command = self.shared.authenticator.is_operator_topic(&message.topic)
+            || self.shared.commands.result_topic(&message.topic).is_some();
+        if reason == ReasonCode::QUOTA_EXCEEDED {
+            // The message was oversized, and has been counted in the metrics as such.
+            batch.add_dropped(id, ForwardErrorKind::TooLarge);
+        } else if reason == ReasonCode::NOT_AUTHORIZED && !is_about_command {
+            self.add_held(batch, message, id, name, ForwardErrorKind::Topic);
+        } else {
+            self.count_unstored(message.qos, ForwardErrorKind::Topic, id.is_some());
+            batch.add_dropped(id, ForwardErrorKind::Topic);
+        }
+    }
+
+    /// Returns whether `error` refuses a message for good, and the client's protocol cannot say so.
+    pub(super) fn is_untold(&self, error: &Refusal) -> bool {
+        error.to_store_failure().is_permanent && self.decoder.version() == Some(Version::V311)
+    }
+
+    /// Adds a message that the broker has accepted, but that gives no event.
+    pub(super) fn add_unstorable(
+        &self,
+        batch: &mut RefusalBatch,
+        message: &AppMessage,
+        id: Option<PacketId>,
+        name: Option<EventId>,
+        error: &Refusal,
+    ) {
+        if error.reason == ReasonCode::PAYLOAD_FORMAT_INVALID {
+            self.log_rejected(&message.topic, error, "holding an MQTT message whose payload does not fit its mapping");
+            self.add_held(batch, message, id, name, error.kind);
+        } else {
+            self.count_rejected(&message.topic, message.qos, id, error);
+            batch.add_dropped(id, error.kind);
+        }
+    }
+
+    /// Adds a message that another permission or mapping can make an event.
+    fn add_held(
+        &self,
+        batch: &mut RefusalBatch,
+        message: &AppMessage,
+        id: Option<PacketId>,
+        name: Option<EventId>,
+        kind: ForwardErrorKind,
+    ) {
+        if message.qos == QoS::AtMostOnce && !self.shared.refused.has_capacity() {
+            return self.count_unstored(message.qos, kind, false);
+        }
+        self.shared.counters.count_outcome(message.qos, MessageOutcome::Held(kind), 1);
+        let client = self.origin.client();
+        let stable_id = name.and_then(|name| self.shared.forwarder.event_source_and_id(client, name)).map(|(_, id)| id);
+        let may_be_repeat = stable_id.is_some();
+        let message = HeldMessage {
+            id: stable_id.unwrap_or_else(event_ids::next),
+            device: self.identity.name().to_owned(),
+            client: client.to_owned(),
+            user_hash: self.user_hash.to_string(),
+            topic: message.topic.to_string(),
+            payload: message.payload.to_vec(),
+            is_acknowledged: id.is_some(),
+            arrival: self.shared.refused.arrival(),
+        };
+        batch.refusals.push(Disposal::Hold { message, may_be_repeat });
+        batch.ids.extend(id);
+    }
+
+    /// Writes `batch` to the journal. Its acknowledgments follow in [`Self::handle_refusals_saved`].
+    pub(super) fn save_refusals(&mut self, RefusalBatch { refusals, ids }: RefusalBatch) {
+        if refusals.is_empty() {
+            return;
+        }
+        let store = self.shared.refused.clone();
+        match store.record(refusals) {
+            Ok((position, evicted)) => {
+                self.shared.counters.count_discarded(evicted);
+                if !ids.is_empty() {
+                    let saving = async move { RefusalsSaved { ids, result: store.confirm(position).await } };
+                    self.unsaved.push(saving);
+                }
+            }
+            Err(error) => self.handle_refusals_saved(RefusalsSaved { ids, result: Err(error) }),
+        }
+    }
+
+    /// Acknowledges the messages. If they are not on disk, closes the connection, so that the client sends them again.
+    pub(super) fn handle_refusals_saved(&mut self, RefusalsSaved { ids, result }: RefusalsSaved) {
+        if ids.is_empty() {
+            return;
+        }
+        let failure = match result {
+            Ok(()) => StoreFailure::permanent(ReasonCode::UNSPECIFIED),
+            Err(error) => {
+                let error = Refusal::new(ForwardErrorKind::Disk, error.to_string());
+                self.end(error.reason, &error.text);
+                error.to_store_failure()
+            }
+        };
+        let results: Vec<_> = ids.into_iter().map(|id| (id, Err(failure))).collect();
+        self.stored(&results);
     }
 }

@@ -114,10 +114,10 @@ impl BrokerGuard<'_> {
         published
     }
 
-    pub fn publish_oversized(&mut self, publish: Publish) -> Option<Arc<str>> {
-        let (topic, effects) = self.broker.publish_oversized(self.now, self.connection, publish);
+    pub fn publish_oversized(&mut self, publish: Publish) -> (Option<Arc<str>>, PublishOutcome) {
+        let (topic, published, effects) = self.broker.publish_oversized(self.now, self.connection, publish);
         self.add(effects);
-        topic
+        (topic, published)
     }
 
     pub fn packet(&mut self, packet: Packet) {
