@@ -58,7 +58,7 @@ impl Sender<'_> {
         let mut first = true;
         while bytes < max_bytes {
             self.router().deliver_retained(now, slot, std::mem::take(&mut first), &mut steps, &mut effects);
-            let Some(from) = self.sessions.table.get(slot).and_then(next) else {
+            let Some(from) = self.sessions.table.get(slot).and_then(|session| next(self.sessions, session)) else {
                 if let Some(connection) = self.sessions.table.get_mut(slot).and_then(|s| s.connection.as_mut()) {
                     connection.awake = steps == 0;
                 }
@@ -276,9 +276,9 @@ impl Sender<'_> {
 /// Chooses the queue from which to send a client's next message, and returns an upper bound on the packet size.
 ///
 /// The older message goes first, unless too many QoS 1 and 2 messages are in flight. In that case QoS 0 is chosen.
-fn next(session: &ClientSession) -> Option<(QueueKind, usize)> {
+fn next(sessions: &Sessions, session: &ClientSession) -> Option<(QueueKind, usize)> {
     let connection = session.connection.as_ref()?;
-    let open = session.outgoing.in_flight.len() < connection.window;
+    let open = !sessions.is_window_full(session);
     let reliable = session.outgoing.queue.front().filter(|_| open);
     match (reliable, connection.unreliable.messages.front()) {
         (Some(reliable), Some(unreliable)) if unreliable.id < reliable.id => {

@@ -3,6 +3,9 @@
 //! Each connected session may queue [`Limits::guaranteed_bytes`](super::Limits) for free. Anything beyond that, and
 //! everything queued for offline clients, counts against [`Limits::max_total_bytes`](super::Limits). When that budget
 //! is exhausted, the largest queues lose messages, starting with those of offline clients.
+//!
+//! Connected clients have that priority only for half of the budget, because they may never acknowledge. Beyond it,
+//! their queues lose messages first, and each gets little more in flight.
 
 use std::collections::BTreeSet;
 
@@ -56,6 +59,16 @@ impl SessionUsage {
     }
 }
 
+/// The session for whose new message others must make room.
+#[derive(Clone, Copy, Default)]
+struct Requester {
+    /// Its bytes that count against `max_total_bytes`, with that message.
+    charge: usize,
+    is_offline: bool,
+    /// Whether it is connected, and already has more than its guaranteed bytes.
+    has_backlog: bool,
+}
+
 /// Tracks the memory used by all sessions, and sorts their queues by size so that messages can be dropped from the
 /// largest first.
 #[derive(Debug, Default)]
@@ -63,6 +76,8 @@ pub(super) struct QueueBudget {
     pub messages: usize,
     pub bytes: usize,
     pub charge: usize,
+    /// The part of `charge` that connected sessions have.
+    connected_charge: usize,
     /// Memory used by subscriptions, wills and other session state apart from messages, in bytes. Each session's
     /// guaranteed allowance is not counted.
     pub state_bytes: usize,
@@ -84,6 +99,8 @@ impl QueueBudget {
         self.messages = self.messages - old.messages + new.messages;
         self.bytes = self.bytes - old.bytes + new.bytes;
         self.charge = self.charge - old.charge + new.charge;
+        let connected = |usage: &SessionUsage| if usage.offline { 0 } else { usage.charge };
+        self.connected_charge = self.connected_charge - connected(&old) + connected(&new);
         let queue = |b: &SessionUsage| (b.charge > 0 && b.messages > 0).then_some((b.offline, b.charge, slot));
         let unreliable = |b: &SessionUsage| (b.charge > 0 && b.unreliable > 0).then_some((b.unreliable, slot));
         replace(&mut self.queues, queue(&old), queue(&new));
@@ -142,7 +159,12 @@ impl Sessions {
             if more == 0 || self.queue_budget.charge + more <= max {
                 return true;
             }
-            if more > max || !self.evict(now, usage.charge + more, reliable, effects) {
+            let requester = Requester {
+                charge: usage.charge + more,
+                is_offline: usage.offline,
+                has_backlog: !usage.offline && usage.charge > 0,
+            };
+            if more > max || !self.evict(now, requester, reliable, effects) {
                 return false;
             }
         }
@@ -150,26 +172,50 @@ impl Sessions {
 
     /// Evicts messages until usage is within the budget, for example after a disconnect or a lowered limit.
     pub(super) fn enforce_queue_budget(&mut self, now: Millis, effects: &mut BrokerEffects) {
-        while self.queue_budget.charge > self.limits.max_total_bytes && self.evict(now, 0, true, effects) {}
+        let nobody = Requester::default();
+        while self.queue_budget.charge > self.limits.max_total_bytes && self.evict(now, nobody, true, effects) {}
     }
 
-    /// Drops the oldest message of the largest queue to free memory. Tries QoS 0 queues first, then offline clients,
-    /// then clients using more than `charge` bytes.
-    fn evict(&mut self, now: Millis, charge: usize, reliable: bool, effects: &mut BrokerEffects) -> bool {
+    /// Returns `true` if `session` must acknowledge a message before it gets another. Messages in flight cannot be evicted.
+    pub(super) fn is_window_full(&self, session: &ClientSession) -> bool {
+        let in_flight = &session.outgoing.in_flight;
+        let bytes = || in_flight.iter().map(OutgoingDelivery::bytes).sum::<usize>();
+        session.connection.as_ref().is_none_or(|connection| in_flight.len() >= connection.window)
+            || self.are_connected_over_half(0) && bytes() > self.limits.guaranteed_bytes
+    }
+
+    /// Returns `true` if connected sessions use more than half of the budget, with `more_bytes`.
+    pub(super) fn are_connected_over_half(&self, more_bytes: usize) -> bool {
+        self.queue_budget.connected_charge + more_bytes > self.limits.max_total_bytes / 2
+    }
+
+    /// Returns the QoS 1 and 2 queue that must lose a message for `requester`.
+    fn victim(&self, requester: Requester) -> Option<Slot> {
+        let queues = &self.queue_budget.queues;
+        let can_lose = |slot| self.table.get(slot).is_some_and(|session| session.outgoing.oldest_unsent().is_some());
+        if self.are_connected_over_half(0) {
+            let mut connected = queues.range(..(true, 0, 0)).rev().take(VICTIMS_MAX);
+            let found = connected
+                .find(|(_, bytes, slot)| (requester.is_offline || *bytes > requester.charge) && can_lose(*slot));
+            if found.is_some() || requester.has_backlog {
+                return found.map(|(.., slot)| *slot);
+            }
+        }
+        let mut largest = queues.iter().rev().take(VICTIMS_MAX);
+        let found =
+            largest.find(|(is_offline, bytes, slot)| (*is_offline || *bytes > requester.charge) && can_lose(*slot));
+        found.map(|(.., slot)| *slot)
+    }
+
+    /// Drops the oldest message of a large queue to free memory. Tries QoS 0 queues first.
+    fn evict(&mut self, now: Millis, requester: Requester, reliable: bool, effects: &mut BrokerEffects) -> bool {
         if let Some(&(_, slot)) = self.queue_budget.unreliable.last() {
             return self.drop_unreliable(slot);
         }
         if !reliable {
             return false;
         }
-        let may_lose = |&&(absent, bytes, _): &&(bool, usize, Slot)| absent || bytes > charge;
-        let largest = self.queue_budget.queues.iter().rev().take(VICTIMS_MAX).filter(may_lose);
-        let Some(slot) = largest
-            .map(|&(.., slot)| slot)
-            .find(|slot| self.table.get(*slot).is_some_and(|session| session.outgoing.oldest_unsent().is_some()))
-        else {
-            return false;
-        };
+        let Some(slot) = self.victim(requester) else { return false };
         let Some(session) = self.table.get_mut(slot) else { return false };
         let Some(delivery) = session.outgoing.drop_oldest() else { return false };
         session.evicted += 1;

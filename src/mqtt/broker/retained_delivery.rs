@@ -299,6 +299,10 @@ impl Router<'_> {
     /// retained messages thus go out one at a time, and wait if nothing can be evicted.
     fn evict_to_fit_retained(&mut self, now: Millis, slot: Slot, bytes: usize, effects: &mut BrokerEffects) -> bool {
         let first = self.sessions.table.get(slot).is_some_and(|session| session.outgoing.len() == 0);
+        // The message might have to wait in the queue, where it could be evicted.
+        if !first && self.sessions.are_connected_over_half(bytes) {
+            return false;
+        }
         // A message larger than the whole budget is sent once the budget is unused.
         let alone = first && self.sessions.queue_budget.charge == 0;
         let fits = alone

@@ -263,6 +263,31 @@ fn full_mqtt_queue_memory_evicts_oldest_messages_of_the_largest_session_queue() 
 }
 
 #[test]
+fn clients_that_never_acknowledge_leave_room_for_offline_queues() {
+    let mut site = Site::with(Limits { max_total_bytes: 200_000, guaranteed_bytes: 3_000, ..limits() });
+    let (absent, p) = pair(&mut site, lasting("absent"), AtLeastOnce);
+    site.lose(absent);
+    let stuck = ["a", "b", "c", "d"].map(|name| site.connect(connect(name)));
+    for client in stuck {
+        site.subscribe(client, vec![filter("flood", AtLeastOnce)]);
+    }
+    // Half of the offline client's messages come when the budget is full.
+    for n in 0..100 {
+        if !(20..80).contains(&n) {
+            site.send(p, message("t", AtLeastOnce, &"x".repeat(2_000)));
+        }
+        site.send(p, message("flood", AtLeastOnce, &"x".repeat(2_000)));
+        for client in stuck {
+            site.taken(client);
+        }
+        assert!(site.broker.counts().queue_budget_bytes <= 200_000);
+    }
+    assert!(site.broker.counts().dropped.total > 0);
+    let (absent, _) = site.resumes(lasting("absent"));
+    assert_eq!(site.receive(absent).len(), 40);
+}
+
+#[test]
 fn in_flight_qos_2_message_is_never_evicted() {
     let mut site = Site::with(Limits { max_total_bytes: 30_000, ..limits() });
     let (s, p) = pair(&mut site, lasting("s"), ExactlyOnce);
