@@ -17,6 +17,7 @@
 
 mod actions;
 mod oracle;
+mod refused;
 mod schedule;
 mod truth;
 mod world;
@@ -49,6 +50,7 @@ fn passes(seed: u64, decks: u64) -> bool {
     let begun = Instant::now();
     let mut scenario = Scenario::start();
     let outcome = catch_unwind(AssertUnwindSafe(|| {
+        refused::send(&mut scenario);
         for step in schedule::draw(seed, decks) {
             println!("  {:5.1} s, day {:4}: {step}", begun.elapsed().as_secs_f64(), scenario.day());
             scenario.take(step);

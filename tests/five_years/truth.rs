@@ -71,12 +71,20 @@ pub struct Truth {
     pub readings: Vec<Reading>,
     /// The readings that a gateway with a full disk has refused. Its rules judge them, but a restart forgets that.
     pub refused: Vec<Reading>,
+    pub refused_messages: RefusedMessages,
     /// The times in which a machine was off or without its link.
     pub absences: Periods,
     pub full_disks: Periods,
     pub last_rollout: Option<Rollout>,
     /// The machine from which each clone has its card.
     originals: BTreeMap<usize, usize>,
+}
+
+/// The numbers of MQTT 3.1.1 messages that each gateway has acknowledged and refused.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RefusedMessages {
+    pub held: u64,
+    pub dropped: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -245,6 +253,7 @@ impl Truth {
             start_ms,
             readings: Vec::new(),
             refused: Vec::new(),
+            refused_messages: RefusedMessages::default(),
             absences: Periods::default(),
             full_disks: Periods::default(),
             last_rollout: None,

@@ -20,7 +20,9 @@ pub fn read(world: &World, truth: &Truth, begun_ms: i64) -> Result<AuditResponse
     let audit: AuditResponse = world.get(PATH)?;
     let Counters { reported_lost, accepted, expired, order_violations, unchecked, .. } = audit.totals.counters;
     assert!(audit.forged.is_empty(), "events of the fleet count as forged: {:?}", audit.forged);
-    assert_eq!([reported_lost, accepted, order_violations, unchecked], [0; 4], "{audit:?}");
+    let refused = || audit.streams.iter().filter(|stream| stream.lane == "_refused");
+    let lost_events = reported_lost - refused().map(|stream| stream.counters.reported_lost).sum::<u64>();
+    assert_eq!([lost_events, accepted, order_violations, unchecked], [0; 4], "{audit:?}");
     for stream in &audit.streams {
         let machine = (0..truth.plant.gateways.len()).find(|machine| name_of(*machine) == stream.gateway);
         let expired_max = machine.filter(|_| stream.lane == "_raw").map_or(0, |machine| truth.expired_max(machine));
@@ -36,6 +38,10 @@ pub fn read(world: &World, truth: &Truth, begun_ms: i64) -> Result<AuditResponse
             require(is_unheard, || format!("false ok: the audit vouches for {name}, which has missed the restore"))?;
         } else if truth.plant.delivers(machine) {
             require(!is_unheard, || format!("{name} has returned, but the audit has not heard of it"))?;
+            let counters = refused().find(|stream| stream.gateway == name).map(|stream| &stream.counters);
+            let named = counters.map_or((0, 0), |counters| (counters.waiting, counters.reported_lost));
+            let sent = truth.refused_messages;
+            require(named == (sent.held, sent.dropped), || format!("false ok: {name} has {sent:?}, but {counters:?}"))?;
         }
         let due = truth.readings_of(machine, Device::Freezer).filter(|reading| truth.is_due(reading, begun_ms)).count();
         let counters = telemetry_of(&audit, &name);

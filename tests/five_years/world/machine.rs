@@ -61,6 +61,10 @@ impl Machine {
             trial_timeout = "2min"
             upgrade_trial = "1min"
 
+            [[mapping]]
+            topic = "misfit/#"
+            payload = "cloudevents"
+
             [[summary]]
             device = "pump"
             every = "15min"
@@ -142,6 +146,11 @@ impl Machine {
             }
             std::thread::sleep(pause_since(begun));
         }
+    }
+
+    /// Publishes a plain number with MQTT 3.1.1, which the gateway must acknowledge.
+    pub fn send_untold(&self, topic: &str) {
+        assert!(mqtt_device::publish_v311(self.mqtt_port, topic).unwrap(), "{} refuses {topic}", self.hardware);
     }
 
     fn post(&self, event: &Value) -> std::io::Result<bool> {

@@ -1,4 +1,4 @@
-//! A device that connects over MQTT 5.0 for each reading.
+//! A device that connects over MQTT for each message.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use serde_json::Value;
 
 use super::PATIENCE;
-use crate::support::mqtt::{Options, Reply, packet, parse, split, text, variable};
+use crate::support::mqtt::{Options, Reply, packet, parse, publish_bytes, split, text, variable};
 
 const PUBLISH_QOS_1: u8 = 0x32;
 const CONTENT_TYPE: u8 = 0x03;
@@ -27,11 +27,20 @@ pub fn publish(port: u16, event: &Value) -> io::Result<bool> {
 
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(PATIENCE))?;
-    Ok(ask(&mut stream, &Options::new(device).bytes())? && ask(&mut stream, &packet(PUBLISH_QOS_1, &body.concat()))?)
+    let publish = packet(PUBLISH_QOS_1, &body.concat());
+    Ok(ask(&mut stream, &Options::new(device).bytes(), true)? && ask(&mut stream, &publish, true)?)
+}
+
+/// Publishes a number with MQTT 3.1.1, and returns whether it was acknowledged.
+pub fn publish_v311(port: u16, topic: &str) -> io::Result<bool> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    let publish = publish_bytes(false, topic, b"1", 1, 1);
+    Ok(ask(&mut stream, &Options::v311("plug").bytes(), false)? && ask(&mut stream, &publish, false)?)
 }
 
 /// Sends a packet, and returns whether the gateway has accepted it.
-fn ask(stream: &mut TcpStream, request: &[u8]) -> io::Result<bool> {
+fn ask(stream: &mut TcpStream, request: &[u8], is_v5: bool) -> io::Result<bool> {
     stream.write_all(request)?;
     let mut received = Vec::new();
     loop {
@@ -39,7 +48,7 @@ fn ask(stream: &mut TcpStream, request: &[u8]) -> io::Result<bool> {
         stream.read_exact(&mut byte)?;
         received.extend(byte);
         let Some((first, body, _)) = split(&received) else { continue };
-        return match parse(first, &body, true) {
+        return match parse(first, &body, is_v5) {
             Reply::Connack { reason, .. } | Reply::Puback { reason, .. } => Ok(reason < FIRST_REFUSAL),
             other => Err(io::Error::other(format!("{other:?}"))),
         };
