@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::device_clock::DeviceClock;
+use crate::device_times::DeviceTimes;
 use tidegate_common::event::Event;
 use tidegate_common::event::time::SENT_TIME;
 use tidegate_decode::payload::time_field::{self, FieldTime};
@@ -40,7 +40,7 @@ struct Inner {
 struct Entry {
     events: u64,
     last: Duration,
-    clock: DeviceClock,
+    times: DeviceTimes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl DeviceActivity {
             evict_oldest_quarter(&mut shard);
             self.0.is_truncated.store(true, Ordering::Relaxed);
         }
-        shard.insert(name.into(), Entry { events: 1, last, clock: DeviceClock::default() });
+        shard.insert(name.into(), Entry { events: 1, last, times: DeviceTimes::default() });
     }
 
     /// Gives a recorded event the time in its data, if it has none of its own.
@@ -94,9 +94,9 @@ impl DeviceActivity {
         let Some(sent) = sent.filter(|sent| event.id_is_ours || !matches!(sent, FieldTime::Local(_))) else { return };
         let time = match self.lock(shard_of(event.key())).get_mut(event.key()) {
             Some(entry) => {
-                entry.clock.date(sent, event.time, i64::try_from(entry.last.as_millis()).unwrap_or(i64::MAX))
+                entry.times.date(sent, event.time, i64::try_from(entry.last.as_millis()).unwrap_or(i64::MAX))
             }
-            None => DeviceClock::default().date(sent, event.time, 0),
+            None => DeviceTimes::default().date(sent, event.time, 0),
         };
         if let Some(time) = time {
             event.time = time;

@@ -9,7 +9,7 @@ pub mod bridge;
 pub mod command_json;
 mod command_results;
 pub mod device_activity;
-mod device_clock;
+mod device_times;
 mod gauge_guard;
 pub mod http;
 pub mod http_settings;

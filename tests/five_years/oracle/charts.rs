@@ -70,18 +70,28 @@ fn check_series(chart: &Chart, readings: &[&Reading], now_ms: i64) -> Verdict {
     let has_last_value = series.number == Some(last.value as f64) && last.is_at(series.at_ms);
     require(has_last_value, || format!("ends with {:?} at {}, and not with {last:?}", series.number, series.at_ms))?;
 
+    // The chart of an offline gateway ends at its last contact, which lies between its last reading and now.
+    let earliest_end_ms = if chart.device.is_gateway_offline { last.time_ms + 1 } else { now_ms };
+    let mut needed_days = compute_days(readings, earliest_end_ms);
     let mut days = compute_days(readings, now_ms);
     for point in &series.points {
         let (start_ms, min, mean, max, count) = *point;
         let day = days.remove(&start_ms).ok_or_else(|| format!("has {point:?} on a day without a value"))?;
         let tolerance = 1e-6 + (day.max - day.min) * day.error_ms as f64 / day.held_ms as f64;
+        let shortest_mean = needed_days.remove(&start_ms).map_or(day.mean(), |needed| needed.mean());
+        let means = shortest_mean.min(day.mean()) - tolerance..shortest_mean.max(day.mean()) + tolerance;
         // Today's mean changes with every moment.
-        let is_mean_right =
-            start_ms == day_of(now_ms) || (mean - day.weighted_sum / day.held_ms as f64).abs() < tolerance;
+        let is_mean_right = start_ms == day_of(now_ms) || means.contains(&mean);
         let is_right = (min, max) == day.arrived.unwrap_or((day.min, day.max)) && count == day.count && is_mean_right;
         require(is_right, || format!("has {point:?} for {day:?}"))?;
     }
-    require(days.is_empty(), || format!("lacks {days:?}"))
+    require(needed_days.is_empty(), || format!("lacks {needed_days:?}"))
+}
+
+impl Day {
+    fn mean(&self) -> f64 {
+        self.weighted_sum / self.held_ms as f64
+    }
 }
 
 /// Returns the days that have a value, by their starts.

@@ -24,15 +24,15 @@ const STUCK_MS_MIN: i64 = MINUTE_MS;
 
 /// What a device's earlier events have shown about its clock.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DeviceClock {
+pub(crate) struct DeviceTimes {
     /// Whether its number was no time, and has not shown the present since.
     is_counter: bool,
-    local: Option<LocalClock>,
+    local: Option<LocalTimes>,
 }
 
 /// A *lead* is a local time minus the running time at which it has arrived.
 #[derive(Clone, Copy, Debug)]
-struct LocalClock {
+struct LocalTimes {
     /// The lead of the device's live readings.
     lead_ms: i64,
     /// The first of the readings that have kept pace with each other.
@@ -47,7 +47,7 @@ struct LocalReading {
     running_ms: i64,
 }
 
-impl DeviceClock {
+impl DeviceTimes {
     /// Returns the time of an event that has arrived at `arrival` and `running_ms`, or `None` to keep the arrival.
     pub(crate) fn date(&mut self, sent: FieldTime, arrival: Timestamp, running_ms: i64) -> Option<Timestamp> {
         match sent {
@@ -61,7 +61,7 @@ impl DeviceClock {
             }
             FieldTime::Local(as_utc) => {
                 let reading = LocalReading { local_ms: as_utc.unix_ms(), running_ms };
-                let first = LocalClock { lead_ms: reading.lead_ms(), steady: reading, last: reading };
+                let first = LocalTimes { lead_ms: reading.lead_ms(), steady: reading, last: reading };
                 let age_ms = self.local.get_or_insert(first).age_ms(reading);
                 (age_ms >= LAG_MS_MIN).then(|| Timestamp::from_unix_ms(arrival.unix_ms() - age_ms))
             }
@@ -69,7 +69,7 @@ impl DeviceClock {
     }
 }
 
-impl LocalClock {
+impl LocalTimes {
     fn age_ms(&mut self, reading: LocalReading) -> i64 {
         let was_live = self.lead_ms - self.last.lead_ms() < LAG_MS_MIN;
         if reading.local_ms != self.last.local_ms {
@@ -107,11 +107,11 @@ mod tests {
 
     /// Sends pairs of an arrival and a local time, both in seconds, and returns the age that each reading gets.
     fn ages_s(readings: impl IntoIterator<Item = (i64, i64)>) -> Vec<i64> {
-        let mut clock = DeviceClock::default();
+        let mut times = DeviceTimes::default();
         let age_s = |(arrival_s, local_s): (i64, i64)| {
             let arrival = Timestamp::from_unix_ms(START_MS + arrival_s * 1000);
             let local = Timestamp::from_unix_ms(START_MS - 7 * HOUR_MS + local_s * 1000);
-            let time = clock.date(FieldTime::Local(local), arrival, arrival_s * 1000).unwrap_or(arrival);
+            let time = times.date(FieldTime::Local(local), arrival, arrival_s * 1000).unwrap_or(arrival);
             (arrival.unix_ms() - time.unix_ms()) / 1000
         };
         readings.into_iter().map(age_s).collect()
@@ -135,21 +135,21 @@ mod tests {
 
     #[test]
     fn milliseconds_since_a_start_never_date_a_reading_in_the_past() {
-        let mut clock = DeviceClock::default();
+        let mut times = DeviceTimes::default();
         for uptime_ms in (1_000_000_000..4_000_000_000).step_by(60_000) {
             let arrival = Timestamp::from_unix_ms(START_MS + uptime_ms);
-            let time = clock.date(FieldTime::Number(Timestamp::from_unix_ms(uptime_ms * 1000)), arrival, uptime_ms);
+            let time = times.date(FieldTime::Number(Timestamp::from_unix_ms(uptime_ms * 1000)), arrival, uptime_ms);
             assert!(time.is_none_or(|time| time.unix_ms() >= arrival.unix_ms() - SKEW_MS_MAX), "{uptime_ms}");
         }
     }
 
     #[test]
     fn unix_time_counts_again_once_it_has_shown_the_present() {
-        let mut clock = DeviceClock::default();
+        let mut times = DeviceTimes::default();
         let arrival = Timestamp::from_unix_ms(START_MS);
         let is_dated = [8, 24 * 365, 8, 0, 8].map(|age_h| {
             let time = Timestamp::from_unix_ms(START_MS - age_h * HOUR_MS);
-            clock.date(FieldTime::Number(time), arrival, 0) == Some(time)
+            times.date(FieldTime::Number(time), arrival, 0) == Some(time)
         });
         assert_eq!(is_dated, [true, false, false, true, true]);
     }
