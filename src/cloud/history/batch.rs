@@ -260,6 +260,9 @@ pub fn replaces(new_ms: i64, last_ms: i64, now_ms: i64) -> bool {
 /// Returns how far the time of `event` was from its arrival, unless that was near. `newest_ms` is the time of its
 /// newest reading.
 fn clock_offset_ms(event: &EventView<'_>, newest_ms: Option<i64>, stored_ms: i64) -> Option<i64> {
+    if event.is_held() {
+        return None;
+    }
     let time_ms = event.time.unix_ms();
     let offset_ms = if let Some(received) = event.extensions.tgreceived {
         time_ms - received.unix_ms()

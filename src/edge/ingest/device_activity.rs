@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::device_times::DeviceTimes;
+use crate::device_times::{DeviceTimes, sent_time};
 use tidegate_common::event::Event;
-use tidegate_common::event::time::SENT_TIME;
-use tidegate_decode::payload::time_field::{self, FieldTime};
 
 /// Number of shards in the device table. Each has its own lock, to reduce contention.
 const SHARDS: usize = 16;
@@ -79,19 +77,8 @@ impl DeviceActivity {
     }
 
     /// Gives a recorded event the time in its data, if it has none of its own.
-    ///
-    /// With `has_time_field`, a mapping has said where the time is, so no other field counts.
     pub(crate) fn date(&self, event: &mut Event, has_time_field: bool) {
-        if !event.time_is_ours {
-            return;
-        }
-        let sent = match event.extensions.iter().find(|(name, _)| name == SENT_TIME) {
-            Some((_, unused)) => FieldTime::parse(unused),
-            None if has_time_field => None,
-            None => time_field::read_default(&event.data),
-        };
-        // The time of a retry would differ, so that the outbox could not recognize it by its ID.
-        let Some(sent) = sent.filter(|sent| event.id_is_ours || !matches!(sent, FieldTime::Local(_))) else { return };
+        let Some(sent) = sent_time(event, has_time_field) else { return };
         let time = match self.lock(shard_of(event.key())).get_mut(event.key()) {
             Some(entry) => {
                 entry.times.date(sent, event.time, i64::try_from(entry.last.as_millis()).unwrap_or(i64::MAX))

@@ -3,9 +3,10 @@
 //! A time without an offset says nothing by itself. But a reading is old if its time lags behind the device's earlier
 //! ones, and the lag is its age.
 
-use tidegate_common::event::Timestamp;
+use tidegate_common::event::time::SENT_TIME;
+use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
-use tidegate_decode::payload::time_field::FieldTime;
+use tidegate_decode::payload::time_field::{self, FieldTime};
 use tidegate_readings::series::SET_CLOCK_MS_MIN;
 
 const MINUTE_MS: i64 = 60_000;
@@ -45,6 +46,22 @@ struct LocalTimes {
 struct LocalReading {
     local_ms: i64,
     running_ms: i64,
+}
+
+/// Returns the time in the data of an event that has none of its own.
+///
+/// With `has_time_field`, a mapping has said where the time is, so no other field counts.
+pub(crate) fn sent_time(event: &Event, has_time_field: bool) -> Option<FieldTime> {
+    if !event.time_is_ours {
+        return None;
+    }
+    let sent = match event.extensions.iter().find(|(name, _)| name == SENT_TIME) {
+        Some((_, unused)) => FieldTime::parse(unused),
+        None if has_time_field => None,
+        None => time_field::read_default(&event.data),
+    };
+    // The time of a retry would differ, so that the outbox could not recognize it by its ID.
+    sent.filter(|sent| event.id_is_ours || !matches!(sent, FieldTime::Local(_)))
 }
 
 impl DeviceTimes {

@@ -154,7 +154,7 @@ impl Evaluator {
         }
 
         let at = Moment::of_arrival(arrival);
-        let death = Death::of(event);
+        let death = Death::of(event).filter(|_| !event.is_held());
         let named_samples = || samples.iter().map(|(name, sample, _)| (&names[name.clone()], sample));
         let read = named_samples().map(|(name, _)| name);
         if omission.is_some_and(|omission| hides_watched_series(self, event.device, &omission, read)) {
@@ -164,7 +164,7 @@ impl Evaluator {
         if death.is_none() && device.is_some_and(|device| is_repeat(device, named_samples())) {
             return;
         }
-        let is_alive = death.is_none() && is_sign_of_life(event, device, named_samples());
+        let is_alive = death.is_none() && !event.is_held() && is_sign_of_life(event, device, named_samples());
         if let Some(death) = &death {
             self.end_values(event.device, death, arrival);
         }

@@ -17,6 +17,7 @@ type Outline = (i64, i64, f64);
 struct Freezer {
     evaluator: Evaluator,
     events: u64,
+    extensions: Extensions<'static>,
 }
 
 impl Freezer {
@@ -46,7 +47,7 @@ impl Freezer {
             device: "freezer",
             time: Timestamp::from_unix_ms(START_MS + stated * 1000),
             content_type: "application/json",
-            extensions: &Extensions::default(),
+            extensions: &self.extensions,
             data: Some(&data.to_string()),
         };
         let elapsed_ms = arrival * 1000;
@@ -92,6 +93,17 @@ fn historical_metric_is_late_even_if_it_is_the_newest() {
         let metric = json!({"name": "t", "value": t, "is_historical": second > 0});
         let data = json!({"message": "NDATA", "metrics": [metric]});
         freezer.send(second, second, "sparkplug.NDATA", &data);
+        assert!(freezer.is_firing(), "{second}");
+    }
+}
+
+#[test]
+fn held_message_ends_no_alert_even_if_it_is_the_newest() {
+    let mut freezer = Freezer::new(0);
+    freezer.post(0, 0, -5);
+    freezer.extensions = Extensions::from_iter([("tgheld", "true")]);
+    for second in [60, 120, 180, 240] {
+        freezer.post(3600, second, -20);
         assert!(freezer.is_firing(), "{second}");
     }
 }

@@ -44,6 +44,7 @@ pub struct Extensions<'e> {
     pub tgclock: Option<Text<'e>>,
     /// The name of an [`End`].
     pub tgend: Option<Text<'e>>,
+    pub tgheld: Option<Text<'e>>,
     pub tgimported: Option<Text<'e>>,
     pub tgmodel: Option<Text<'e>>,
     /// The time that the gateway's clock showed, if it was corrected.
@@ -132,6 +133,11 @@ impl EventView<'_> {
         self.extensions.tgimported.is_some()
     }
 
+    /// Returns whether the gateway has held the event's message before it was allowed. Its readings are late.
+    pub fn is_held(&self) -> bool {
+        self.extensions.tgheld.is_some()
+    }
+
     /// Returns what the gateway has said that this event ends.
     pub fn end(&self) -> Option<End> {
         let Text(name) = self.extensions.tgend.as_ref()?;
@@ -155,6 +161,7 @@ impl<'e> FromIterator<(&'e str, &'e str)> for Extensions<'e> {
             mqtttopic: text("mqtttopic"),
             tgclock: text("tgclock"),
             tgend: text(END),
+            tgheld: text("tgheld"),
             tgimported: text(IMPORTED),
             tgmodel: text("tgmodel"),
             tgoriginaltime: text("tgoriginaltime"),

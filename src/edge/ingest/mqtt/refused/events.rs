@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::BOOT_ID;
 use super::record::{Arrival, HeldMessage};
+use crate::device_times::{DeviceTimes, sent_time};
 use crate::mqtt::event_forwarder::ForwardingRules;
 use tidegate_common::event::time::{CLOCK, CLOCK_UNCERTAIN};
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, Timestamp};
@@ -120,7 +121,15 @@ impl<'a> LateEvents<'a> {
             time_fields,
             event_bytes_max,
         };
-        Ok(Some((writer, self.decoders.decode(format, event, &context))))
+        let mut events = self.decoders.decode(format, event, &context);
+        for event in &mut events {
+            let sent = sent_time(event, !time_fields.is_empty());
+            if let Some(time) = sent.and_then(|sent| DeviceTimes::default().date(sent, now, 0)) {
+                event.time = time;
+                event.time_is_ours = false;
+            }
+        }
+        Ok(Some((writer, events)))
     }
 
     /// Prefixes a `subject` that `device` may not use with its name, as for a live message.
