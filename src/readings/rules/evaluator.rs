@@ -166,7 +166,7 @@ impl Evaluator {
         }
         let is_alive = death.is_none() && !event.is_held() && is_sign_of_life(event, device, named_samples());
         if let Some(death) = &death {
-            self.end_values(event.device, death, arrival);
+            self.end_values(event, death, arrival);
         }
         if is_alive {
             self.record(event.device, WHOLE_DEVICE, Sample::sign_of_life(at), Timing::Arrival, &Stated::new());
@@ -335,7 +335,8 @@ impl Evaluator {
     }
 
     /// Gives "no value" to the series that `death` ends. Their episodes go on.
-    fn end_values(&mut self, device_name: &str, death: &Death, arrival: Arrival) {
+    fn end_values(&mut self, event: &EventView<'_>, death: &Death, arrival: Arrival) {
+        let device_name = event.device;
         let Some(device) = self.devices.get(device_name) else { return };
         let mut ended = Vec::new();
         for (name, series) in device.series.iter().filter(|(name, _)| *name != WHOLE_DEVICE && death.ends(name)) {
@@ -345,6 +346,10 @@ impl Evaluator {
         }
         for (name, sample) in ended {
             self.record_if_known(device_name, &name, sample, Timing::Arrival, &Stated::new());
+            self.with_series(device_name, &name, |series, _| {
+                series.is_asleep = event.is_sleep();
+                None
+            });
         }
     }
 

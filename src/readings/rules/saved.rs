@@ -64,6 +64,8 @@ struct SavedSeries {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     lost: Option<SavedMoment>,
     #[serde(default, skip_serializing_if = "is_default")]
+    is_asleep: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
     pace: Pace,
     #[serde(default, skip_serializing)]
     cadence: Option<SavedCadence>,
@@ -239,6 +241,7 @@ impl From<&WatchedSeries> for SavedSeries {
             last: series.last.clone().map(Into::into),
             heard: series.heard.into(),
             lost: series.lost.map(Into::into),
+            is_asleep: series.is_asleep,
             pace: series.pace,
             cadence: None,
             is_numeric: series.is_numeric,
@@ -257,6 +260,7 @@ impl From<SavedSeries> for WatchedSeries {
         let former_pace = former.and_then(|(cadence, last)| cadence.pace(series.heard.elapsed_ms, last));
         series.pace = former_pace.unwrap_or(saved.pace);
         series.lost = saved.lost.map(Into::into);
+        series.is_asleep = saved.is_asleep;
         series.warnings = saved.warnings;
         series.last = saved.last.map(Into::into);
         series.is_numeric = saved.is_numeric;

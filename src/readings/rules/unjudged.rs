@@ -16,7 +16,7 @@ use super::rule_set::RuleSet;
 use super::sample::{Moment, Sample, Verdict};
 use super::step::observe_value;
 use super::watched_series::{Scope, Totals, WatchedSeries, definition, episode_id, gate_of};
-use crate::pace::{OVERDUE_AFTER_MS_MIN, ValueKind};
+use crate::pace::{OVERDUE_AFTER_MS_MAX, OVERDUE_AFTER_MS_MIN, ValueKind};
 use crate::series::{Definition, SCORE_PREFIX, SeriesKey};
 use tidegate_common::event::Timestamp;
 
@@ -65,6 +65,7 @@ pub(super) fn note_arrival(
         }
         return;
     }
+    series.is_asleep = false;
     if !has_value {
         series.lost.get_or_insert(sample.at);
     } else if series.lost.take().is_some() || previous.is_some_and(|previous| is_upload(previous, sample)) {
@@ -151,6 +152,9 @@ fn absence(
         if is_judged_anyway(need, rule, last, &definition) || !(has_had_value || is_named) {
             return None;
         }
+    }
+    if series.is_asleep {
+        return Some(Absence { cause, from_ms: cause.elapsed_ms + OVERDUE_AFTER_MS_MAX });
     }
     let earlier = expiry(series, device).filter(|expiry| expiry.from_ms < cause.elapsed_ms);
     Some(earlier.unwrap_or(Absence { cause, from_ms: cause.elapsed_ms }))

@@ -72,6 +72,19 @@ fn null_marker_word_and_will_are_missed_after_five_minutes_without_a_pace() {
 }
 
 #[test]
+fn modbus_device_that_may_sleep_is_missed_after_25_hours() {
+    let mut gateway = logger();
+    let poll = |gateway: &mut Gateway, minute, data| {
+        gateway.post_as(minute, "freezer", "/gateways/g/modbus/freezer", None, &data);
+    };
+    poll(&mut gateway, 110, json!({}));
+    poll(&mut gateway, 120, json!({}));
+    gateway.restart();
+    assert_eq!(gateway.warnings_at(110 + 25 * HOUR + 4), NONE);
+    assert_eq!(gateway.warnings_at(110 + 25 * HOUR + 5), warning_since(110));
+}
+
+#[test]
 fn probe_that_is_broken_from_its_first_reading_raises_a_warning() {
     for broken in [json!(null), json!("ERROR")] {
         let mut gateway = Gateway::with(&json!([too_warm()]));

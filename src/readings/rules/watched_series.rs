@@ -38,6 +38,8 @@ pub(super) struct WatchedSeries {
     pub heard: Moment,
     /// The first reading without a value since `heard`. Its elapsed time skips the downtime too.
     pub lost: Option<Moment>,
+    /// Whether the value was lost because its device may sleep, and does.
+    pub is_asleep: bool,
     /// The pace of the arrivals, in elapsed time.
     pub pace: Pace,
     /// Whether the series has had a number. A word such as `ERROR` is then no sign that its probe works.
@@ -122,6 +124,7 @@ impl WatchedSeries {
             last: None,
             heard: watched_from,
             lost: None,
+            is_asleep: false,
             pace: Pace::default(),
             is_numeric: false,
             upload: None,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::death::{END, End};
 use super::json::{Text, text};
-use tidegate_common::event::data::{Data, Readable};
+use tidegate_common::event::data::{DECODE_ERROR, Data, Readable};
 use tidegate_common::event::time::{CLOCK_CORRECTED, CLOCK_UNCERTAIN};
 use tidegate_common::event::{EventRef, Timestamp};
 use tidegate_common::sys::clock::SKEW_MS_MAX;
@@ -40,6 +40,7 @@ pub struct EventView<'e> {
 pub struct Extensions<'e> {
     /// The component of an Azure device that has sent the event.
     pub component: Option<Text<'e>>,
+    pub decodeerror: Option<Text<'e>>,
     pub mqtttopic: Option<Text<'e>>,
     pub tgclock: Option<Text<'e>>,
     /// The name of an [`End`].
@@ -127,6 +128,11 @@ impl EventView<'_> {
         self.source.strip_prefix("/gateways/").is_some_and(|rest| rest.split('/').nth(1) == Some("modbus"))
     }
 
+    /// Returns whether a Modbus device with `may_sleep` has not answered. Any other poll without values names an error.
+    pub(crate) fn is_sleep(&self) -> bool {
+        self.data == Some("{}") && self.is_modbus_poll() && self.extensions.decodeerror.is_none()
+    }
+
     /// Returns whether the event comes from a file of old readings. Charts and exports have those, but they say nothing
     /// about the present. They never pass through a gateway.
     pub fn is_imported(&self) -> bool {
@@ -158,6 +164,7 @@ impl<'e> FromIterator<(&'e str, &'e str)> for Extensions<'e> {
         let text = |name| value(name).map(|value| Text(value.into()));
         Self {
             component: text("component"),
+            decodeerror: text(DECODE_ERROR),
             mqtttopic: text("mqtttopic"),
             tgclock: text("tgclock"),
             tgend: text(END),
