@@ -89,6 +89,8 @@ impl DeviceTimes {
 impl LocalTimes {
     fn age_ms(&mut self, reading: LocalReading) -> i64 {
         let was_live = self.lead_ms - self.last.lead_ms() < LAG_MS_MIN;
+        // An hourly logger that uploads its newest reading first also goes back by an hour, but at once.
+        let has_paused = reading.running_ms - self.last.running_ms >= PACE_MS_MIN;
         if reading.local_ms != self.last.local_ms {
             self.last = reading;
         } else if was_live || reading.running_ms - self.last.running_ms >= STUCK_MS_MIN {
@@ -102,7 +104,7 @@ impl LocalTimes {
             self.steady = reading;
         }
         let lag_ms = self.lead_ms - reading.lead_ms();
-        let has_summer_time_ended = was_live && (lag_ms - HOUR_MS).abs() <= JITTER_MS;
+        let has_summer_time_ended = was_live && has_paused && (lag_ms - HOUR_MS).abs() <= JITTER_MS;
         if is_set || has_summer_time_ended || !(0..=AGE_MS_MAX).contains(&lag_ms) {
             self.lead_ms = reading.lead_ms();
         }
@@ -138,6 +140,7 @@ mod tests {
     fn upload_with_local_times_gets_its_ages_in_any_order() {
         assert_eq!(ages_s([(0, 0), (9000, 600), (9001, 1200), (9002, 9002)]), [0, 8400, 7801, 0]);
         assert_eq!(ages_s([(0, 0), (1, -600), (2, -1200), (3, -1200), (600, 600)]), [0, 601, 1202, 1203, 0]);
+        assert_eq!(ages_s([(0, 0), (1, -3600), (2, -7200)]), [0, 3601, 7202]);
         let newest_first = ages_s((0..100).map(|minute| (minute, -60 * minute)));
         assert_eq!(newest_first[99], 61 * 99);
     }

@@ -98,10 +98,10 @@ fn historical_metric_is_late_even_if_it_is_the_newest() {
 }
 
 #[test]
-fn held_message_ends_no_alert_even_if_it_is_the_newest() {
+fn held_message_counts_for_the_present_only_if_it_is_the_newest() {
     let mut freezer = Freezer::new(0);
-    freezer.post(0, 0, -5);
     freezer.extensions = Extensions::from_iter([("tgheld", "true")]);
+    freezer.post(3600, 300, -5);
     for second in [60, 120, 180, 240] {
         freezer.post(3600, second, -20);
         assert!(freezer.is_firing(), "{second}");

@@ -139,7 +139,7 @@ impl EventView<'_> {
         self.extensions.tgimported.is_some()
     }
 
-    /// Returns whether the gateway has held the event's message before it was allowed. Its readings are late.
+    /// Returns whether the gateway has held the event's message before it was allowed. It is no sign of life.
     pub fn is_held(&self) -> bool {
         self.extensions.tgheld.is_some()
     }

@@ -250,7 +250,7 @@ fn visit_scores(event: &EventView<'_>, placement: &Placement, visit: &mut dyn Fn
             unit: None,
             time,
             time_quality,
-            is_historical: event.is_held(),
+            is_historical: false,
             text: score,
             value: Value::of_literal(score),
         });

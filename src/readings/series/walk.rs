@@ -133,7 +133,7 @@ impl<'w, 'j> Walk<'w, 'j> {
             prefix: String::new(),
             name: String::new(),
             time: event.time,
-            is_historical: event.is_held(),
+            is_historical: false,
             unit: None,
             rule,
             wanted: Wanted::All,

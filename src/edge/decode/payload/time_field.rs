@@ -11,7 +11,8 @@ use tidegate_readings::series::parse_time;
 
 const QUOTE_BYTES_MAX: usize = 64;
 /// The names of the fields that date an event without a mapping, in any letter case and with any punctuation.
-const TIME_KEYS: [&str; 7] = ["time", "timestamp", "ts", "datetime", "unixtime", "epoch", "measuredat"];
+const TIME_KEYS: [&str; 9] =
+    ["time", "timestamp", "ts", "datetime", "date", "unixtime", "epoch", "measuredat", "recordedat"];
 const KEY_ENDINGS: [&str; 3] = ["", "ms", "utc"];
 /// The length of a date, and of Unix time in seconds.
 const TIME_BYTES_MIN: usize = 10;
@@ -64,7 +65,8 @@ impl FieldTime {
         if !text.contains(':') {
             return parse_time(text).map(Self::Number);
         }
-        parse_time(text).map(Self::WithOffset).or_else(|| parse_time(&format!("{text}Z")).map(Self::Local))
+        let local = || parse_time(&(text.replace('/', "-") + "Z")).map(Self::Local);
+        parse_time(text).map(Self::WithOffset).or_else(local)
     }
 }
 
@@ -92,7 +94,7 @@ fn may_have_time(json: &[u8]) -> bool {
         let value = json[colon + 1..].trim_ascii_start();
         let value = value.strip_prefix(b"\"").unwrap_or(value);
         let start = value.get(..TIME_BYTES_MIN).unwrap_or(b"?");
-        start.iter().all(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'.'))
+        start.iter().all(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'/' | b'.'))
     })
 }
 
@@ -166,6 +168,7 @@ mod tests {
         }
         assert_eq!(read_default(br#"{"ts":"2026-01-01T13:00:00+01:00"}"#), Some(FieldTime::WithOffset(time)));
         assert_eq!(read_default(br#"{"Time":"2026-01-01 12:00:00"}"#), Some(FieldTime::Local(time)));
+        assert_eq!(read_default(br#"{"date":"2026/01/01 12:00:00"}"#), Some(FieldTime::Local(time)));
         for field in [r#""time":null"#, r#""time":12.5"#, r#""in":{"time":1767268800}"#, r#""boot_time":1767268800"#] {
             assert_eq!(read_default(format!("{{{field}}}").as_bytes()), None, "{field}");
         }
