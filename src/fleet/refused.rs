@@ -9,7 +9,7 @@ use tidegate_common::sys::text::shorten;
 /// The name under which the audit shows these messages. No `[[lane]]` can have it.
 pub const REFUSED_LANE: &str = "_refused";
 
-/// Maximum number of reasons in a heartbeat. A gateway knows fewer.
+/// Maximum number of reasons for dropped messages in a heartbeat. It leaves room for those of later releases.
 const REASONS_MAX: usize = 16;
 
 /// Maximum length of a reason, an ID or a name in a heartbeat, in bytes.

@@ -24,7 +24,7 @@ const OBJECT_BYTES_MAX: u64 = 1 << 30;
 
 /// How long a request is repeated while a bucket is unavailable.
 const PATIENCE: Duration = Duration::from_mins(2);
-/// The same until the bucket has answered once, because its URL may be wrong.
+/// Time for which a request is repeated if the bucket has never answered. It is short, because the URL may be wrong.
 const FIRST_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Cheap to clone.
@@ -91,7 +91,7 @@ impl Place {
         Ok(Password::generate(passphrase, seconds))
     }
 
-    /// Returns the versions of the files in all repositories, also in deleted ones. A directory has none.
+    /// Returns the versions of the files in all repositories, also in deleted ones. A local backup has none.
     pub fn versions(&self) -> Result<Vec<ObjectVersion>> {
         let Medium::Bucket(bucket) = &self.0 else { return Ok(Vec::new()) };
         let mut versions = bucket.request(S3Client::list_versions)?;

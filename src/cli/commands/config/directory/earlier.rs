@@ -43,7 +43,7 @@ pub enum Item<'n> {
     },
 }
 
-/// The server's record, as one directory sees it.
+/// The items that earlier revisions have set, split into those of this directory and those of others.
 pub struct EarlierRevisions {
     /// The items of the files that the directory still has.
     kept: DirectoryItems,
